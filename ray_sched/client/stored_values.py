@@ -15,7 +15,7 @@ from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import BadMessageError, KeyMissingError, OtherPythonError
 from ray_sched.kvs.fallback_error import is_fallback_error
 from ray_sched.kvs.objects import object_in
-from ray_sched.serialization.values import dumps
+from ray_sched.serialization.values import dumps_for_all
 from ray_sched.wire.codec import check_name
 
 T = TypeVar("T")
@@ -140,7 +140,7 @@ class StoredValues(Session):
 
 def _pickled(value: Any, what: str) -> bytes:
     try:
-        return dumps(value)
+        return dumps_for_all(value)
     except OtherPythonError:
         raise
     except Exception as error:

@@ -68,6 +68,8 @@ class PinAnswered(NamedTuple):
     success: bool
     name: str
     """`response_id` of the answer."""
+    reason: str = ""
+    """Why the executor has rejected the pin, if it says so."""
 
 
 Event = (

@@ -319,8 +319,8 @@ class PolicyActor:
                     self._carry_out(self._pinning.on_status(status.address, status.functions, now))
                 elif known is not None:
                     self._carry_out(self._pinning.on_gone(status.address, now))
-            case PinAnswered(success, name):
-                self._carry_out(self._pinning.on_answer(success, name, now))
+            case PinAnswered(success, name, reason):
+                self._carry_out(self._pinning.on_answer(success, name, now, reason))
             case ExecutorTimedOut(address, at):
                 known = self._table.executors.get(address)
                 if known is not None and at >= known.last_seen:

@@ -234,7 +234,8 @@ class ExecutorUpdates:
         address, function = parse_answer_name(answer.response_id)
         if answer.success and address in self._table.executors:
             self._table.pinned(address, function, now, named=True)
-        self._events.add(PinAnswered(answer.success, answer.response_id), urgent=True)
+        reason = "".join(answer.reasons[:1])[: self._max_name_bytes]
+        self._events.add(PinAnswered(answer.success, answer.response_id, reason), urgent=True)
 
     def remove_silent(self, now: float) -> None:
         """Remove the executors that have been silent for too long.

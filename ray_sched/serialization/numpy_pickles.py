@@ -24,6 +24,8 @@ def for_numpy_1(body: bytes) -> bytes:
         places = _strings_at(body, found) if found else []
     except (ValueError, Warning):  # it only begins like a pickle
         return body
+    if not places:
+        return body
     renamed = bytearray(body)
     for place, frame in reversed(places):
         renamed[place + 1] -= 1

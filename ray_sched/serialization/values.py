@@ -24,6 +24,7 @@ from ray_sched.reference import CloudburstReference as CloudburstReference  # pi
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.arrow_arrays import read_array
 from ray_sched.serialization.json_arrays import is_pandas, rows_of
+from ray_sched.serialization.numpy_pickles import for_numpy_1
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import delimited, original_error, parse
 
@@ -264,6 +265,21 @@ def dumps(obj: Any, *, by_name: bool = False) -> bytes:
     return to_value(obj, by_name=by_name).SerializeToString(deterministic=True)
 
 
+def to_value_for_all(obj: Any) -> cb.Value:
+    """Return an object as `to_value` does, for readers that may be original programs with NumPy 1."""
+    value = to_value(obj)
+    if value.type == cb.DEFAULT and type(obj) not in _PLAIN:
+        body = value.body
+        if (renamed := for_numpy_1(body)) is not body:
+            value.body = renamed
+    return value
+
+
+def dumps_for_all(obj: Any) -> bytes:
+    """Return the serialized `to_value_for_all`."""
+    return dumps(obj) if _is_plain(obj) else to_value_for_all(obj).SerializeToString(deterministic=True)
+
+
 def dumps_small(obj: Any, as_json: bool = False) -> bytes | None:
     """Serialize a number, a short text or short bytes, as `dumps` does. Return None for other objects."""
     kind = type(obj)
@@ -323,7 +339,12 @@ def dumps_as_original(obj: Any) -> bytes:
     """
     if type(obj) is str:
         return dumps(obj)
-    return cb.Value(body=obj if type(obj) is bytes else pickling.dumps(obj, 5)).SerializeToString()
+    if type(obj) is bytes:
+        return cb.Value(body=obj).SerializeToString()
+    body = pickling.dumps(obj, 5)
+    if b"numpy._core.numeric" in body:  # NumPy 2 warns of its old name, which protocol 4 does not need
+        return dumps_for_all(obj)
+    return cb.Value(body=for_numpy_1(body)).SerializeToString()
 
 
 def error_value(text: str, code: cb.CloudburstError) -> tuple[str, bytes]:

@@ -480,7 +480,7 @@ class BlobWrite(_message.Message):
     def __init__(self, blob: _Optional[_Union[_cloudburst_pb2.BlobRef, _Mapping]] = ..., key: _Optional[str] = ..., lattice_type: _Optional[int] = ..., ttl_s: _Optional[int] = ...) -> None: ...
 
 class Outcome(_message.Message):
-    __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored")
+    __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored", "cannot_load")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         DONE: _ClassVar[Outcome.Kind]
@@ -508,6 +508,7 @@ class Outcome(_message.Message):
     FUNCTION_FIELD_NUMBER: _ClassVar[int]
     LATTICE_TYPE_FIELD_NUMBER: _ClassVar[int]
     STORED_FIELD_NUMBER: _ClassVar[int]
+    CANNOT_LOAD_FIELD_NUMBER: _ClassVar[int]
     run: int
     kind: Outcome.Kind
     value: bytes
@@ -515,7 +516,8 @@ class Outcome(_message.Message):
     function: str
     lattice_type: int
     stored: bytes
-    def __init__(self, run: _Optional[int] = ..., kind: _Optional[_Union[Outcome.Kind, str]] = ..., value: _Optional[bytes] = ..., error: _Optional[str] = ..., function: _Optional[str] = ..., lattice_type: _Optional[int] = ..., stored: _Optional[bytes] = ...) -> None: ...
+    cannot_load: bool
+    def __init__(self, run: _Optional[int] = ..., kind: _Optional[_Union[Outcome.Kind, str]] = ..., value: _Optional[bytes] = ..., error: _Optional[str] = ..., function: _Optional[str] = ..., lattice_type: _Optional[int] = ..., stored: _Optional[bytes] = ..., cannot_load: bool = ...) -> None: ...
 
 class Report(_message.Message):
     __slots__ = ("number", "progress", "runs", "values", "outcomes", "missed")

@@ -272,3 +272,32 @@ def test_an_original_executor_gets_values_in_the_places_of_futures(neighbours: N
     assert cloudpickle.loads(second.arguments.values[0].body) == [1, 2]
     client._kvs.put_bytes(second.response_key, dumps(3))
     assert total.result(WAIT_S) == 3
+
+
+OF_PYTHON_3_6 = bytes.fromhex(
+    "8004951d010000000000008c17636c6f75647069636b6c652e636c6f75647069636b6c65948c0e5f66696c6c5f66756e6374"
+    "696f6e9493942868008c0f5f6d616b655f736b656c5f66756e6394939468008c0d5f6275696c74696e5f747970659493948c"
+    "08436f6465547970659485945294284b024b004b024b024b4343087c01640117005300944e4b018694298c0163948c017894"
+    "86948c083c737472696e673e948c0166944b024300942929749452944affffffff8c085f5f6d61696e5f5f94879452947d94"
+    "288c07676c6f62616c73947d948c0864656661756c7473944e8c0464696374947d948c0e636c6f737572655f76616c756573"
+    "944e8c066d6f64756c659468148c046e616d659468108c03646f63944e8c087175616c6e616d659468107574522e"
+)
+"""`def f(c, x): return x + 1`, as Python 3.6.15 and cloudpickle 0.6.1 pickle it."""
+
+
+def test_a_function_of_python_3_6_stays_on_original_executors(neighbours: Neighbours) -> None:
+    neighbours.our_executor()
+    client, why = neighbours.client, "pickled by another version of Python or cloudpickle"
+    with LegacyClient(HOST) as original:
+        assert original.create_function("old", m.Value(body=OF_PYTHON_3_6).SerializeToString()).success
+        key = original.call("old").response_id
+        eventually(lambda: client._kvs.existing([key]), "the call has ended")
+        assert why in client.get(key)[0]
+        with pytest.raises(ray_sched.NoResourcesError, match=why):
+            client.register_dag("d", ["old"])
+
+        executor = neighbours.original_executor()
+        keys = [original.call("old").response_id for _ in range(3)]
+        assert sorted(call.response_key for call in executor.wait_for("call", 3)) == sorted(keys)
+        assert original.create_dag("d", ["old"]).success and original.call_dag("d").success
+    executor.wait_for("schedule")

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import zmq
 
@@ -22,6 +23,7 @@ from ray_sched.cluster import names
 from ray_sched.serialization.values import NOT_FOUND, dumps, from_value
 from ray_sched.wire import ports
 from tests.control.neighbours import HOST, Neighbours
+from tests.serialization.test_numpy_pickles import load
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import LegacyClient
 from tests.wire.fakes import messages as m
@@ -195,3 +197,17 @@ def test_original_clients_find_their_ports_free_on_the_machine_of_the_group(neig
         for tid in range(100):
             for base in (ports.KVS_CLIENT_RESPONSE, ports.KVS_CLIENT_ADDRESS):
                 socket.bind(ports.tcp(HOST, base + tid + 10))
+
+
+def test_numpy_1_loads_the_arrays_of_our_client(neighbours: Neighbours) -> None:
+    executor, client = neighbours.original_executor(), neighbours.client
+    client.submit(len, np.ones(3))
+    (call,) = executor.wait_for("call")
+    client.register(lambda library, x: len(x), "size")
+    client.register_dag("sizes", ["size"], [])
+    client.call_dag("sizes", {"size": [np.ones(3)]})
+    (schedule,) = executor.wait_for("schedule")
+    client.put("array", np.ones(3))
+    stored = m.Value.FromString(client._kvs.get_bytes("array") or b"")
+    for value in call.arguments.values[-1], schedule.arguments["size"].values[0], stored:
+        assert load(value.body).sum() == 3

@@ -15,13 +15,14 @@ import pytest
 
 from ray_sched.client.functions import plain
 from ray_sched.kvs.lattices import LWW, OrderedSetLattice, SetLattice
-from ray_sched.kvs.objects import set_lattice
+from ray_sched.kvs.objects import payload_of, set_lattice
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.executor.bench import Bench, both_ways, chain, failure
+from tests.serialization.test_numpy_pickles import load
 from tests.waiting import WAIT_S
 
 
@@ -198,3 +199,17 @@ for program in (None, ours, None, ours):
         [sys.executable, "-c", executor], cwd=tmp_path, text=True, timeout=WAIT_S
     )
     assert printed.split() == ["True", "False", "True", "False"]
+
+
+def test_numpy_1_loads_the_arrays_that_a_function_returns_and_stores(bench: Bench) -> None:
+    def arrays(library: Any) -> Any:
+        import numpy
+
+        library.put("array", numpy.ones(3))
+        return [numpy.ones(3), numpy.float64(2)]
+
+    bench.register("arrays", arrays)
+    bench.start()
+    stored = [bench.lattice(key) for key in (bench.call("arrays"), "array")]
+    result, array = [load(cb.Value.FromString(payload_of(each)).body) for each in stored]
+    assert (result[0].sum(), result[1], array.sum()) == (3, 2, 3)

@@ -18,6 +18,7 @@ from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.errors import BadMessageError
+from ray_sched.serialization.numpy_pickles import for_numpy_1
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import FIXED_64, delimited
@@ -133,6 +134,13 @@ def continued(
 
 
 # --- to the original protocol ---
+
+
+def rename_arrays(arguments: cb.Arguments) -> None:
+    """Let NumPy 1 load the arrays in arguments of our client."""
+    for value in arguments.values:
+        if value.type == cb.DEFAULT:
+            value.body = for_numpy_1(value.body)
 
 
 def function_call(header: Header, key: str, arguments: bytes) -> bytes:

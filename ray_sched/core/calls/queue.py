@@ -264,7 +264,7 @@ def _take_following(line: deque[Call], taken: list[Call], most: int) -> None:
 
 
 class FunctionKey(NamedTuple):
-    """What the calls in a `FunctionQueue` have in common. The last four fields are for batches."""
+    """What the calls in a `FunctionQueue` have in common. Four of the fields are for batches."""
 
     function: str
     kind: str
@@ -275,6 +275,8 @@ class FunctionKey(NamedTuple):
     is_alone: bool = False
     time_limit_ms: int = 0
     consistency: int = 0
+    is_for_originals: bool = False
+    """True if our executors cannot load the function."""
 
 
 class FunctionQueue(CallQueue):

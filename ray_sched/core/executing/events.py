@@ -25,6 +25,7 @@ class Loaded(NamedTuple):
 
     pin: internal.PinFunction
     error: cb.CloudburstError = cb.NO_CLOUDBURST_ERROR
+    reason: str = ""
 
 
 class UnpinArrived(NamedTuple):
@@ -119,6 +120,7 @@ class AnswerPin(NamedTuple):
     pin: internal.PinFunction
     success: bool
     error: cb.CloudburstError = cb.NO_CLOUDBURST_ERROR
+    reason: str = ""
 
 
 @dataclass(frozen=True)

@@ -179,8 +179,8 @@ class ExecutorQueue:
                 return []
             case PinArrived(pin):
                 return self._on_pin(pin)
-            case Loaded(pin, error):
-                return self._on_loaded(pin, error)
+            case Loaded(pin, error, reason):
+                return self._on_loaded(pin, error, reason)
             case UnpinArrived(function):
                 return self._on_unpin(function)
             case DepartArrived(is_last):
@@ -382,9 +382,9 @@ class ExecutorQueue:
         self._pinned.pop(function, None)
         return [ReportPins(), *(AnswerPin(pin, False) for pin in recalled)]
 
-    def _on_loaded(self, pin: internal.PinFunction, error: cb.CloudburstError) -> list[Effect]:
+    def _on_loaded(self, pin: internal.PinFunction, error: cb.CloudburstError, reason: str) -> list[Effect]:
         if error or self._departing:
-            return [ReportPins(), AnswerPin(pin, False, error)]
+            return [ReportPins(), AnswerPin(pin, False, error, reason)]
         self._pinned[pin.name] = pin.batching
         return [ReportPins(), AnswerPin(pin, True)]
 

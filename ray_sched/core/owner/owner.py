@@ -120,7 +120,7 @@ class CallOwner:
         )  # fmt: skip
         self._reports = RunReports(
             table, executors, sessions, results.callers, blobs, inputs, rules, books, dag_runs, attempts,
-            splitting,
+            splitting, dispatcher.leave_to_originals,
         )  # fmt: skip
         self._storing = Storing(mode, blobs, results, inputs, waiting, pauses, attempts)
         self._stopping = Stopping(mode, table, waiting, sessions, blobs, dag_runs, cancellations)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from ray_sched.core.calls.blobs import Blobs
 from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result
@@ -42,7 +42,9 @@ class RunReports:
         dag_runs: DagRuns,
         attempts: Attempts,
         splitting: Splitting,
+        leave_to_originals: Callable[[Call], bool],
     ) -> None:
+        self._leave_to_originals = leave_to_originals
         self._table = table
         self._executors = executors
         self._sessions = sessions
@@ -193,6 +195,8 @@ class RunReports:
             self._on_not_started(call, outcome, now)
         elif kind in (pb.Outcome.DONE, pb.Outcome.INVALID):
             self._attempts.end(call, Ended(kind), _result_in(outcome), now)
+        elif outcome.cannot_load and self._leave_to_originals(call):
+            self._attempts.give_back(call, now)
         else:
             if kind != pb.Outcome.CANCELLED:
                 self._books.on_failed(outcome.function or call.header.name)

@@ -222,7 +222,7 @@ class Pinning:
 
     # --- what executors and Ray answer ---
 
-    def on_answer(self, success: bool, name: str, now: float) -> list[Effect]:
+    def on_answer(self, success: bool, name: str, now: float, reason: str = "") -> list[Effect]:
         """Process an executor's answer to a pin. `name` is `ip:tid/function` if the executor names itself."""
         address, function = parse_answer_name(name)
         if address is None:
@@ -243,7 +243,7 @@ class Pinning:
         elif success:
             self._accepted(pin, now)
         else:
-            pin.rejected = True
+            pin.rejected, pin.reason = True, reason or pin.reason
             self._replace(pin, now)
             self._pins.move(pin, ENDED, now, "rejected it")
         return self._advance(now)

@@ -142,6 +142,8 @@ class Placement:
         kind = kinds.noun(pin.request.kind)
         if pin.tried:
             tried = ", ".join(f"{ip}:{tid}" for ip, tid in sorted(pin.tried))
+            if pin.reason:
+                return f"no {kind} took {pin.function!r}: {tried} rejected it, because {pin.reason}"
             return (
                 f"no {kind} took {pin.function!r}: {tried} rejected it or did not answer; "
                 "to see whether it loads, call it alone"

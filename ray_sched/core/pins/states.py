@@ -66,6 +66,8 @@ class TrackedPin:
     """Executors that this pin, or one that it replaces, was meant for."""
     rejected: bool = False
     """True if a `tried` executor rejected the pin or did not answer. Then more executors may not help."""
+    reason: str = ""
+    """Why it was rejected, if an executor has said so."""
 
     # The fields below are about the executor. A pin that replaces this one does not copy them.
     state: PinState = field(default=WANTED, init=False)

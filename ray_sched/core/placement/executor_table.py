@@ -371,6 +371,10 @@ class ExecutorTable(Availability):
             self.remove(address)
         return silent
 
+    def originals_for_one_shots(self, kind: str) -> list[Executor]:
+        """Return the original executors that can run one-shot calls, however busy they are now."""
+        return [each for each in self.for_one_shots(kind) if each.reported and not each.takes_runs]
+
     def has_left(self, address: Address) -> bool:
         return address in self._departed
 

@@ -8,7 +8,8 @@ executors are busy.
 2. A batch that is not full waits for `batch_wait_s`, and for an executor that has no other batch.
 3. A call is repeated in a batch of its own. So an item that has failed a whole batch does not fail it again.
 4. In a DAG, a function that keeps state goes only to executors on which it is pinned.
-5. These queues take turns with each other, and with the usual ones. Depth and priority count as in a queue.
+5. A function that our executors cannot load has a queue, too. Its calls go to original executors.
+6. These queues take turns with each other, and with the usual ones. Depth and priority count as in a queue.
 """
 
 from __future__ import annotations
@@ -111,6 +112,11 @@ class FunctionQueues:
             key = FunctionKey(header.name, kind, is_pinned, is_batching, is_alone, limit_ms, consistency)
         return self._waiting.by_function.get(key) or FunctionQueue(key)
 
+    def queue_for_originals(self, function: str, kind: str) -> FunctionQueue:
+        """Return the queue of a function that our executors cannot load."""
+        key = FunctionKey(function, kind, is_for_originals=True)
+        return self._waiting.by_function.get(key) or FunctionQueue(key)
+
     def take(self, other: Call | None, now: float) -> Taken | None:
         """Take the calls whose turn it is. `other` is the call that would be sent otherwise."""
         self.due_at, queues = math.inf, self._waiting.by_function
@@ -125,6 +131,8 @@ class FunctionQueues:
         _, queue, executor = found
         self._passed = 0
         queues[queue.key] = queues.pop(queue.key)  # the others come next
+        if not executor.takes_runs:
+            return Taken(self._waiting.take(queue, queue.first(), 1), executor, False)
         if size := self._size_of(queue):
             return Taken(self._take_batch(queue, size), executor, True)
         most = self._choice.share_of(executor, self._executors.usual_us(queue.key.function), queue.count)
@@ -139,6 +147,10 @@ class FunctionQueues:
     def _place_for(self, queue: FunctionQueue, now: float) -> Executor | None:
         """Return the executor that may get calls of a queue now."""
         name, table = queue.key.function, self._executors
+        # If all original executors have gone, ours give the calls the error that says why they do not load.
+        if queue.key.is_for_originals and table.originals_for_one_shots(queue.kind):
+            free = table.free[queue.kind].available.items
+            return self._choice.by_policy(self._request_of(queue.first()), free) if free else None
         settings, is_small = self.known.settings_of(name), queue.count < self._size_of(queue)
         if is_small and settings.batch_wait_s and now < (due_at := queue.oldest_at + settings.batch_wait_s):
             self.due_at = min(self.due_at, due_at)

@@ -12,6 +12,8 @@ Original executors report neither their load nor the end of a call, and ignore o
    such a function has no pin, its DAG calls do not begin.
 4. An original executor restarts after each unpin. The calls of its other DAGs wait until their functions are
    pinned again.
+5. If our executors cannot load a function of an original client, its calls are treated as in rule 2. Its
+   pins go to original executors, because ours reject them.
 """
 
 from __future__ import annotations
@@ -54,6 +56,8 @@ class OriginalExecutors:
         self._traits = traits
         self.may_come = may_come
         self._has_settings = has_settings
+        self.unloadable: dict[str, tuple[int, ...]] = {}
+        """The functions that our executors cannot load, each with `Route.codes` of that version."""
 
     @property
     def are_known(self) -> bool:
@@ -85,6 +89,13 @@ class OriginalExecutors:
         if self.has_ours(kind, now):
             return header.is_original and not header.is_step and not self._traits_of(header.name).is_ours
         return not header.is_step and not self._needs_ours(call, [header.name])
+
+    def may_stand_in(self, call: Call, kind: str) -> bool:
+        """Return whether an original executor can run a call whose function ours cannot load."""
+        header = call.header
+        if header.is_dag or header.is_step or header.is_of_map or self._needs_ours(call, [header.name]):
+            return False
+        return not self._traits_of(header.name).is_ours and bool(self._table.originals_for_one_shots(kind))
 
     def get_dag(self, call: Call, plan: Plan, was_for_ours: bool, now: float) -> bool:
         """Return whether a DAG call goes to the executors that hold its functions, by the original protocol.

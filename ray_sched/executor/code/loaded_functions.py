@@ -12,6 +12,7 @@ Elsewhere, its first call runs the `setup`.
 from __future__ import annotations
 
 import gc
+import sys
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
@@ -34,7 +35,7 @@ from ray_sched.executor.run.typed_calls import FunctionTypes, types_of
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
-from ray_sched.runtime.remote_errors import describe
+from ray_sched.runtime.remote_errors import describe, kind_of
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import from_value, loads_pickle
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -54,10 +55,20 @@ IDLE_RUN_S: Final = 10.0
 """When a program runs again, the functions of earlier runs are removed if they were idle for this time."""
 LAST_CODE: Final = 2**64
 """A time of registration that is later than that of any call."""
+OTHER_VERSION: Final = (
+    "; it was pickled by another version of Python or cloudpickle: add an original executor, or register it "
+    "again with Python {}.{} and cloudpickle 2 or later".format(*sys.version_info)
+)
+_SIGNS_OF_OTHER_VERSION: Final = "on <module 'cloudpickle", "TypeError: code()", "TypeError: code expected"
+"""The errors of a pickle that names a part of an old cloudpickle, or has the code of another Python."""
 
 
 class LoadError(RaySchedError):
-    """A function cannot be loaded."""
+    """A function cannot be loaded. `summary` says why, without text from user code."""
+
+    summary = ""
+    is_original = False
+    """True if an original client has registered the function."""
 
 
 @dataclass(frozen=True)
@@ -320,15 +331,14 @@ class Functions:
             raise
         except BaseException as error:
             # Imports, constructors and pickles run user code, which may raise anything.
-            hint = "; install it where the executors run" if isinstance(error, ModuleNotFoundError) else ""
-            raise LoadError(f"function {name!r} cannot be loaded: {describe(error)}{hint}") from error
+            raise _load_error(name, body, error) from error
         finally:
             self.loading_since = None
 
     def _loaded_from(self, body: bytes, is_busy: bool) -> _Loaded:
         """Unpickle a function in its program. While `is_busy`, no other program may be entered."""
         value, programs = _value_in(body), self._programs
-        is_original = not value.program and not value.sources
+        is_original = _is_original(value)
         library = self._original_library if is_original else self._library
         variables = {variable.name: variable.value for variable in value.variables}
         run = variables.pop(RUN, b"").decode()
@@ -413,6 +423,23 @@ def _annotation_names(loaded: _Loaded) -> dict[str, Any]:
 def _value_in(body: bytes) -> cb.Value:
     # A pickle starts with 0x80, and a serialized `Value` never does.
     return cb.Value(named=body) if body[:1] == b"\x80" else parse(cb.Value, body)
+
+
+def _is_original(value: cb.Value) -> bool:
+    return not value.program and not value.sources
+
+
+def _load_error(name: str, body: bytes, cause: BaseException) -> LoadError:
+    is_original, hint = False, ""
+    with suppress(BadMessageError):
+        is_original = _is_original(_value_in(body))
+    if isinstance(cause, ModuleNotFoundError):
+        hint = "; install it where the executors run"
+    elif is_original and any(sign in describe(cause) for sign in _SIGNS_OF_OTHER_VERSION):
+        hint = OTHER_VERSION
+    error = LoadError(f"function {name!r} cannot be loaded: {describe(cause)}{hint}")
+    error.summary, error.is_original = f"it cannot be loaded ({kind_of(cause)}){hint}", is_original
+    return error
 
 
 def _take_setup(value: cb.Value) -> Any:

@@ -316,10 +316,14 @@ class Reports:
                 for port, message in ((MGMT_STATUS, status), (MGMT_STATISTICS, statistics)):
                     self._push(tcp(self._config.mgmt, port), message.SerializeToString(), self._mgmt)
 
-    def answer_pin(self, pin: internal.PinFunction, success: bool, error: cb.CloudburstError) -> None:
+    def answer_pin(
+        self, pin: internal.PinFunction, success: bool, error: cb.CloudburstError, reason: str = ""
+    ) -> None:
         """Answer the scheduler that requested a pin."""
         response_id = answer_name((self._ip, self._tid), pin.name)
         answer = cb.GenericResponse(success=success, response_id=response_id, error=error)
+        if reason:
+            answer.reasons.append(reason)
         with self._lock:
             try:
                 address = tcp(pin.response_address, PIN_ACCEPT)

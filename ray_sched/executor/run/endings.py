@@ -22,7 +22,7 @@ from ray_sched.core.executing.retrying import outcome_after
 from ray_sched.core.executing.run_log import RunLog
 from ray_sched.core.owner.attempts import naming_pause
 from ray_sched.errors import HttpError, RaySchedError, Retry, TimeLimitError
-from ray_sched.executor.code.loaded_functions import Functions
+from ray_sched.executor.code.loaded_functions import Functions, LoadError
 from ray_sched.executor.io.original_answers import OriginalAnswers
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.reports import Reports
@@ -49,12 +49,14 @@ from ray_sched.runtime.remote_errors import kind_of, parts_of, place_of, title
 from ray_sched.serialization.values import (
     NOT_FOUND,
     dumps,
+    dumps_for_all,
     dumps_small,
     failure,
     is_same,
     may_be_large,
     to_json_value,
     to_value,
+    to_value_for_all,
 )
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
@@ -188,7 +190,8 @@ class Endings:
         by_name = header.is_for_caller and is_private(request.function)
         if blob := self._blob_if_large(request, result, by_name):
             return b"", blob
-        return pickled(partial(dumps, by_name=by_name), result), None
+        convert = partial(dumps, by_name=by_name) if header.is_for_caller else dumps_for_all
+        return pickled(convert, result), None
 
     def _blob_if_large(self, request: RunRequest, result: Any, by_name: bool) -> bytes | None:
         if not request.header.stay_bytes or not may_be_large(result):
@@ -210,7 +213,7 @@ class Endings:
         if request.header.is_for_caller and not (wants_copy and may_be_copied):
             return pb.Outcome(value=answer)
         with self._unlocked:
-            value = value or pickled(dumps, result)
+            value = value or pickled(dumps if request.header.is_for_caller else dumps_for_all, result)
         lattice = self._lattice(request, result, value)
         content = within_limit(value if lattice is None else lattice.serialize())
         with self._unlocked:
@@ -267,7 +270,8 @@ class Endings:
         by_name, items = is_private(request.function), arguments_for_next(result)
         with self._unlocked:
             blob = self._blob_if_large(request, items[0] if len(items) == 1 else items, by_name)
-            convert = partial(to_value, by_name=by_name)
+            may_go_to_original = isinstance(request, OriginalRequest) and not by_name
+            convert = to_value_for_all if may_go_to_original else partial(to_value, by_name=by_name)
             values = [cb.Value() if blob else pickled(convert, each) for each in items]
             arguments = cb.Arguments(values=values)
         if isinstance(result, WholeTuple):
@@ -309,7 +313,9 @@ class Endings:
         if is_last_failure_of_job(request, kind):
             self._log_failure(request, error)
         short = text[:MAX_ERROR_TEXT].encode(errors="replace").decode()
-        return pb.Outcome(kind=kind, value=value, error=short, function=request.function), (text, traceback)
+        outcome = pb.Outcome(kind=kind, value=value, error=short, function=request.function)
+        outcome.cannot_load = isinstance(error, LoadError) and error.is_original
+        return outcome, (text, traceback)
 
     def _log_failure(self, request: RunRequest, error: BaseException) -> None:
         if isinstance(error, StoppedError):  # this is the I/O thread

@@ -36,6 +36,7 @@ from ray_sched.core.executing.events import (
 from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
+from ray_sched.executor.code.loaded_functions import LoadError
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components, FunctionsChanged
@@ -285,7 +286,7 @@ class RunThread:
 
     def _carry_out(self, effect: Effect) -> None:
         match effect:
-            case AnswerPin(pin, success, error):
+            case AnswerPin(pin, success, error, reason):
                 self._history.pin(effect)
                 with serving(pin.request):
                     answer = "accepted" if success else "refused"
@@ -294,7 +295,7 @@ class RunThread:
                         answer,
                         extra={**fields(function=pin.name), "cause": (answer, pin.name)},
                     )
-                self._reports.answer_pin(pin, success, error)
+                self._reports.answer_pin(pin, success, error, reason)
             case ReportPins():
                 pinned = self._queue.functions
                 for name in set(self._reports.functions) - set(pinned):
@@ -440,7 +441,7 @@ class RunThread:
                 self._do(load)
 
     def _load_function(self, load: LoadFunction) -> None:
-        error, name = cb.NO_CLOUDBURST_ERROR, load.pin.name
+        error, name, reason = cb.NO_CLOUDBURST_ERROR, load.pin.name, ""
         self.loading = load.pin
         try:
             self._parts.functions.pin(name, is_busy=self.running.is_busy)
@@ -448,10 +449,10 @@ class RunThread:
             error = cb.FUNC_NOT_FOUND
         except RaySchedError as failure:
             logger.warning("a function cannot be pinned", extra=fields(function=name, error=kind_of(failure)))
-            error = cb.EXECUTION_ERROR
+            error, reason = cb.EXECUTION_ERROR, failure.summary if isinstance(failure, LoadError) else ""
         finally:
             self.loading = None
-        self._handle(Loaded(load.pin, error))
+        self._handle(Loaded(load.pin, error, reason))
 
     def _reload(self, names: tuple[str, ...]) -> None:
         for name in names:

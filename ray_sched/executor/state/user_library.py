@@ -18,7 +18,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime.anna_client import AnnaClient, keys_in, put_as_original
 from ray_sched.serialization.numpy_pickles import for_numpy_1
-from ray_sched.serialization.values import PROTOCOL, dumps, loads_stored
+from ray_sched.serialization.values import PROTOCOL, dumps_for_all, loads_stored
 from ray_sched.wire.codec import check_name
 from ray_sched.wire.ports import Layout, tcp
 
@@ -86,7 +86,7 @@ class UserLibrary:
         return self._put(check_name("a store key", ref if key is _NOT_GIVEN else key), value)
 
     def _put(self, key: str, value: Any) -> Any:
-        self._kvs.put_bytes(key, dumps(value))
+        self._kvs.put_bytes(key, dumps_for_all(value))
         return True
 
     def read(self, key: str) -> Any:

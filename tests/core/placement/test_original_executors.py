@@ -7,9 +7,11 @@ from typing import Any
 import pytest
 
 from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_CLASS, OUR_FUNCTION
+from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.owner.dispatch.dispatcher import NO_EXECUTOR_S
 from ray_sched.errors import BadMessageError, NoSuchDagError
 from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb
 from tests.dags import dag
 from tests.world.group import Group
@@ -203,3 +205,43 @@ def test_a_step_fails_at_once_if_its_pin_moves_to_an_original_executor() -> None
     group.finish(first)
     group.later(1)
     assert "pinned on none of ours" in group.error("fails")
+
+
+# --- functions that our executors cannot load ---
+
+
+def cannot_load(group: Group, run: RunRequest) -> list[RunRequest]:
+    outcome = pb.Outcome(kind=pb.Outcome.FAILED, value=failure("it does not load"), cannot_load=True)
+    group.nodes[0].outcomes.end(run, outcome)
+    return group.report(0)
+
+
+def with_old_function() -> Group:
+    group = Group(1)
+    group.dispatcher.traits["old"] = ORIGINAL_FUNCTION
+    group.original(5)
+    [run] = group.call("old", "first", **OF_ORIGINAL_CLIENT)
+    assert cannot_load(group, run) == [] and len(group.effects.to_originals) == 1
+    return group
+
+
+def test_its_calls_wait_for_original_executors_and_delay_no_others() -> None:
+    group = with_old_function()
+    assert group.call("old", "second") == [] and functions(group.call()) == ["f"]
+    group.original(5)
+    assert group.flush() == [] and len(group.effects.to_originals) == 2
+
+
+def test_its_calls_get_the_error_if_no_original_executor_can_run_them() -> None:
+    group = with_old_function()
+    cannot_load(group, *group.call("old", "with a limit", time_limit_ms=500))
+    group.call("old", "waits")
+    group.table.remove(("10.0.0.1", 5))
+    cannot_load(group, *group.flush())
+    assert all("it does not load" in group.error(id) for id in ("with a limit", "waits"))
+
+
+def test_our_executors_try_it_again_after_a_new_registration() -> None:
+    group = with_old_function()
+    group.handler.on_registered("old")
+    assert functions(group.call("old", **OF_ORIGINAL_CLIENT)) == ["old"]

@@ -259,6 +259,8 @@ class Dispatcher:
         queue: CallQueue
         if not route.is_usual:
             queue = self.functions.queue_for(call, kind)
+        elif self._originals.unloadable and self._is_unloadable(call, route):
+            queue = self.functions.queue_for_originals(header.name, kind)
         elif header.is_step or (self._executors.originals and not self._originals.may_run(call, kind, now)):
             queue = self.waiting.lanes[kind].ours
         else:  # without original executors, all clients take turns in one queue
@@ -267,6 +269,21 @@ class Dispatcher:
         if may_refuse and (queue.deepest < 0 or queue in self._no_executor_since):
             self._check_may_wait(header.name, kind, now)
         return queue
+
+    def _is_unloadable(self, call: Call, route: Route) -> bool:
+        originals = self._originals
+        is_known = originals.unloadable.get(call.header.name) == route.codes
+        return is_known and originals.may_stand_in(call, route.kind)
+
+    def leave_to_originals(self, call: Call) -> bool:
+        """Note that our executors cannot load a call's function. Return False if no others can run it."""
+        if call.header.is_dag:
+            return False
+        route = self.routes[call.header.target]
+        if not route.is_usual or not self._originals.may_stand_in(call, route.kind):
+            return False
+        self._originals.unloadable[call.header.name] = route.codes
+        return True
 
     def take_expired(self, now: float) -> Iterator[tuple[Call, RaySchedError]]:
         """Take the calls that have waited too long for an executor. Call this at each heartbeat."""
@@ -472,6 +489,13 @@ class Dispatcher:
         """Send calls of a function with batches or state, unless it is the turn of the `other` call."""
         if (taken := self.functions.take(other, now)) is None:
             return False
+        if not taken.executor.takes_runs:
+            try:
+                self._handing_over.send_call(taken.calls[0], taken.executor, now)
+                self.sent += 1
+            except RaySchedError as error:
+                self._notices.append(Unsendable(taken.calls[0], error))
+            return True
         header = taken.calls[0].header
         route, run_us = self.routes[header.target], self._executors.usual_us(header.name)
         self._send_runs(taken.calls, route, taken.executor, run_us, now, taken.is_batch)

@@ -57,10 +57,13 @@ class HandingOver:
 
     def send_call(self, call: Call, executor: Executor, now: float) -> None:
         """Send the call of a function, which is in no queue. Raises BadMessageError."""
-        header = call.header
-        if call.arguments:
-            check_arguments(executor, header.name, parse(cb.Arguments, call.arguments))
-        message = original_messages.function_call(header, header.key_of(call.id), call.arguments)
+        header, arguments = call.header, call.arguments
+        if arguments:
+            check_arguments(executor, header.name, given := parse(cb.Arguments, arguments))
+            if not header.is_original:
+                original_messages.rename_arrays(given)
+                arguments = given.SerializeToString()
+        message = original_messages.function_call(header, header.key_of(call.id), arguments)
         self._effects.to_originals.append((executor, original_messages.CALL, message))
         self._note(call, [executor], (self._executors.free[executor.kind].sizes,), now)
         self._executors.book(executor)
@@ -80,6 +83,9 @@ class HandingOver:
             return False
         if given or header.is_continued:
             check_dag_arguments(plan, given, header.fields.continuation, picked)
+        if not header.is_original:
+            for each in given.values():
+                original_messages.rename_arrays(each)
         unix_s = call.came_at + self._sessions.unix_offset_s
         self._effects.to_originals += original_messages.schedules(
             plan, header, call.id, given, picked, unix_s
