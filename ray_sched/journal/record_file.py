@@ -39,7 +39,8 @@ class RecordFile:
             os.posix_fallocate(file.fileno(), 0, size)  # otherwise a full disk would end the process later
             self._map = mmap.mmap(file.fileno(), 0)
         self.size = len(self._map)
-        self._end = max((end for _, end, _ in read(self._map)), default=0)
+        # The map's position is always that of the next record, behind the room for its length.
+        self._map.seek(max((end for _, end, _ in read(self._map)), default=0) + LENGTH_BYTES)
 
     def is_removed(self) -> bool:
         """Return whether the next process would miss the file. `replaced_by` makes it again."""
@@ -47,19 +48,17 @@ class RecordFile:
 
     def content(self, start: int = LENGTH_BYTES) -> bytes:
         """Return a copy of the records from this position on, for `read`."""
-        return self._map[start - LENGTH_BYTES : self._end]
+        return self._map[start - LENGTH_BYTES : self._map.tell() - LENGTH_BYTES]
 
     def append(self, record: bytes) -> int | None:
         """Add a record that `marshal` made. Returns its position, or None if there is no room for it."""
-        start = self._end + LENGTH_BYTES
-        end = start + len(record)
+        start = self._map.tell()
         try:
-            self._map[start : end + LENGTH_BYTES] = record + END
-        except IndexError:  # the file ends before
+            self._map.write(record + END)
+        except ValueError:  # the file ends before
             return None
         # The length is written last, so that a killed process leaves only complete records.
-        self._map[self._end : start] = _as_length(end - start)
-        self._end = end
+        self._map[start - LENGTH_BYTES : start] = _as_length(len(record))
         return start
 
     def append_growing(self, record: bytes) -> None:
@@ -101,7 +100,7 @@ class RecordFile:
 
     def clear(self) -> None:
         self._map[:LENGTH_BYTES] = END
-        self._end = 0
+        self._map.seek(LENGTH_BYTES)
 
     def close(self) -> None:
         """Close the file, but keep it. May be called again."""

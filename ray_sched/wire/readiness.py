@@ -181,8 +181,10 @@ class Readiness:
         """Return the sockets to read after `poll`, and whether the waker was woken."""
         ready, self.unread = self.unread, {}
         for fd, _ in polled:
-            if fd in self._by_fd:  # another thread may have removed it since
+            try:
                 ready[self._by_fd[fd]] = None
+            except KeyError:  # another thread has removed it since
+                continue
         if self._waker not in ready:
             return ready, False
         del ready[self._waker]

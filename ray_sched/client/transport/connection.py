@@ -410,7 +410,11 @@ class Connection:
                     self._add_due(due, now)
             state.is_in_callback = True
             while due:
-                self._run_callback(due[0][0], *due[0][1])
+                callback, arguments = due[0]
+                try:
+                    callback(*arguments)
+                except BaseException as error:
+                    self._on_failed_callback(error)
                 due.popleft()
             if not is_nested:  # a callback that waits for a reply gets no results
                 self._deliver_results()

@@ -6,9 +6,10 @@ second, and before anybody reads them.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping
-from typing import Any
+from itertools import chain, repeat
+from operator import attrgetter
 
 from ray_sched.core.calls.call import Target
 from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Sent
@@ -86,8 +87,7 @@ class Books:
 
 def _ends_in(ended: list[Logged]) -> dict[tuple[type, int], int]:
     """Return the number of these calls by the class of their state before the end, and by `Outcome.Kind`."""
-    counts = defaultdict[tuple[type, int], int](int)
-    for entry, _, count in ended:
-        state: Any = entry.state
-        counts[type(entry.before and entry.before.state), state.kind] += count
-    return counts
+    entries, _, counts = zip(*ended, strict=True)
+    states_before = map(getattr, map(attrgetter("before"), entries), repeat("state"), repeat(None))
+    ends = zip(map(type, states_before), map(attrgetter("state.kind"), entries), strict=True)
+    return Counter(chain.from_iterable(map(repeat, ends, counts)))
