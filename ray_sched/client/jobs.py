@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from google.protobuf.message import Message
 
+from ray_sched.blobs.shared_files import LARGE_BYTES
+from ray_sched.client.calls.arguments import parse_given, store_large_values
 from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters, is_django_task
 from ray_sched.client.future import Future
 from ray_sched.client.peers.peer import Feature
@@ -25,7 +27,7 @@ from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2 as pb
 from ray_sched.wire import message_types, ports
-from ray_sched.wire.calls_pb2 import Cancellation
+from ray_sched.wire.calls_pb2 import CallHeader, Cancellation
 from ray_sched.wire.codec import check_name, parse
 from ray_sched.wire.sizes import MAX_NAME_BYTES
 
@@ -322,9 +324,26 @@ class Jobs(StoredValues):
             function = self._function_of_task(function, args, keywords)
         header, schedule.arguments = self._remote(function).for_schedule(self, args, keywords)
         self.warn_unless_durable(stacklevel=3)
+        shared = self._share_large_arguments(header, schedule)
         schedule.header, schedule.program = header.SerializeToString(), self.calls.program_of_jobs()
         self.calls.needs.send(schedule.program, header.name)
         requests.schedule(schedule)
+        del shared  # from now on, the store keeps these values for the schedule
+
+    def _share_large_arguments(self, header: CallHeader, schedule: pb.Schedule) -> builtins.list[object]:
+        """Move a schedule's large arguments to shared values, which take no memory. Raises KvsError."""
+        shared: builtins.list[object] = []
+        if len(schedule.arguments) < LARGE_BYTES or not (self.peer.is_durable and self.peer.takes_parts):
+            return shared
+
+        def put(content: bytes) -> str:
+            shared.append(value := self._shared.add(content))
+            return value.key
+
+        given = parse_given(header.SerializeToString(), schedule.arguments)
+        store_large_values(given, LARGE_BYTES, put)
+        schedule.arguments, header.has_files = given.SerializeToString(), bool(shared)
+        return shared
 
     def _function_of_task(self, task: Any, args: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
         backend = task.get_backend()

@@ -12,11 +12,13 @@ import json
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from starlette.responses import Response
 from starlette.types import Receive
 
+from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.declared_options import DeclaredOptions
 from ray_sched.client.calls.owner import Calls
 from ray_sched.client.future import Future
@@ -126,9 +128,9 @@ class HttpCalls:
         keys = Keys.of_group(config.security.curve)
         self._connection = Connection(config.address, config.host, keys)
         self._kvs = KvsClient.of_group(config)
-        contact = Contact(
-            self._connection, self._kvs, own_peer(), open_ip=config.host if keys is None else ""
-        )
+        peer = own_peer(is_durable=bool(config.kvs.path))
+        peer.takes_stored_arguments = peer.is_durable  # original executors cannot read HTTP arguments anyway
+        contact = Contact(self._connection, self._kvs, peer, open_ip=config.host if keys is None else "")
         self._calls = Calls(contact, is_for_server=True)
         self._declared = DeclaredOptions(self._kvs, config.kvs_host)
         self._signatures = WatchedValues(self._kvs, config.kvs_host, signature_in)
@@ -191,7 +193,7 @@ class HttpCalls:
 
     async def _respond_when_kept(self, call: Call, timeout_s: float | None, options: Options) -> Response:
         """Wait for a call that outlives its request."""
-        future = self._send(call, options)
+        future = await self._send_kept(call, options)
         ended, function = end_of(future), _function_of(call)
 
         async def wait() -> None:
@@ -208,7 +210,7 @@ class HttpCalls:
 
     async def start(self, call: Call, options: Options = DEFAULTS) -> str:
         """Make a job, and return its id when it is on disk. Raises ProblemError."""
-        future = self._send(call, options.of_job, wants_result=False)
+        future = await self._send_kept(call, options.of_job, wants_result=False)
         await is_set(end_of(future), None)
         try:
             return future.raw(0).decode()
@@ -283,6 +285,11 @@ class HttpCalls:
         if future.large is None:
             return parse(cb.Value, future.raw(0))
         return parse(cb.Value, self._calls.large_results.take_value(future.id, future.large))
+
+    async def _send_kept(self, call: Call, options: Options, *, wants_result: bool = True) -> Future[Any]:
+        """Send a call that outlives its request. A job's large arguments go to the store first."""
+        send = partial(self._send, call, options, wants_result=wants_result)
+        return await _in_thread(send) if options.detached and call.ByteSize() >= LARGE_BYTES else send()
 
     def _send(
         self, call: Call, options: Options, *, items: Items | None = None, wants_result: bool = True

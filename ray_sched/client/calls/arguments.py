@@ -8,10 +8,10 @@ share a pickle: see `aliases.py`.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Literal
 
-from ray_sched.blobs import own_files
+from ray_sched.blobs import own_files, shared_files
 from ray_sched.blobs.own_files import OwnFile, Sharing
 from ray_sched.client.calls.aliases import aliases_in
 from ray_sched.client.future import Future
@@ -171,6 +171,21 @@ def without_files(header: Header, arguments: bytes) -> bytes:
             if value.shared:
                 _pickle_again(each.values, place, by_name=False)
     return given.SerializeToString()
+
+
+def store_large_values(given: Given, least_bytes: int, put: Callable[[bytes], str]) -> None:
+    """Replace each large value in a message by its store key. `put` stores content, and returns the key."""
+    for arguments in arguments_in(given).values():
+        for place, value in enumerate(arguments.values):
+            if len(body := value.joint or value.body) < least_bytes:
+                continue
+            value.blob.key = put(shared_files.joined([memoryview(body)]))
+            value.shared = value.blob.key.rpartition("/")[2]
+            if value.joint:  # one pickle has them all
+                value.type = cb.DEFAULT
+            value.body = value.joint = b""
+            for offset in value.joined:
+                arguments.values[place + offset].body = b""
 
 
 def put_nested_results(arguments: cb.Arguments, by_name: bool) -> None:

@@ -37,6 +37,8 @@ class OpenCall:
     """Send the call again while the scheduler's queue is full."""
     wants_result = True
     """If False, the future ends when the call is accepted: see `Sender._hand_over`."""
+    blocks_caller = False
+    """Whether its caller waits for its acceptance, even in an event loop."""
     has_files = False
     """Whether `arguments` name files of this program."""
     large: SentArguments | None = None

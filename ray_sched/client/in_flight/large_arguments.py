@@ -6,6 +6,9 @@
 | the store | otherwise; when the scheduler says so; at `close` |
 | the message | they are not very large, the store does not take them, or this thread must not wait for it |
 
+A job from a thread that must not wait is sent at once, so that it keeps its place among the calls. Its
+arguments move from the message to the store afterwards.
+
 `OpenCall.arguments` stay as they were made. Only what is sent names the store.
 
 In the store, a file of one call belongs to that call, and the scheduler frees it. A file that several calls
@@ -24,11 +27,11 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
-from ray_sched.blobs import own_files, shared_files
+from ray_sched.blobs import own_files
 from ray_sched.blobs.own_files import IN_PARTS, STORED_BYTES, OwnFile
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.argument_files import ArgumentFiles
-from ray_sched.client.calls.arguments import Given, arguments_in, without_files
+from ray_sched.client.calls.arguments import Given, arguments_in, store_large_values, without_files
 from ray_sched.client.calls.open_call import OpenCall, SentArguments
 from ray_sched.client.in_flight.channel import MAX_NAMES, Channel
 from ray_sched.client.peers.peer import Peer
@@ -49,6 +52,8 @@ LATEST_S: Final = 10.0
 """How long the files of the latest call outlive it, so that the next call need not send them again."""
 AVOID_S: Final = 30.0
 """After a failed upload, arguments stay in messages for this time. Otherwise each call may wait in vain."""
+STORE_LATER_S: Final = 0.05
+"""The pause before the arguments of a job move from its message to the store. A short job ends sooner."""
 
 
 class LargeArguments:
@@ -81,7 +86,8 @@ class LargeArguments:
     def prepare(self, call: OpenCall) -> None:
         """Choose the place for the arguments of a call that is sent next."""
         # A job may wait for long. In the store, its arguments take no memory meanwhile.
-        stored_bytes = LARGE_BYTES if call.options.detached and self._peer.is_durable else STORED_BYTES
+        is_on_disk = call.options.detached and self._peer.is_durable
+        stored_bytes = LARGE_BYTES if is_on_disk else STORED_BYTES
         if not call.has_files and len(call.arguments) < stored_bytes:
             call.large = None
             return
@@ -95,11 +101,31 @@ class LargeArguments:
             return
         # Without `kvs.path`, a job's row outlives a process of the store, and the store's values do not.
         may_store = self._peer.is_durable or not call.options.detached
+        may_wait = self._may_wait(even_in_loop=call.blocks_caller)
         with contextlib.suppress(OSError):  # the files are gone, which the call's executor will report
-            self._move(large, to_store=may_store and self._may_wait())
+            self._move(large, to_store=may_store and may_wait)
         large.needs_program = large.is_in_files
-        if large.keys:
+        stores_later = is_on_disk and not may_wait and self._peer.takes_stored_arguments
+        if large.keys or stores_later:
             call.change_header(has_files=True)
+        if stores_later:
+            large.header = call.header
+            self._connection.call_later(STORE_LATER_S, partial(self._store_when_accepted, call, large))
+
+    def _store_when_accepted(self, call: OpenCall, large: SentArguments) -> None:
+        if call.large is not large or call.future.has_ended() or call.joined:
+            return
+        if call.is_accepted:
+            self._in_thread(partial(self._store_accepted, call, large))
+        else:
+            self._connection.call_later(STORE_LATER_S, partial(self._store_when_accepted, call, large))
+
+    def _store_accepted(self, call: OpenCall, large: SentArguments) -> None:
+        """Move the arguments of a job from its message to the store. After an error they stay there."""
+        with self._moving, contextlib.suppress(RaySchedError):
+            self._move(large, to_store=self._may_wait() and not call.future.has_ended())
+            if large.keys:
+                self._channel.batches.replace_arguments(large, lambda refusal: None)
 
     def _keep_latest(self, files: list[OwnFile]) -> None:
         self._latest, self._latest_until = files, time.monotonic() + LATEST_S
@@ -170,9 +196,9 @@ class LargeArguments:
         finally:
             self._moving.release()
 
-    def _may_wait(self) -> bool:
+    def _may_wait(self, *, even_in_loop: bool = False) -> bool:
         is_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
-        return not is_callback and asyncio._get_running_loop() is None
+        return not is_callback and (even_in_loop or asyncio._get_running_loop() is None)
 
     def _move(self, large: SentArguments, *, to_store: bool) -> None:
         if to_store and self._peer.takes_stored_arguments and not self._avoids_store:
@@ -190,7 +216,7 @@ class LargeArguments:
         """Write the large values to the store, and return arguments that name them. Raises RaySchedError."""
         given: Given = (cb.DagCall if header_of(large.header).is_dag else cb.Arguments).FromString(large.own)
         for arguments in arguments_in(given).values():
-            for place, value in enumerate(arguments.values):
+            for value in arguments.values:
                 if value.parts:
                     names = {part.file for part in value.parts if part.file}
                     keys = {name: self._put_file(large, name) for name in names}
@@ -199,14 +225,7 @@ class LargeArguments:
                     value.blob.key = IN_PARTS
                 elif value.shared:
                     value.blob.key = self._put_file(large, value.shared)
-                elif len(body := value.joint or value.body) >= large.stored_bytes:
-                    value.blob.key = self._put(large, shared_files.joined([memoryview(body)]))
-                    value.shared = value.blob.key.removeprefix(GIVEN)
-                    if value.joint:  # one pickle has them all
-                        value.type = cb.DEFAULT
-                    value.body = value.joint = b""
-                    for offset in value.joined:
-                        arguments.values[place + offset].body = b""
+        store_large_values(given, large.stored_bytes, partial(self._put, large))
         return given.SerializeToString() if large.keys or large.has_files else large.own
 
     def _put_file(self, large: SentArguments, name: str) -> str:

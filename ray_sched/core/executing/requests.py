@@ -106,6 +106,8 @@ class RunRequest:
     """In a chain: the opened files of the arguments, by name."""
     inputs: Mapping[str, Callable[[], Any]] = MappingProxyType({})
     """In a chain: the opened results of other calls, by id."""
+    stored_json: Mapping[str, bytes] = MappingProxyType({})
+    """For an HTTP call: the JSON of the arguments that came from the store, by name."""
     _dag_call: cb.DagCall | None = None
 
     def __init__(

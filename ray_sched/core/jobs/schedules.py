@@ -20,6 +20,7 @@ from ray_sched.core.calls.programs import ID_LENGTH, detached, is_program
 from ray_sched.core.jobs.cron import Cron
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.rows import ScheduleRow
+from ray_sched.core.owner.given import given_in
 from ray_sched.core.owner.option_checks import check_options, limits_in
 from ray_sched.core.owner.release_options import with_release
 from ray_sched.errors import BadMessageError, QueueFullError
@@ -59,7 +60,8 @@ class Schedules:
         options = header.options
         if not name or not header.name:
             raise BadMessageError("a schedule needs a name and a function")
-        if options.key or options.delay_s or options.at_unix_s or header.has_files or header.stream:
+        has_files = header.has_files and not _are_shared_values(message)
+        if options.key or options.delay_s or options.at_unix_s or has_files or header.stream:
             raise BadMessageError(
                 "the jobs of a schedule can have no idempotency key, delay, stream or files"
             )
@@ -117,6 +119,12 @@ class Schedules:
 def listed(row: ScheduleRow) -> jobs_pb2.Schedule:
     fields = row._replace(header=b"", arguments=b"")._asdict()
     return jobs_pb2.Schedule(**fields, function=header_of(row.header).name)
+
+
+def _are_shared_values(message: jobs_pb2.Schedule) -> bool:
+    """Return whether a schedule's large arguments belong neither to its program's files nor to one job."""
+    given = given_in(header_of(message.header), message.arguments)
+    return given is not None and not given.in_program and not given.keys
 
 
 def _time_of(job_id: str) -> float:

@@ -221,7 +221,10 @@ class ArgumentReader:
             content = request.files.pop(_name_of(value), None)
         content = content or self._content(value, request)
         if value.type != cb.DEFAULT:  # only a pickle is read in place
-            return from_value(cb.Value(type=value.type, body=bytes(content.parts[0])))
+            body = bytes(content.parts[0])
+            if value.type == cb.JSON:
+                request.stored_json = {**request.stored_json, value.shared: body}
+            return from_value(cb.Value(type=value.type, body=body))
         argument = content.load()
         if not value.parts:  # a call often reads only a little of what many share
             content.map_ahead()

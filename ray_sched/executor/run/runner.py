@@ -223,7 +223,8 @@ class Runner:
             request.types = self._functions.types_of(name, is_of_dag, partial(self._untimed, running))
             if request.types is not None:
                 with self._unlocked:
-                    prepared[place] = request.types.arguments(prepared[place], request.arguments().values)
+                    values = request.arguments().values
+                    prepared[place] = request.types.arguments(prepared[place], values, request.stored_json)
 
     @contextmanager
     def _untimed(self, running: RunningFunction) -> Iterator[None]:

@@ -31,6 +31,7 @@ logger = logging.getLogger(__name__)
 _FROM_HTTP: Final = (cb.JSON, cb.BYTES, cb.FORM)
 _MAX_WRONG_ARGUMENTS: Final = 20
 _MAX_SHAPES: Final = 100
+_NONE_STORED: Final[Mapping[str, bytes]] = {}
 T = TypeVar("T")
 Shape = tuple[int, tuple[str, ...]]
 """The number of a call's arguments, and the names of the last ones."""
@@ -88,18 +89,27 @@ class FunctionTypes:
         self._returns_items = item is not EMPTY
         self._places: dict[Shape, list[tuple[int, str, inspect.Parameter, ArgumentType]]] = {}
 
-    def arguments(self, prepared: Prepared, values: Sequence[cb.Value]) -> Prepared:
-        """Return the arguments of a call with their types. `values` are the first ones as they were sent."""
+    def arguments(
+        self, prepared: Prepared, values: Sequence[cb.Value], stored: Mapping[str, bytes] = _NONE_STORED
+    ) -> Prepared:
+        """Return the arguments of a call with their types. `values` are the first ones as they were sent.
+
+        `stored` has the JSON of those that came from the store, by their `Value.shared`.
+        """
         if isinstance(prepared, Failed):
             return prepared
         try:
-            arguments, keywords = self._converted([*prepared[0]], [*prepared[1]], values)
+            arguments, keywords = self._converted([*prepared[0]], [*prepared[1]], values, stored)
             return self._with_defaults(arguments, keywords) if self._has_fields else (arguments, keywords)
         except BaseException as error:
             return Failed(error)
 
     def _converted(
-        self, arguments: list[Any], keywords: list[str], values: Sequence[cb.Value]
+        self,
+        arguments: list[Any],
+        keywords: list[str],
+        values: Sequence[cb.Value],
+        stored: Mapping[str, bytes],
     ) -> tuple[list[Any], list[str]]:
         problems: list[str] = []
         left_empty = []
@@ -111,7 +121,7 @@ class FunctionTypes:
                 continue
             try:
                 if value.type == cb.JSON:
-                    arguments[place] = known.read(name, value.body, given)
+                    arguments[place] = known.read(name, value.body or stored.get(value.shared, b""), given)
                 else:
                     arguments[place] = known.read_fields(name, given if type(given) is list else [given])
             except known.Error as error:
