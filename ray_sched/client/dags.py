@@ -12,15 +12,23 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, Ty
 
 from ray_sched.client import tracing
 from ray_sched.client.calls.arguments import ArgumentDependencies
-from ray_sched.client.functions import bind, header_for_schedule, with_handler
+from ray_sched.client.functions import (
+    RemoteFunction,
+    bind,
+    header_for_schedule,
+    nested_call,
+    plain,
+    with_handler,
+)
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
-from ray_sched.client.request_builders import DagFunction, build_dag_call
+from ray_sched.client.request_builders import DagFunction, build_dag, build_dag_call
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.client.transport.port_probe import unless_down
-from ray_sched.client.uploads.registration import Snapshot
+from ray_sched.client.uploads.registration import Registration, Snapshot
 from ray_sched.code.function_code import build_function
-from ray_sched.core.catalog.registry import EXPIRES_S, GENERATED_MARK, arguments_of
+from ray_sched.code.served import Served
+from ray_sched.core.catalog.registry import EXPIRES_S, GENERATED_MARK, arguments_of, is_private
 from ray_sched.errors import DagExistsError, InvalidDagError, NoSuchDagError, RaySchedError
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.wire import calls_pb2 as pb
@@ -52,6 +60,12 @@ def _links_between(calls: list[tracing.TracedCall], function_of: dict[int, str])
         (function_of[step], function_of[number]) for number, call in enumerate(calls) for step in call.steps
     ]
     return [link for link in dict.fromkeys(ends) if link[0] != link[1]]
+
+
+def _with_setup(function: Any) -> Served | None:
+    """Return the function with `setup` that a Python function is, or that a stored function contains."""
+    served = function if isinstance(function, Served) else getattr(function, "function", None)
+    return served if isinstance(served, Served) and served.setup is not None else None
 
 
 class _Registration:
@@ -100,10 +114,9 @@ class _Registration:
         with self._lock:
             snapshot = Snapshot(self.function)
             calls = tracing.trace(self.function, self.signature)
-            for call in calls:
-                call.function = call.function and call.function.for_dag(self._client)
+            callees = self._replace_functions(calls)
             parts = self._parts_of(calls)
-            self.name = self._register_parts(parts)
+            self.name = self._register_parts(parts, callees)
             self.inputs = parts.inputs
             self._snapshot = snapshot
             self._renew_at = time.monotonic() + RENEW_S
@@ -112,6 +125,29 @@ class _Registration:
                 renewals.by_name[self.name] = self.register
             else:
                 renewals.by_name.pop(self.name, None)  # `register_dag` has added it
+
+    def _replace_functions(self, calls: list[tracing.TracedCall]) -> list[str]:
+        """Give each call the function that the DAG contains for it. Return `Dag.callees`."""
+        client, names = self._client, dict[Served, str]()
+        for call in calls:
+            if (remote := call.function) is None:
+                continue
+            if (served := _with_setup(remote.function)) is None or remote.is_deployed(client):
+                call.function = remote.for_dag(client)
+                continue
+            if served not in names:
+                names[served] = self._callee(remote, served)
+            options = replace(DEFAULTS, executor=remote.executor)
+            nested = nested_call(RemoteFunction(client, names[served], options=options))
+            call.function = RemoteFunction(client, names[served], options=options, function=nested)
+        return sorted(filter(is_private, names.values()))
+
+    def _callee(self, remote: RemoteFunction[..., Any], served: Served) -> str:
+        """Register a function with `setup` for as long as this DAG may call it, and return its name."""
+        name = remote.of_client(self._client).name
+        if self._public_name is None or not is_private(name):
+            return name
+        return Registration(self._client, served, None, plain, is_lasting=True).register()
 
     def _parts_of(self, calls: list[tracing.TracedCall]) -> _Parts:
         parts = _Parts([], {}, [], {})
@@ -156,15 +192,17 @@ class _Registration:
         message.name, message.expires = f"{message.name}{GENERATED_MARK}{digest}", True
         return message
 
-    def _register_parts(self, parts: _Parts) -> str:
+    def _register_parts(self, parts: _Parts, callees: list[str]) -> str:
         """Register the functions and the DAG, and return its name."""
         for message in parts.functions:
             self._client.register_message(message)
         names = [DagFunction(each.name, executor=parts.kinds.get(each.name)) for each in parts.functions]
         content = hashlib.sha256(repr((names, parts.links)).encode()).hexdigest()[:12]
         name = self._public_name or f"{self.title}{GENERATED_MARK}{content}"
+        dag = build_dag(name, names, parts.links)
+        dag.callees.extend(callees)
         try:
-            self._client.register_dag(name, names, parts.links, replace=True, num_replicas=self._num_replicas)
+            self._client.register_dag_message(dag, replace=True, num_replicas=self._num_replicas)
         except DagExistsError:  # an original scheduler replaces no DAG
             if self._public_name is not None:
                 raise

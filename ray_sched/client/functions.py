@@ -24,6 +24,7 @@ from ray_sched.code.captured import HasFunction, is_code, is_imported
 from ray_sched.code.function_code import is_async, is_generator
 from ray_sched.errors import BadMessageError, InvalidDagError, RaySchedError
 from ray_sched.pickling import by_value
+from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization import own_modules
 from ray_sched.serialization.lazy_annotations import read_signature
@@ -68,6 +69,19 @@ def unless_deployed(name_and_copy: tuple[str, Callable[..., Any]]) -> Callable[.
         return function(*args, **keywords) if deployed is None else deployed(library, *args, **keywords)
 
     return by_value(ray_sched_copy, unless_deployed, name_and_copy)
+
+
+def nested_call(remote: RemoteFunction[..., Any]) -> Callable[..., Any]:
+    """Return what a DAG contains of a function with `setup`: a call of it, which its release runs."""
+
+    def ray_sched_nested(library: object, /, *args: Any, **keywords: Any) -> Any:
+        caller, call = nesting.current(), remote
+        if caller is not None and caller.requests:  # stopping this executor would not stop the function
+            of_dag = caller.requests[0].header.options
+            call = remote.options(time_limit_s=of_dag.time_limit_ms / 1000 or None, priority=of_dag.priority)
+        return call(*args, **keywords).result()
+
+    return by_value(ray_sched_nested, nested_call, remote)
 
 
 def applying(callables: Iterable[Any]) -> Callable[..., Any]:

@@ -278,8 +278,16 @@ class Session:
             assert client.call_dag("pipeline", {"increase": [1]}).result() == 4
             ```
         """
-        links = [*connections]
-        dag = build_dag(name, functions, links, colocated)
+        dag = build_dag(name, functions, connections, colocated)
+        self.register_dag_message(
+            dag, timeout_s=timeout_s, wait_s=wait_s, replace=replace, num_replicas=num_replicas
+        )
+
+    def register_dag_message(
+        self, dag: cb.Dag, *, timeout_s: float = 60.0, wait_s: float = 0.0, replace: bool, num_replicas: int
+    ) -> None:
+        """Create a DAG from its message, as `register_dag` does. Not for users."""
+        name = dag.name
         if any(function.kind for function in dag.functions):
             self.peer.require(Feature.KINDS, f"DAG {name!r}", InvalidDagError)
         dag.replace, dag.num_replicas = replace, check_replicas(name, num_replicas)
@@ -292,9 +300,8 @@ class Session:
             try:
                 self._request(ports.DAG_CREATE, raw, f"register DAG {name!r}", timeout_s, InvalidDagError)
                 again = partial(
-                    self.register_dag, name, functions, links, colocated=dag.colocated, wait_s=wait_s,
-                    replace=replace, num_replicas=num_replicas,
-                )  # fmt: skip
+                    self.register_dag_message, dag, wait_s=wait_s, replace=replace, num_replicas=num_replicas
+                )
                 names = [function.name for function in dag.functions]
                 self.calls.renewals.by_name[name] = partial(self._renew_dag, name, names, again)
                 return

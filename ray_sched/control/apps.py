@@ -190,7 +190,7 @@ class Apps:
         supply = self._policy.get("run_releases", wanted, timeout_s=self._config.constants.answer_timeout_s)
         self._told = wanted
         if supply is not None:
-            self._setups.advance(supply)
+            self._setups.advance(supply, self._catalog.lasting_callees())
         with self._lock:
             if supply is None or self._table is not asked_for:
                 return

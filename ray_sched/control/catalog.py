@@ -47,6 +47,7 @@ from ray_sched.core.catalog.registry import (
     Registry,
     check_new_name,
     is_private,
+    private_functions_of,
 )
 from ray_sched.core.catalog.unnamed_dags import UnnamedDags
 from ray_sched.core.catalog.updates import Publisher, Update
@@ -497,8 +498,7 @@ class Catalog:
             with self._lock:  # also one that was never created
                 self._unnamed.forget(name)
         if now >= self._renew_at:
-            functions = {function.name for dag, _ in dags.values() for function in dag.functions}
-            self._store.renew([name for name in functions if GENERATED_MARK in name])
+            self._store.renew(private_functions_of(dag for dag, _ in dags.values()))
             self._renew_at = now + EXPIRES_S / 4
 
     # --- updates to the Ingress ---
@@ -575,6 +575,10 @@ class Catalog:
     def dags(self) -> dict[str, cb.Dag]:
         with self._lock:
             return dict(sorted(self._registry.dags().items()))
+
+    def lasting_callees(self) -> set[str]:
+        with self._lock:
+            return self._registry.lasting_callees()
 
     def why(self, name: str) -> ActorTrace:
         with self._lock:

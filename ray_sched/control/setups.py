@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
 from ray_sched.cluster import local_mode, names
@@ -132,8 +132,8 @@ class Setups:
         starting = [supply.get(each.starting) for each in self._table.versions.values() if each.starting]
         return any(each is None or not (each.ready or each.error) for each in starting)
 
-    def advance(self, supply: Mapping[str, ReleaseSupply]) -> None:
-        """Switch to the versions that are loaded, and end unused ones."""
+    def advance(self, supply: Mapping[str, ReleaseSupply], in_dags: Container[str] = ()) -> None:
+        """Switch to the versions that are loaded, and end unused ones. The functions `in_dags` are in use."""
         if self.is_empty:
             return
         ended, idle_s = self._ended_programs(), dict[str, float]()
@@ -142,7 +142,7 @@ class Setups:
                 release, found = kinds.parts_of(version)[0], supply[version]
                 table.switch(version, [DeployedFunction.FromString(each).name for each in found.functions])
                 idle_s[release] = min(found.idle_s, idle_s.get(release, found.idle_s))
-            table.end_unused(idle_s, ended)
+            table.end_unused(idle_s, ended, in_dags)
             for release, function in table.forget_ended(idle_s):
                 self._kvs.remove(key_of_code(self._key, release, function))
 

@@ -21,6 +21,7 @@ import ray_sched
 from ray_sched.cli import group_status
 from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
+from ray_sched.core.catalog.function_settings import NO_SETTINGS, settings_in
 from ray_sched.errors import BadMessageError
 from tests.system.conftest import CONFIG, HOST
 from tests.waiting import WAIT_S, eventually
@@ -167,15 +168,57 @@ def test_a_module_declares_a_function_with_batches_and_setup(
         f"{MODULE}\nimport ray_sched\n"
         "@ray_sched.function(batch_size=3, batch_wait_s=60, setup=load)\n"
         "def scaled(xs): return [[model[0] * x, len(xs), len(loads)] for x in xs]\n"
+        "@ray_sched.function(batch_size=3, setup=load)\n"
+        "def at_once(xs): return [[model[0] * x, len(xs), len(loads)] for x in xs]\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    scaled = importlib.import_module("declared_model").scaled
+    module = importlib.import_module("declared_model")
+    scaled, at_once = module.scaled, module.at_once
     try:
         assert [*own.map(scaled, [1, 2, 3])] == [[1, 3, 1], [2, 3, 1], [3, 3, 1]]
-        assert own.dag(lambda x: scaled(xs=x))(4).result()[:2] == [4, 1]
+        assert own.dag(lambda x: at_once(xs=x))(4).result() == [4, 1, 1]
     finally:
         del sys.modules["declared_model"]
         own.function(abs, name="declared_model.scaled")
+        own.function(abs, name="declared_model.at_once")
+
+
+def test_a_dag_calls_a_function_with_setup_in_its_release(group: Group, own: Client) -> None:
+    def load() -> None:
+        os.environ["LOADS_OF_MODEL"] = os.environ.get("LOADS_OF_MODEL", "") + "1"
+
+    def state(pause_s: float = 0) -> tuple[int, str | None]:
+        time.sleep(pause_s)
+        return os.getpid(), os.environ.get("LOADS_OF_MODEL")
+
+    model, ordinary = own.function(state, setup=load), own.function(state)
+    first, second, other = own.dag(lambda: (model(), model(pause_s=0), ordinary()))().result(WAIT_S)
+    assert first == second == model().result(WAIT_S) and first[1] == "1"
+    assert other[0] != first[0] and other[1] is None
+    pinned = [name for each in group_status.of_group(group)["executors"] for name in each["functions"]]
+    assert pinned and all(settings_in(name) == NO_SETTINGS for name in pinned)
+
+
+@pytest.mark.slow
+def test_a_dag_with_a_name_keeps_the_release_of_its_function_and_passes_on_its_time_limit(
+    group: Group, client: Client, own: Client
+) -> None:
+    def in_dag(pause_s: float) -> int:
+        time.sleep(pause_s)
+        return os.getpid()
+
+    model, other = own.function(in_dag, setup=dict), own.function(lambda: 1, setup=list)
+    own.dag(lambda seconds: model(pause_s=seconds), name="with setup")
+    try:
+        pid = client.call_dag("with setup", [0]).result(WAIT_S)
+        assert other().result(WAIT_S) == 1
+        own.close()
+        eventually(lambda: not replicas(group, "lambda"), "the program's other release ends")
+        assert client.call_dag("with setup", [0]).result(WAIT_S) == pid
+        assert client.call_dag("with setup", [3600], time_limit_s=1).exception(WAIT_S) is not None
+        assert client.call_dag("with setup", [0], retries=1).result(WAIT_S) != pid
+    finally:
+        client.delete_dag("with setup")
 
 
 def test_an_error_in_setup_is_the_error_of_its_calls(own: Client) -> None:

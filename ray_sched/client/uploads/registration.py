@@ -75,10 +75,13 @@ class Registration:
         wrap: Wrap,
         captured: Captured | None = None,
         kind: str = "",
+        *,
+        is_lasting: bool = False,
     ) -> None:
         """`wrap` makes the function that executors run. `kind` is the kind of executor for other programs.
 
-        For `captured` see `Snapshot`.
+        For `captured` see `Snapshot`. With `is_lasting`, a private function needs nothing else that expires,
+        so the group can keep it after the program's end.
         """
         check_callable(function, public_name or qualified_name(function))
         self._settings = function.settings if isinstance(function, Served) else NO_SETTINGS
@@ -89,6 +92,7 @@ class Registration:
         self._public_name = public_name
         self._wrap = wrap
         self._kind = kind
+        self._is_lasting = is_lasting
         self._captured = captured
         self._name = ""
         self._recursive_name = ""
@@ -176,16 +180,17 @@ class Registration:
     def _build(self, title: str) -> cb.Function:
         snapshot = Snapshot(self.function, self._captured)
         is_private = self._public_name is None
-        may_split = is_private and self._client.peer.splits_code
+        is_brief = is_private and not self._is_lasting
+        may_split = is_brief and self._client.peer.splits_code
         large: list[Piece] | None = [] if may_split else None
         self._is_pickling, self._building = True, snapshot
         try:
             message = build_function(
-                self._wrap(self.function), title, snapshot.captured, expires=is_private, large=large
+                self._wrap(self.function), title, snapshot.captured, expires=is_brief, large=large
             )
         finally:
             self._is_pickling, self._building = False, None
-        message.kind, self._large = self._kind, large or []
+        message.kind, message.expires, self._large = self._kind, is_private, large or []
         message.batch_size, message.batch_wait_s, message.replicas = self._settings[:3]
         body = message.body
         is_small = may_split and len(body) < BATCH_BYTES and not large

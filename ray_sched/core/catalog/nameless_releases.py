@@ -7,7 +7,8 @@
    loaded it, and the old version serves meanwhile. Only the programs that have registered the function since
    then wait for the new version.
 4. A private function has a release from its first call on. It loses the release when its calls have ended,
-   if its program has ended or has defined the function anew.
+   if its program has ended or has defined the function anew. It keeps the release while a DAG with a
+   public name calls it.
 5. A release ends when it gets the calls of no function. It stays in the table until its executors have left.
 
 The table is one value in the store, so a switch is one write.
@@ -164,9 +165,11 @@ class NamelessReleases:
             if self.versions.get(name, FunctionVersions()).starting == version:
                 self.versions[name] = FunctionVersions(version)
 
-    def end_unused(self, idle_s: Mapping[str, float], ended: Container[str]) -> None:
+    def end_unused(
+        self, idle_s: Mapping[str, float], ended: Container[str], in_dags: Container[str] = ()
+    ) -> None:
         """Apply rule 4. `idle_s` has the time since each release had calls, and `ended` has programs."""
-        private = [name for name in self.versions if is_private(name)]
+        private = [name for name in self.versions if is_private(name) and name not in in_dags]
         latest = {_family(name): name for name in private}
         for name in private:
             unused_s = idle_s.get(kinds.parts_of(self.versions[name].serving)[0], 0.0)

@@ -11,7 +11,7 @@ which pins their functions. An own DAG with a generated name has 0 replicas afte
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from ray_sched.core.catalog.dag_plans import LIMITS, Limits, validate_dag
@@ -47,6 +47,12 @@ def kinds_in(stored: bytes | None) -> dict[str, str]:
 def is_private(function: str) -> bool:
     """Return whether a function has no public name, so that its callers have its modules."""
     return GENERATED_MARK in function
+
+
+def private_functions_of(dags: Iterable[cb.Dag]) -> list[str]:
+    """Return the private functions that DAGs contain or call. They must not expire before the DAGs."""
+    names = {name for dag in dags for name in (*dag.callees, *(each.name for each in dag.functions))}
+    return sorted(filter(is_private, names))
 
 
 def arguments_of(dag: str) -> str:
@@ -98,6 +104,10 @@ class Registry:
         return sorted(
             name for name, dag in self._dags.items() if any(each.name == function for each in dag.functions)
         )
+
+    def lasting_callees(self) -> set[str]:
+        """Return the private functions that the DAGs with public names call."""
+        return {callee for name, dag in self._dags.items() if not is_private(name) for callee in dag.callees}
 
     def functions(self, prefix: str = "") -> list[str]:
         return sorted(name for name in self._functions if name.startswith(prefix))

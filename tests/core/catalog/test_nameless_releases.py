@@ -106,6 +106,7 @@ def test_a_private_function_ends_after_its_calls_if_its_program_has_ended_or_rep
         return [*table.versions]
 
     assert table.programs() == {"p", "q"}
+    table.end_unused(dict.fromkeys(table.releases, 1e9), "pq", in_dags=names)
     assert left_after(0, "p", "q") == names
     assert left_after(LINGER_S, "q") == names[:2]
     assert left_after(REPLACED_S) == left_after(1e9) == [names[1]]
