@@ -145,6 +145,7 @@ class Header:
         self.is_delayed = bool(options.delay_s or options.at_unix_s) and not self.is_step
         self.limit, self.lock = ("", "") if self.is_step else (options.limit, options.lock)
         self.is_ruled = bool(self.limit or self.lock)
+        self.is_from_http = fields.as_json
         self.is_original = not (self.reply_to or to.reply_to or fields.as_json or options.ByteSize())
         """True if an original client has made the call."""
         self.is_followed = self.is_kept or self.is_ruled

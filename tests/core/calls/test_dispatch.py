@@ -59,6 +59,14 @@ def test_short_calls_go_in_batches_of_a_millisecond() -> None:
     assert len(group.effects.to_executors) == sent_before + 2, "the last call is sent ahead"
 
 
+def test_no_call_waits_behind_a_large_http_request_of_a_short_function() -> None:
+    group = Group(1)
+    group.table.set_run_time("f", 100)
+    assert ids(group.submit(header(as_json=True), "small", given=bytes(1000))) == ["small"]
+    assert ids(group.submit(header(as_json=True), "large", given=bytes(2 << 20))) == ["large"]
+    assert group.submit(header(as_json=True), "next") == []
+
+
 def test_a_batch_is_shared_by_the_idle_executors() -> None:
     group = Group(4)
     group.table.set_run_time("f", 500)

@@ -61,9 +61,15 @@ PIN_PAUSE_S: Final = 0.25
 """Time after which a DAG call looks again where its functions are pinned."""
 NO_PIN: Final = "it keeps state, and is pinned on none of ours; free an executor, or create its DAG again"
 NEEDS_VALUES: Final = pb.Advice(needs_values=True).SerializeToString()
+SLOW_JSON_BYTES: Final = 1 << 20
+"""No call is sent ahead behind a request of this size. While an executor parses JSON, it cannot return it."""
 _UNKNOWN_US: Final = repeat(LONG_US)
 MAX_RUNS_AT_ONCE: Final = 200
 """The most messages that are sent before the Ingress reads its ports again."""
+
+
+def _size_of(call: Call) -> int:
+    return len(call.arguments)
 
 
 class Dispatcher:
@@ -536,6 +542,8 @@ class Dispatcher:
         self.sent += count
         if executors.limits_calls:
             executors.note_calls([executor] * (count if is_batch else len(route.functions)))
+        if header.is_from_http and (header.has_files or max(map(_size_of, calls)) >= SLOW_JSON_BYTES):
+            run_us = LONG_US
         executors.add_runs(executor, run_us, count, now, is_batch)
         executor.client = calls[0].turn
         self._choice.set_last(header.name, executor)
