@@ -224,7 +224,9 @@ class Apps:
         wanted = {}
         for release in self._table.in_state(SERVING):
             settings = release.settings
-            least = releases.least_executors(release)
+            # Requests are refused while the latest executor has failed, so they cannot ask for the next one.
+            has_failed = bool(self._supply.get(kind_of(release), ReleaseSupply()).error)
+            least = max(releases.least_executors(release), int(has_failed))
             most = settings.max_executors or None
             for starting in self._table.of(release.app, STARTING):
                 most = self._left_to_lender.get(kind_of(starting), most)

@@ -42,7 +42,7 @@ def test_requests_get_the_reason_and_jobs_wait(
     monkeypatch.chdir(tmp_path)
     project = Project(tmp_path, group.host)
     project.write({"scorer.py": MODEL, "weights.txt": "1"})
-    client.deploy("scorer", executors=(1, 1), max_calls=1)
+    client.deploy("scorer", executors=(0, 1), max_calls=1)
     eventually(lambda: answer("/healthz?app=scorer") == (200, {"takes_calls": True}))
     assert answer("/healthz?app=other")[0] == 404
     (tmp_path / "weights.txt").unlink()
@@ -59,3 +59,8 @@ def test_requests_get_the_reason_and_jobs_wait(
     eventually(lambda: answer(f"/calls/{job}")[1]["state"] == "done")
     eventually(lambda: answer("/healthz?app=scorer")[0] == 200)
     assert (tmp_path / "calls.txt").read_text() == "first job "
+
+    (tmp_path / "weights.txt").unlink()
+    eventually(lambda: answer("/functions/scored", [""])[0] == 503)
+    project.write({"weights.txt": "1"})
+    eventually(lambda: answer("/healthz?app=scorer")[0] == 200, "it recovers although no call waits")
