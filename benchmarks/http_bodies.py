@@ -107,7 +107,8 @@ def main() -> None:
         client.function(lambda: 0, name="short")
         client.function(typed, name="typed")
         cases = [(name, "size", shape) for name, shape in SHAPES.items()]
-        cases.append(("zeros as list[float]", "typed", SHAPES["a list of zeros"]))
+        cases.append(("zeros as list[float]", "typed", SHAPES["a list of zeros"]._replace(status=422)))
+        cases.append(("floats as list[float]", "typed", SHAPES["a list of floats"]))
         cases.append(("wrong items", "typed", Shape(JSON, b"[[", b'"a",', b"0]]", 422)))
         for name, function, shape in cases:
             print(

@@ -14,6 +14,7 @@ from pydantic import ValidationError
 from pydantic_core import SchemaSerializer, SchemaValidator
 
 from ray_sched.code.core_schemas import argument_schema, has_arrays, parts_of, result_schema
+from ray_sched.serialization.json_bodies import FREE_MEMORY_BYTES, MEMORY_PER_BYTE
 from ray_sched.serialization.values import json_of, plain_of
 
 MAX_PROBLEMS: Final = 20
@@ -21,6 +22,9 @@ _MAX_LISTED: Final = 10_000
 """pydantic lists all errors or none. If there are more than these, only their number is reported."""
 _MAX_PARSED_AGAIN: Final = 250_000
 """pydantic's own parser needs 32 bytes for each value. With more values, it gets the parsed objects."""
+_BYTES_PER_VALUE: Final = 24
+"""What a value takes in the parsed list, in the checked one, and in pydantic's buffer between them."""
+_BYTES_PER_FLOAT: Final = 32
 _WITH_FIELDS: Final = ("model", "dataclass")
 
 
@@ -86,6 +90,15 @@ class ArgumentType(_JsonType):
         with _without_own_validators(schema):
             super().__init__(schema)
         self._has_arrays = has_arrays(schema)
+        has_floats = any(each.get("type") == "float" for each in parts_of(schema))
+        self._bytes_per_value = _BYTES_PER_VALUE + _BYTES_PER_FLOAT * has_floats
+
+    def fits(self, body: bytes, parsed: Any) -> bool:
+        """Return whether the converted value stays within the memory that a JSON body may take."""
+        allowed = FREE_MEMORY_BYTES + MEMORY_PER_BYTE * len(body)
+        if self._has_arrays or isinstance(parsed, str) or len(body) * self._bytes_per_value <= allowed:
+            return True
+        return body.count(b",") * self._bytes_per_value <= allowed
 
     def read_fields(self, name: str, fields: Sequence[str | bytes]) -> Any:
         """Return the value of a form's fields or files that have one name. Raises WrongTypeError.

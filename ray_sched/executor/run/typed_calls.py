@@ -32,6 +32,7 @@ _FROM_HTTP: Final = (cb.JSON, cb.BYTES, cb.FORM)
 _MAX_WRONG_ARGUMENTS: Final = 20
 _MAX_SHAPES: Final = 100
 _NONE_STORED: Final[Mapping[str, bytes]] = {}
+_TOO_MANY: Final = "so many short values need too much memory as objects: take an array, or send a file"
 T = TypeVar("T")
 Shape = tuple[int, tuple[str, ...]]
 """The number of a call's arguments, and the names of the last ones."""
@@ -119,9 +120,12 @@ class FunctionTypes:
             value, given = values[place], arguments[place]
             if given is None and _default_of(parameter) is None:  # as in `limit: int = None`
                 continue
+            body = value.body or stored.get(value.shared, b"")
+            if value.type == cb.JSON and not known.fits(body, given):
+                raise BadArgumentsError(f"{name}: {_TOO_MANY}")
             try:
                 if value.type == cb.JSON:
-                    arguments[place] = known.read(name, value.body or stored.get(value.shared, b""), given)
+                    arguments[place] = known.read(name, body, given)
                 else:
                     arguments[place] = known.read_fields(name, given if type(given) is list else [given])
             except known.Error as error:

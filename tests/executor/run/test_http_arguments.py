@@ -15,6 +15,7 @@ import pytest
 from numpy.typing import ArrayLike, NDArray
 from pydantic import Field
 
+from ray_sched.code import json_types
 from ray_sched.code.json_types import WrongTypeError, argument_type
 from ray_sched.code.served import with_settings
 from ray_sched.serialization.values import from_value
@@ -245,3 +246,15 @@ def test_a_generator_has_the_same_items_in_a_stream_and_in_a_list(http: Http) ->
         assert http.answer(run)[0] == 200
         sent = [cb.Value.FromString(each.item) for each in http.bench.ingress.progress[run] if each.item]
         assert [*map(from_value, sent)] == [b"\xff", b"text", None]
+
+
+def test_values_are_counted_before_they_are_converted(http: Http, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_types, "FREE_MEMORY_BYTES", 10_000)
+
+    def status_of(annotation: Any, item: bytes, count: int) -> int:
+        arguments = call("f", b"[[%s]]" % b",".join([item] * count), "application/json").arguments
+        return http.answer(http.send(http.register(shown(annotation)), arguments))[0]
+
+    assert status_of(list[float], b"0", 5000) == status_of(list[int], b"0", 5000) == 422
+    assert status_of(list[float], b"0", 100) == status_of(list[float], b"0.123456", 5000) == 200
+    assert status_of(list[int], b"255", 5000) == status_of(np.ndarray, b"0", 5000) == 200
