@@ -18,8 +18,6 @@ from typing import Any
 import psutil
 import pytest
 
-from ray_sched.config import Config
-from ray_sched.journal.runtime_folder import remove_files
 from tests.commands import PATIENCE_S, RAY_SCHED, Up, run
 from tests.programs.conftest import Program
 
@@ -143,7 +141,7 @@ class RunningGroup:
         process.kill()
 
     def kill_all(self) -> None:
-        """Kill the group with its Ray cluster. As after a crash of the machine, only the store is left."""
+        """Kill the group with its Ray cluster. The store and the journals stay."""
         tests = {psutil.Process(), *psutil.Process().children(recursive=True)}
         found = [
             process
@@ -156,7 +154,6 @@ class RunningGroup:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         psutil.wait_procs(found, PATIENCE_S)
-        remove_files(Config().replace(host=self.host))
 
     def http(self, path: str, body: Any = None, token: str = TOKEN) -> Any:
         request = urllib.request.Request(
