@@ -201,6 +201,7 @@ class Components:
         self.functions = Functions(
             self.cache.function, self.library, self.programs, OriginalLibrary(self.library)
         )
+        self.functions.on_stateless = self.reports.set_stateless
         self.queue = ExecutorQueue(
             max_functions=config.functions_per_executor,
             batch_size=executor.batch_size,

@@ -16,8 +16,8 @@ from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Write
 from ray_sched.errors import KvsError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.fallback_error import fallback_errors
-from ray_sched.kvs.lattices import Lattice, MultiCausal, parse_lattice
+from ray_sched.kvs.fallback_error import BELOW_RESULTS, fallback_errors
+from ray_sched.kvs.lattices import LWW, Lattice, MultiCausal, parse_lattice
 from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.observe.logs import RateLimitedWarnings
 
@@ -58,7 +58,7 @@ class ResultWriter:
     def write(self, writes: Iterable[Write], fallbacks: Iterable[tuple[Destination, bytes]]) -> None:
         for write in writes:
             try:
-                self._unsent.append((write, self._lattice(write), True))
+                self._unsent.append((write, self._lattice(write), not write.yields))
             except RaySchedError as error:
                 self._in_loop(partial(self._end, write, str(error)))
         for to, value in fallbacks:
@@ -97,6 +97,8 @@ class ResultWriter:
         self._kvs.close()
 
     def _lattice(self, write: Write) -> Lattice:
+        if write.yields:
+            return LWW(BELOW_RESULTS, write.content)
         if write.lattice_type:
             return parse_lattice(write.lattice_type, write.content)
         if write.writer:

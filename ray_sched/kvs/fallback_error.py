@@ -13,6 +13,8 @@ from ray_sched.kvs.lattices import LWW, Lattice, MultiCausal
 
 LOWEST: Final = 1
 """A timestamp below all others."""
+BELOW_RESULTS: Final = LOWEST + 1
+"""The timestamp of an error with which a call has ended, although its executor may have stored a result."""
 
 
 def fallback_errors(to: Destination, value: bytes) -> dict[str, Lattice]:

@@ -50,7 +50,7 @@ class FailureHandler(_message.Message):
     def __init__(self, function: _Optional[str] = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ...) -> None: ...
 
 class CallHeader(_message.Message):
-    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "keeps_files", "outer_locks", "stay_bytes", "takes_kept_blobs", "has_futures", "can_send_values", "input_ids", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "plain_hashes", "first_hashes", "declared_options", "cleared_options", "chunk_size", "step", "schedule", "note", "request_id")
+    __slots__ = ("name", "is_dag", "options", "function", "consistency", "depth", "continuation", "locations", "caller", "reply_to", "response_address", "result_key", "client_id", "as_json", "stream", "prints", "traceparent", "origin", "has_files", "has_replaced_files", "keeps_files", "outer_locks", "stay_bytes", "takes_kept_blobs", "has_futures", "can_send_values", "input_ids", "fingerprint", "arguments_hash", "repetition", "first_name", "future_places", "hashes", "plain_hashes", "first_hashes", "declared_options", "cleared_options", "chunk_size", "step", "schedule", "note", "request_id", "executor_may_store")
     class OuterLocksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -121,6 +121,7 @@ class CallHeader(_message.Message):
     SCHEDULE_FIELD_NUMBER: _ClassVar[int]
     NOTE_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    EXECUTOR_MAY_STORE_FIELD_NUMBER: _ClassVar[int]
     name: str
     is_dag: bool
     options: CallOptions
@@ -163,7 +164,8 @@ class CallHeader(_message.Message):
     schedule: str
     note: bytes
     request_id: int
-    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., keeps_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., stay_bytes: _Optional[int] = ..., takes_kept_blobs: bool = ..., has_futures: bool = ..., can_send_values: bool = ..., input_ids: _Optional[_Mapping[str, str]] = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., plain_hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., first_hashes: _Optional[_Iterable[_Union[ArgumentHashes, _Mapping]]] = ..., declared_options: _Optional[_Iterable[str]] = ..., cleared_options: _Optional[_Iterable[str]] = ..., chunk_size: _Optional[int] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., note: _Optional[bytes] = ..., request_id: _Optional[int] = ...) -> None: ...
+    executor_may_store: bool
+    def __init__(self, name: _Optional[str] = ..., is_dag: bool = ..., options: _Optional[_Union[CallOptions, _Mapping]] = ..., function: _Optional[bytes] = ..., consistency: _Optional[_Union[_cloudburst_pb2.ConsistencyType, str]] = ..., depth: _Optional[int] = ..., continuation: _Optional[_Union[_cloudburst_pb2.Continuation, _Mapping]] = ..., locations: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., response_address: _Optional[str] = ..., result_key: _Optional[str] = ..., client_id: _Optional[str] = ..., as_json: bool = ..., stream: bool = ..., prints: _Optional[int] = ..., traceparent: _Optional[str] = ..., origin: _Optional[str] = ..., has_files: bool = ..., has_replaced_files: bool = ..., keeps_files: bool = ..., outer_locks: _Optional[_Mapping[str, str]] = ..., stay_bytes: _Optional[int] = ..., takes_kept_blobs: bool = ..., has_futures: bool = ..., can_send_values: bool = ..., input_ids: _Optional[_Mapping[str, str]] = ..., fingerprint: _Optional[str] = ..., arguments_hash: _Optional[bytes] = ..., repetition: _Optional[int] = ..., first_name: _Optional[str] = ..., future_places: _Optional[bytes] = ..., hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., plain_hashes: _Optional[_Mapping[str, ArgumentHashes]] = ..., first_hashes: _Optional[_Iterable[_Union[ArgumentHashes, _Mapping]]] = ..., declared_options: _Optional[_Iterable[str]] = ..., cleared_options: _Optional[_Iterable[str]] = ..., chunk_size: _Optional[int] = ..., step: _Optional[_Union[Step, _Mapping]] = ..., schedule: _Optional[str] = ..., note: _Optional[bytes] = ..., request_id: _Optional[int] = ..., executor_may_store: bool = ...) -> None: ...
 
 class ArgumentHashes(_message.Message):
     __slots__ = ("key", "call", "function", "functions", "labels", "hashes")
@@ -480,7 +482,7 @@ class BlobWrite(_message.Message):
     def __init__(self, blob: _Optional[_Union[_cloudburst_pb2.BlobRef, _Mapping]] = ..., key: _Optional[str] = ..., lattice_type: _Optional[int] = ..., ttl_s: _Optional[int] = ...) -> None: ...
 
 class Outcome(_message.Message):
-    __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored", "cannot_load")
+    __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored", "cannot_load", "is_stored")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         DONE: _ClassVar[Outcome.Kind]
@@ -509,6 +511,7 @@ class Outcome(_message.Message):
     LATTICE_TYPE_FIELD_NUMBER: _ClassVar[int]
     STORED_FIELD_NUMBER: _ClassVar[int]
     CANNOT_LOAD_FIELD_NUMBER: _ClassVar[int]
+    IS_STORED_FIELD_NUMBER: _ClassVar[int]
     run: int
     kind: Outcome.Kind
     value: bytes
@@ -517,7 +520,8 @@ class Outcome(_message.Message):
     lattice_type: int
     stored: bytes
     cannot_load: bool
-    def __init__(self, run: _Optional[int] = ..., kind: _Optional[_Union[Outcome.Kind, str]] = ..., value: _Optional[bytes] = ..., error: _Optional[str] = ..., function: _Optional[str] = ..., lattice_type: _Optional[int] = ..., stored: _Optional[bytes] = ..., cannot_load: bool = ...) -> None: ...
+    is_stored: bool
+    def __init__(self, run: _Optional[int] = ..., kind: _Optional[_Union[Outcome.Kind, str]] = ..., value: _Optional[bytes] = ..., error: _Optional[str] = ..., function: _Optional[str] = ..., lattice_type: _Optional[int] = ..., stored: _Optional[bytes] = ..., cannot_load: bool = ..., is_stored: bool = ...) -> None: ...
 
 class Report(_message.Message):
     __slots__ = ("number", "progress", "runs", "values", "outcomes", "missed")

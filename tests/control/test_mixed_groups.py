@@ -15,6 +15,7 @@ import pytest
 
 import ray_sched
 from ray_sched.cluster import names
+from ray_sched.core.calls.states import SEND
 from ray_sched.serialization.values import dumps
 from tests.control.neighbours import HOST, Neighbours
 from tests.waiting import WAIT_S, eventually
@@ -301,3 +302,30 @@ def test_a_function_of_python_3_6_stays_on_original_executors(neighbours: Neighb
         assert sorted(call.response_key for call in executor.wait_for("call", 3)) == sorted(keys)
         assert original.create_dag("d", ["old"]).success and original.call_dag("d").success
     executor.wait_for("schedule")
+
+
+def test_a_chain_of_original_functions_runs_whole_until_one_keeps_state(neighbours: Neighbours) -> None:
+    for tid in range(2):
+        neighbours.our_executor(tid)
+    ingress, client = neighbours.actors[names.INGRESS], neighbours.client
+    seen: list[int] = []
+
+    def register(name: str, function: Any) -> None:
+        body = m.Value(body=cloudpickle.dumps(function)).SerializeToString()
+        assert original.create_function(name, body).success
+
+    def call() -> tuple[Any, bool]:
+        """Return the result, and whether the chain has run whole."""
+        key = original.call_dag("d").response_id
+        table = ingress._loop.calls.owner.table
+        eventually(lambda: key not in table.calls, "the call has ended")
+        [ended] = [each for each in [*table.forgotten] if each.id == key]
+        return client.get(key), any(each.event == SEND for each in ended.history())
+
+    with LegacyClient(HOST) as original:
+        register("two", lambda library: 2)
+        register("last", lambda library, x: x * x)
+        assert original.create_dag("d", ["two", "last"], [("two", "last")]).success
+        assert [call() for _ in range(3)][1:] == [(4, True)] * 2
+        register("last", lambda library, x: seen.append(x) or len(seen))
+        assert [call() for _ in range(3)] == [(1, False), (2, False), (3, False)]

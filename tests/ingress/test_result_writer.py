@@ -14,6 +14,7 @@ from ray_sched.core.calls.effects import Write
 from ray_sched.errors import BadMessageError, KvsError, TimedOutError
 from ray_sched.ingress.result_writer import MAX_KEYS, MAX_REQUESTS, ResultWriter
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.fallback_error import BELOW_RESULTS
 from ray_sched.kvs.lattices import LWW
 from tests.world.messages import header
 
@@ -91,3 +92,9 @@ def test_an_error_for_a_call_that_may_be_lost_expires_and_replaces_no_result(sto
     store.writer.write(writes, [(Destination("lost", "", "lost", False, "base", False), b"error")])
     requests = [([*lattices], ttl_s, replaces) for lattices, ttl_s, replaces, _ in store.requests]
     assert requests == [(["chosen"], 0, True), (["id"], TTL_S, True), (["lost"], TTL_S, False)]
+
+
+def test_an_error_that_yields_is_older_than_every_result(store: Store) -> None:
+    store.writer.write([Write("id", 0, b"error", True, yields=True)], [])
+    [(lattices, _, replaces, _)] = store.requests
+    assert (lattices, replaces) == ({"id": LWW(BELOW_RESULTS, b"error")}, False)

@@ -61,6 +61,8 @@ class Result:
     lattice_type: int = 0
     stored: bytes = b""
     """What the store gets, if that is not `answer`. It is a lattice if there is a `lattice_type`."""
+    is_written: bool = False
+    """True if the executor has stored the result. This is not in the journal: a second write does no harm."""
 
 
 NO_RESULT: Final = Result(b"")
@@ -148,6 +150,9 @@ class Header:
         self.is_from_http = fields.as_json
         self.is_original = not (self.reply_to or to.reply_to or fields.as_json or options.ByteSize())
         """True if an original client has made the call."""
+        is_at_id = self.is_stored and not (to.key or is_causal or self.is_continued or self.is_step)
+        self.executor_may_store = fields.executor_may_store and self.is_original and is_at_id
+        """True if the result may be in the store before the Ingress knows it. No error may replace it."""
         self.is_followed = self.is_kept or self.is_ruled
         """True if the ledger or the limits must see the call's transitions."""
         self.is_of_map, self.chunk_size = fields.HasField("chunk_size"), fields.chunk_size

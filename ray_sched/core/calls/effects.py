@@ -27,6 +27,8 @@ class Write(NamedTuple):
     """If set, the value is stored as a causal value, with this name in its vector clock."""
     early_answer: bytes | None = None
     """What the caller of an open call gets after this write: see `Results.deliver_sink`."""
+    yields: bool = False
+    """True for an error value that any result at the store key wins over, whichever comes first."""
 
     def ttl_s(self, usual_s: int) -> int:
         """Return for how many seconds the store keeps the value; 0 is for ever."""

@@ -89,6 +89,7 @@ def _header(is_dag: bool, rest: bytes, extra: bytes) -> Header:
     )  # fmt: skip
     if is_dag:
         _set_destination(header, call)
+        header.executor_may_store = not call.reply_to
     else:
         header.result_key, header.function, header.stream = call.response_key, call.function, call.stream
         header.options.kind, header.request_id = call.kind, call.request_id

@@ -12,6 +12,9 @@ where `blobs.py` says.
 The Ingress writes small results itself. A large one is written by its machine (`blobs.py`), and other
 programs are answered after that write. Until then the attempt may still fail.
 
+The executor of a chain stores the result for an original client itself. It may die before it reports that, so
+the error of such a call never replaces a stored value.
+
 A job's result needs no write if its size is at most `IN_ROW_BYTES`. It stays in the job's row, and the
 embedded store reads it there (`kvs/store_file.py`).
 """
@@ -315,6 +318,8 @@ class Results:
 
     def _store(self, call: Call, now: float) -> None:
         header, result = call.header, call.result
+        if result.is_written:
+            return
         if header.is_stored or header.is_kept:
             self._unwritten.discard(call)  # an earlier attempt may have had a large result
             if self._rows_keep_results and _stays_in_row(call):
@@ -409,7 +414,9 @@ def _write_of(call: Call, result: Result) -> Write:
     header = call.header
     key = header.key_of(call.id)
     expires = not header.to.key or key.startswith(ONCE)
-    return Write(key, result.lattice_type, result.stored or result.answer, expires, call, _writer(header))
+    yields = header.executor_may_store and call.has_ended and not call.has_succeeded
+    content = result.stored or result.answer
+    return Write(key, result.lattice_type, content, expires, call, _writer(header), yields=yields)
 
 
 def _writer(header: Header) -> str:

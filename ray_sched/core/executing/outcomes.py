@@ -132,8 +132,11 @@ class Outcomes:
         for scheduler in self.schedulers:
             session = scheduler.session
             yield SESSION, session, scheduler.received, scheduler.address, scheduler.reports.last
-            started = [number for number, each in scheduler.open.copy().items() if each.is_started]
-            yield from ((STARTED, session, number) for number in started)
+            for number, request in scheduler.open.copy().items():
+                if request.saved_result is not None:
+                    yield _result(session, number, request.saved_result)
+                elif request.is_started:
+                    yield STARTED, session, number
             for report, runs in scheduler.reports.unconfirmed:
                 if len(report) <= MAX_SAVED_BYTES:
                     yield REPORTED, session, 0, report
@@ -256,6 +259,12 @@ class Outcomes:
         if following is not None:
             self.start(following)
 
+    def save_result(self, request: RunRequest, value: bytes) -> None:
+        """Keep the result of a run that stays open. It is the outcome if this process ends before the run."""
+        if request.number in request.owner.open:
+            request.saved_result = value
+            self._save(_result(request.owner.session, request.number, value))
+
     def move_on(self, request: RunRequest, value: bytes, block: RunBlock) -> bool:
         """End an item as `succeed` does, and start the next one of the block with the same request.
 
@@ -305,7 +314,8 @@ class Outcomes:
                 block = scheduler.blocks.pop()
                 block.cancelled.update(block.numbers)
             for request in [each for each in scheduler.open.copy().values() if each.is_started]:
-                self.end(request, died)
+                result = request.saved_result
+                self.end(request, died if result is None else pb.Outcome(value=result))
             scheduler.open.clear()
             if scheduler.received:
                 self._miss(scheduler, 0, LAST_NUMBER)

@@ -95,6 +95,8 @@ class RunRequest:
     """For an HTTP call: the `FunctionTypes` of the present function, if it has annotations."""
     logged_error: BaseException | None = None
     """An error of the function for which a framework has logged a record already."""
+    saved_result: bytes | None = None
+    """The result, while it is on its way to the store."""
     is_started = False
     is_cancelled = False
     is_unread = False

@@ -276,6 +276,7 @@ class CallOwner:
 
     def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
         """Process a status of one of our executors. `ExecutorTable` must get it first."""
+        self.dispatcher.routes.learn_stateless(status.functions, status.stateless)
         self._reports.on_status(address, status, now)
         self._pass_on(now)
         if status.blobs or status.kept:  # only now does the table have the blobs of steps that have ended

@@ -228,4 +228,4 @@ def _judged(outcome: pb.Outcome, header: Header) -> pb.Outcome.Kind:
 def _result_in(outcome: pb.Outcome) -> Result:
     if outcome.HasField("stored"):
         return Result(outcome.value, True, outcome.lattice_type, outcome.stored)
-    return Result(outcome.value)
+    return Result(outcome.value, is_written=outcome.is_stored)

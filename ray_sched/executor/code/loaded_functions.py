@@ -30,6 +30,7 @@ from ray_sched.core.catalog.registry import RUN, is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.code.fresh_functions import fresh
 from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms
+from ray_sched.executor.code.stateless import is_stateless
 from ray_sched.executor.run.calling import is_plain, served_of
 from ray_sched.executor.run.typed_calls import FunctionTypes, types_of
 from ray_sched.kvs.lattices import Lattice
@@ -88,6 +89,8 @@ class _Loaded:
     is_usual: bool = False
     is_original: bool = False
     """Whether an original client has registered it."""
+    is_stateless: bool = False
+    """True if it `is_original`, and certainly keeps no state."""
     run: str = ""
     """The run of the program that has sent it; "" if it keeps no state."""
     classes: unpickling.SentClasses = field(default_factory=list)
@@ -131,6 +134,8 @@ class Functions:
         """In a nameless release: returns the store key of a function's code."""
         self.loading_since: float | None = None
         """When the function that is being loaded began to run its own code, on the monotonic clock."""
+        self.on_stateless: Callable[[dict[str, int]], None] = lambda stateless: None
+        """Gets `ThreadStatus.stateless` when that may have changed."""
 
     def names(self) -> list[str]:
         """Return the functions that were loaded from the store."""
@@ -158,7 +163,7 @@ class Functions:
             if self._key_in_release is not None:
                 self._add_to_release(name, loaded)
             elif name in self._pinned:
-                self._pinned[name] = loaded
+                self._set_pinned(name, loaded)
             else:
                 self._keep(name, loaded)
             if loaded.run not in self._used_s:
@@ -272,8 +277,12 @@ class Functions:
         loaded = self._pinned.get(name) or self._others.get(name)
         if loaded is None or not loaded.is_original or not self._is_current(name, loaded):
             loaded = self._load_pinned(name, is_busy)
-        self._pinned[name] = loaded
+        self._set_pinned(name, loaded)
         self._others.pop(name, None)
+
+    def _set_pinned(self, name: str, loaded: _Loaded) -> None:
+        self._pinned[name] = loaded
+        self.on_stateless({name: each.code for name, each in self._pinned.items() if each.is_stateless})
 
     def _load_pinned(self, name: str, is_busy: bool) -> _Loaded:
         body = self._stored(name)
@@ -313,7 +322,7 @@ class Functions:
         Raises as `pin` does.
         """
         if name in self._pinned:
-            self._pinned[name] = self._load_pinned(name, is_busy)
+            self._set_pinned(name, self._load_pinned(name, is_busy))
         elif name in self._others:
             del self._others[name]
 
@@ -363,6 +372,7 @@ class Functions:
             data_bytes=value.data_bytes,
             is_usual=not hasattr(call, "is_async"),
             is_original=is_original,
+            is_stateless=is_original and _keeps_no_state(made),
             run=run,
             classes=classes,
             annotation_names={**value.annotation_names},
@@ -427,6 +437,12 @@ def _value_in(body: bytes) -> cb.Value:
 
 def _is_original(value: cb.Value) -> bool:
     return not value.program and not value.sources
+
+
+def _keeps_no_state(function: Any) -> bool:
+    with suppress(Exception):  # the attributes of its objects may run user code
+        return is_stateless(function)
+    return False
 
 
 def _load_error(name: str, body: bytes, cause: BaseException) -> LoadError:

@@ -2,6 +2,8 @@
 
 No scheduler owns such a call. So it is in a file until its result is stored or sent, and the next process
 answers it with an error. Writes are asynchronous, and are repeated until the store answers.
+
+An original client also gets the result of a chain from here, although an Ingress owns that call.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from typing import Any, Final
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.executing.events import Fail, TriggerArrived
-from ray_sched.core.executing.requests import DagRequest, OriginalRequest, Sink
+from ray_sched.core.executing.requests import DagRequest, OriginalRequest, RunRequest, Sink
 from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, RaySchedError, TimedOutError
 from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.io.reports import Reports
@@ -89,6 +91,28 @@ class OriginalAnswers:
                 outcome = pb.Outcome(value=failure(str(error)))
         self._deliver(request.answer_to, outcome, request.entry, is_temporary)
         return True
+
+    def store_result(self, request: RunRequest, value: bytes) -> None:
+        """Store the result of a chain, and then end its run. If the write fails, the Ingress repeats it."""
+        if len(self._writes) >= MAX_WRITES:
+            self._reports.end(request, value)
+            return
+
+        def on_done(done: Future[None]) -> None:
+            self._reports.end(request, pb.Outcome(value=value, is_stored=done.exception() is None))
+            self._writes.discard(done)
+
+        kvs, key = self._kvs, request.id
+        self._reports.save_result(request, value)
+        try:
+            write = kvs.put_future(
+                key, kvs.last_write(key, value), self._config.kvs.result_ttl_s, replaces=True
+            )
+        except KvsError:
+            self._reports.end(request, value)
+        else:
+            self._writes.add(write)
+            write.add_done_callback(on_done)
 
     def _pass_on(self, request: DagRequest, value: bytes) -> bool:
         """Send a result to the next functions or DAG. Returns False if there are none. Raises

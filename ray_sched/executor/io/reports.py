@@ -50,7 +50,14 @@ DUE_BYTES: Final = MAX_SAVED_BYTES // 2
 WORK_PERIOD_S: Final = 0.2
 """Time between two reports of how far the functions are."""
 _state_of: Final = attrgetter(
-    "functions", "running", "_is_stopped", "wants_receipt", "origin", "is_departing", "is_ending"
+    "functions",
+    "running",
+    "_is_stopped",
+    "wants_receipt",
+    "origin",
+    "is_departing",
+    "is_ending",
+    "_stateless",
 )
 """The attributes that `Reports._serialize_state` reads, and that may change."""
 
@@ -82,6 +89,7 @@ class Reports:
         """Returns how many calls run here or are ready to run."""
         self.functions: tuple[str, ...] = ()
         """The pinned functions."""
+        self._stateless: dict[str, int] = {}
         self.running = True
         self.origin, self.is_departing = "", False
         self.is_ending = False
@@ -137,6 +145,10 @@ class Reports:
         """Send the schedulers what is pinned here, and the load."""
         with self._lock:
             self._send_status(0.0)
+
+    def set_stateless(self, stateless: dict[str, int]) -> None:
+        """Set `ThreadStatus.stateless` for the next status."""
+        self._stateless = stateless
 
     def begin(self, died: pb.Outcome, *, has_ended: bool) -> int:
         """Go on with the sessions of the previous process, and return how many runs have `died` with it.
@@ -214,6 +226,11 @@ class Reports:
                 self.outcomes.succeed(request, outcome)
             else:
                 self.outcomes.end(request, outcome)
+
+    def save_result(self, request: RunRequest, value: bytes) -> None:
+        """Keep a result whose run ends later: see `Outcomes.save_result`."""
+        with self._lock:
+            self.outcomes.save_result(request, value)
 
     def _make_room(self, size: int) -> None:
         """Make a status due for an outcome of this size. Those of a batch may not fit into one message."""
@@ -404,6 +421,7 @@ class Reports:
             is_departing=self.is_departing,
             is_ending=self.is_ending,
             reads_stored_arguments=True,
+            stateless=self._stateless,
         )
         self._load.fill_state(status)
         self._serialized_state = status.SerializeToString()

@@ -124,6 +124,8 @@ class Endings:
             is_done = self._originals.end(
                 request, outcome if isinstance(outcome, pb.Outcome) else pb.Outcome(value=outcome)
             )
+        elif request.header.executor_may_store and isinstance(outcome, bytes):
+            self._originals.store_result(request, outcome)
         else:
             self._reports.end(request, outcome)
         self.log_run(request, run_s, error)

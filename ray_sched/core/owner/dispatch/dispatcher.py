@@ -165,7 +165,8 @@ class Dispatcher:
         """Return whether a new call would not have to wait."""
         if header.is_dag and header.name not in self.plans:
             return True  # it is refused
-        kind, _, _, plan, _ = self.routes[header.target]
+        route = self.routes[header.target]
+        kind, plan = route.kind, route.plan
         if plan is not None and not self._originals.runs_on_ours(plan, now):
             return True
         pools = self._executors.room[kind], self._executors.free[kind]
@@ -250,7 +251,8 @@ class Dispatcher:
                 raise NoResourcesError(f"no executor can run {name!r} of DAG {plan.name!r}: {why}")
             self._notices.append(ToPause(call, now + PIN_PAUSE_S))
             return False
-        if route.is_usual:
+        # Pinned functions take their calls in order, so the latest call's result stays at a chosen store key.
+        if route.is_usual and not (route.has_original_functions and call.header.to.key):
             return True
         for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
             if not self._executors.reporting[kind] and not self._may_come(kind, now):

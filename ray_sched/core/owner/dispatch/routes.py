@@ -1,11 +1,14 @@
 """What the Ingress knows of functions and DAGs, and what follows from it for all calls of one target.
 
 A route is worked out for the first call that needs it. It holds until the Scheduler reports a change.
+
+A function of an original client counts as one with state, until an executor has loaded its latest code and
+found none (`executor/code/stateless.py`). So the first call of a chain runs as steps, and later ones whole.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Target
@@ -27,6 +30,8 @@ class Route(NamedTuple):
     plan: Plan | None
     is_usual: bool
     """True if the call waits in a usual queue, and one executor runs all of it."""
+    has_original_functions: bool = False
+    """True if the DAG has stateless functions of original clients."""
 
 
 class Routes(dict[Target, Route]):
@@ -39,6 +44,21 @@ class Routes(dict[Target, Route]):
         self._plans = plans
         self._codes = codes
         self._queues = queues
+        self._stateless: dict[str, int] = {}
+        """The functions of original clients that keep no state, each with the code for which that holds."""
+
+    def learn_stateless(self, pinned: Iterable[str], stateless: Mapping[str, int]) -> None:
+        """Note what an executor has found out about its pinned functions: see `ThreadStatus.stateless`."""
+        known = self._stateless
+        for name in pinned if stateless or known else ():
+            if name not in stateless:
+                if known.pop(name, None) is not None:
+                    self.clear()
+            elif stateless[name] > known.get(name, -1):
+                if len(known) >= MAX_ROUTES:  # executors repeat it
+                    known.clear()
+                known[name] = stateless[name]
+                self.clear()
 
     def __missing__(self, target: Target) -> Route:
         if len(self) >= MAX_ROUTES:
@@ -53,8 +73,10 @@ class Routes(dict[Target, Route]):
             return Route(kind, (name,), self._codes_of((name,)), None, not self._queues.has_queue(target))
         if (plan := self._plans.get(name)) is None:
             raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
-        is_whole = plan.is_chain and not self._queues.needs_steps(plan.names)
-        return Route(plan.kinds[0], plan.chain, self._codes_of(plan.chain), plan, is_whole)
+        others = [name for name in plan.names if self._stateless.get(name, -1) < self._codes.get(name, 0)]
+        is_whole = plan.is_chain and not self._queues.needs_steps(others)
+        codes = self._codes_of(plan.chain)
+        return Route(plan.kinds[0], plan.chain, codes, plan, is_whole, len(others) < len(plan.names))
 
     def _codes_of(self, functions: tuple[str, ...]) -> tuple[int, ...]:
         return tuple([self._codes.get(name, 0) for name in functions])
