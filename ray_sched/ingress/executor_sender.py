@@ -1,6 +1,6 @@
 """Sends messages to executors without waiting.
 
-Messages of the original protocol are sent together at the end of a turn of the loop, port by port. If an
+Calls of the original protocol are sent at once, and pins at the end of a turn of the loop. If an
 executor's socket is full, those of calls are held until there is room again, and so are the messages behind
 them. `flush` says when, so that new calls go elsewhere in the meantime.
 
@@ -86,6 +86,7 @@ class ExecutorSender:
         self.has_work = False
         """True if `flush` has something to send or to report."""
         self._layout = layout
+        self._bases: dict[str, int] = {kind: getattr(layout, kind) for kind in HELD}
         self._place = lru_cache(MAX_PLACES)(self._place_of)
         self._drop = drop
         self._reports: list[SendReport] = []
@@ -111,10 +112,15 @@ class ExecutorSender:
         self.has_work = True
 
     def put_calls(self, sends: Iterable[tuple[Executor, str, bytes]]) -> None:
-        """Do the same as `put` for the messages of a dispatcher."""
-        waiting, self.has_work = self._next, True
+        """Send the messages of a dispatcher at once. If others wait, or one fails, `flush` sends the rest."""
         for executor, kind, message in sends:
-            waiting[kind][executor.address].append(message)
+            if not self.has_work:
+                try:
+                    if self._sockets.send_one(self._place(executor.address, self._bases[kind]), message):
+                        continue
+                except BadMessageError:  # `flush` reports it
+                    pass
+            self.put(executor.address, kind, message)
 
     def unpin(self, address: Address, function: bytes, now: float) -> None:
         """Send an unpin if there is a connection to the executor within `UNPIN_S`."""

@@ -22,6 +22,7 @@ import math
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
@@ -68,6 +69,7 @@ log = logging.getLogger(__name__)
 READING_COST: Final = 5
 """Reading a record of the journal takes about as long as restoring this many calls."""
 T = TypeVar("T")
+_port_of: Final = itemgetter(1)
 
 
 class Outside(JobOutside, Protocol):
@@ -234,6 +236,13 @@ class CallHandler:
         if self.startup.phase is not RESTORING:
             self._journal.save()
 
+    def before_replies(self) -> None:
+        """Save, and send the calls that are handed over. Their clients only wait for them after the reply."""
+        if self.startup.phase is not RESTORING:
+            self._journal.save()
+            if self._effects.to_originals:
+                self._send_to_originals(time.monotonic())
+
     def _send(self, now: float) -> None:
         """Send the messages for our own programs."""
         if self._callers.unsent:
@@ -250,9 +259,9 @@ class CallHandler:
     def _send_to_originals(self, now: float) -> None:
         sends = self.owner.effects.to_originals
         self._out.put_calls(sends)
-        for original, port, _ in sends:
-            if port == CALL:
-                self._events.add(ExecutorBusy(original.address, now))
+        if CALL in map(_port_of, sends):
+            for address in [original.address for original, port, _ in sends if port == CALL]:
+                self._events.add(ExecutorBusy(address, now))
         sends.clear()
 
     def _follow_up(self, now: float) -> None:

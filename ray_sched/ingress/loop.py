@@ -249,7 +249,7 @@ class IngressLoop:
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
         handler = partial(
             request_handler, handlers.get(port, forward), self._limit(port), self.counts, self.counts.drop,
-            self.calls.save, typed=typed if port == ports.FUNCTION_CALL else {},
+            self.calls.before_replies, typed=typed if port == ports.FUNCTION_CALL else {},
         )  # fmt: skip
         take: Take = take_request
         if port == ports.CONNECT:
@@ -339,9 +339,9 @@ class IngressLoop:
                     if self._handlers[socket](socket, now):
                         readiness.check(socket)
                 calls.flush(now)
-                if measured and dispatcher.sent != measured_calls:  # one reading for all calls of a turn
-                    self._turns.observe(time.monotonic() - now, dispatcher.sent - measured_calls)
-                    measured_calls = dispatcher.sent
+                if measured and (sent := dispatcher.sent + dispatcher.handed_over) != measured_calls:
+                    self._turns.observe(time.monotonic() - now, sent - measured_calls)  # one reading for all
+                    measured_calls = sent
                 self._events.flush_if_due(now)
                 if now >= next_sweep:
                     self._forwarding.sweep(now)

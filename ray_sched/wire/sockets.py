@@ -236,6 +236,17 @@ class Channels:
             return False
         return True
 
+    def send_one(self, address: str, message: bytes) -> bool:
+        """Send a message of one part, as `send` does."""
+        socket = self._socket(address)
+        if socket is None:
+            return False
+        try:
+            send_part(socket, message, DONTWAIT)
+        except zmq.Again:
+            return False
+        return True
+
     def send_all(self, address: str, messages: Sequence[bytes]) -> int:
         """Send messages of one part in order. Returns how many the socket took."""
         sent = 0

@@ -86,13 +86,19 @@ def received(socket: zmq.Socket[bytes], count: int) -> list[bytes]:
     return [socket.recv() for _ in range(count)]
 
 
-def test_messages_are_sent_in_order_at_the_end_of_a_turn(sender: Sender) -> None:
+def test_the_messages_of_calls_are_sent_at_once(sender: Sender) -> None:
+    socket = sender.executor("schedule", 0)
+    sender.out.put_calls([(Executor(HOST, 0), SCHEDULE, b"now")])
+    assert socket.recv() == b"now" and not sender.out.has_work
+
+
+def test_behind_other_messages_they_are_sent_in_order_at_the_end_of_a_turn(sender: Sender) -> None:
     sockets = {(kind, tid): sender.executor(kind, tid) for kind in ("schedule", "trigger") for tid in (0, 1)}
     executors = [Executor(HOST, tid) for tid in (0, 1)]
     bodies = [b"%d" % number for number in range(50)]
     for body in bodies:
-        sender.out.put_calls([(executors[0], TRIGGER, body), (executors[0], SCHEDULE, body)])
         sender.out.put((HOST, 1), "schedule", body)
+        sender.out.put_calls([(executors[0], TRIGGER, body), (executors[0], SCHEDULE, body)])
     assert not sockets["schedule", 0].poll(50), "nothing is sent before the flush"
     sender.flush(1.0)
     for address in (("schedule", 0), ("trigger", 0), ("schedule", 1)):

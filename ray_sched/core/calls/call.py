@@ -159,6 +159,8 @@ class Header:
         self.is_indexed = self.is_kept or self.has_files or self.is_of_map
         """True if the table lists the calls for the ledger, for their files, or as blocks."""
         self.turn: CallerId = fields.client_id or self.reply_to
+        self.promise = _promise_of(self)
+        """Why an original executor cannot keep what the calls ask for; "" if it can."""
         self.is_checked = False
         self.derived: dict[tuple[bytes, int, bool], Header] = {}
         """A cache of the headers of the call's steps: see `DagRun.header_of`."""
@@ -180,6 +182,16 @@ class Header:
 
     def destination(self, call_id: str) -> Destination:
         return self.to._replace(call_id=call_id, key=self.key_of(call_id))
+
+
+def _promise_of(header: Header) -> str:
+    if header.options.time_limit_ms:
+        return "cannot stop a call at its time limit"
+    if header.is_ruled:
+        return "does not report the end of a call, so the call can have neither a limit nor a lock"
+    if header.is_job:
+        return "does not report the end of a call, so the call cannot be a job"
+    return "sends no stream" if header.fields.stream else ""
 
 
 _cached_header: Final = lru_cache(maxsize=1024)(Header)

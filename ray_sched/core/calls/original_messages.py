@@ -30,6 +30,7 @@ MAX_CALL_BYTES = 2**30
 
 _ID: Final = cb.DagSchedule.ID_FIELD_NUMBER
 """Also the number of a trigger's id."""
+_ARGUMENTS: Final = cb.DagSchedule.ARGUMENTS_FIELD_NUMBER
 _START_TIME: Final = Struct("<Bd").pack
 _START_TIME_TAG: Final = cb.DagSchedule.START_TIME_FIELD_NUMBER << 3 | FIXED_64
 
@@ -177,29 +178,40 @@ def dag_call(header: Header, key: str, arguments: bytes) -> bytes:
     return arguments + first.SerializeToString()
 
 
-def schedules(
-    plan: Plan, header: Header, id: str, given: Mapping[str, cb.Arguments], picked: Sequence[Executor],
-    unix_s: float,
-) -> Sends:  # fmt: skip
-    """Return a schedule for each function of a DAG call, and the first triggers. Raises BadMessageError."""
-    fields = [delimited(_ID, id.encode()), _START_TIME(_START_TIME_TAG, unix_s), _schedule_fields(header)]
-    if header.is_kept and not header.to.key:
-        fields.append(delimited(cb.DagSchedule.OUTPUT_KEY_FIELD_NUMBER, header.key_of(id).encode()))
-    for function, executor in zip(plan.functions, picked, strict=True):
-        fields.append(_location(function.name, executor.address))
-        if function.name in given:
-            entry = function.key + delimited(2, given[function.name].SerializeToString())
-            fields.append(delimited(cb.DagSchedule.ARGUMENTS_FIELD_NUMBER, entry))
-    common = b"".join(fields)
-    if len(common) * len(picked) > MAX_CALL_BYTES:
-        raise BadMessageError(
-            f"a call with {len(common)} bytes, sent to {len(picked)} functions each, is too large: "
-            f"the limit is {MAX_CALL_BYTES} in all; put large arguments into the key-value store"
-        )
-    sends = [
-        (executor, SCHEDULE, each + common) for executor, each in zip(picked, plan.schedules, strict=True)
-    ]
-    return sends + [(picked[position], TRIGGER, trigger + fields[0]) for position, trigger in plan.sources]
+class DagMessages:
+    """Builds the schedules and the first triggers for the calls with one header on the same executors."""
+
+    def __init__(self, plan: Plan, header: Header, picked: Sequence[Executor]) -> None:
+        self.plan = plan
+        self._header = header
+        self._names_key = header.is_kept and not header.to.key
+        places = map(_location, plan.names, [executor.address for executor in picked])
+        self._common = b"".join((_schedule_fields(header), *places))
+        self._schedules = [*zip(picked, plan.schedules, strict=True)]
+        self._triggers = [(picked[position], trigger) for position, trigger in plan.sources]
+        self._keys = {function.name: function.key for function in plan.functions}
+        self._max_bytes = MAX_CALL_BYTES // len(picked)
+
+    def add(self, sends: Sends, id: str, given: Mapping[str, cb.Arguments], unix_s: float) -> None:
+        """Add the messages of one call. Raises BadMessageError, and has then added none."""
+        id_field = delimited(_ID, id.encode())
+        fields = [id_field, _START_TIME(_START_TIME_TAG, unix_s), self._common]
+        if self._names_key:
+            fields.append(delimited(cb.DagSchedule.OUTPUT_KEY_FIELD_NUMBER, self._header.key_of(id).encode()))
+        for name in given:
+            if name in self._keys:
+                entry = self._keys[name] + delimited(2, given[name].SerializeToString())
+                fields.append(delimited(_ARGUMENTS, entry))
+        own = b"".join(fields)
+        if len(own) > self._max_bytes:
+            raise BadMessageError(
+                f"a call with {len(own)} bytes, sent to {len(self._schedules)} functions each, is too large: "
+                f"the limit is {MAX_CALL_BYTES} in all; put large arguments into the key-value store"
+            )
+        for executor, schedule in self._schedules:
+            sends.append((executor, SCHEDULE, schedule + own))
+        for executor, trigger in self._triggers:
+            sends.append((executor, TRIGGER, trigger + id_field))
 
 
 @lru_cache(maxsize=256)

@@ -6,7 +6,7 @@ Original executors report neither their load nor the end of a call, and ignore o
    answer and the same guarantees there. That holds if an original client calls a function of an original
    client. All other calls wait for ours, however busy they are.
 2. Where a kind has only original executors, they get all calls. A call is refused if it asks for something
-   that they cannot keep (`promise_of`).
+   that they cannot keep (`Header.promise`).
 3. A function that keeps state runs only where it is pinned. If that is on original executors, its DAG is
    treated as in rule 2. The call then goes at once to the executors that hold the functions. While
    such a function has no pin, its DAG calls do not begin.
@@ -88,12 +88,12 @@ class OriginalExecutors:
         header = call.header
         if self.has_ours(kind, now):
             return header.is_original and not header.is_step and not self._traits_of(header.name).is_ours
-        return not header.is_step and not self._needs_ours(call, [header.name])
+        return not (header.is_step or self._needs_ours(call) or self._has_settings(header.name))
 
     def may_stand_in(self, call: Call, kind: str) -> bool:
         """Return whether an original executor can run a call whose function ours cannot load."""
         header = call.header
-        if header.is_dag or header.is_step or header.is_of_map or self._needs_ours(call, [header.name]):
+        if header.is_dag or header.is_step or header.is_of_map or self._needs_ours(call):
             return False
         return not self._traits_of(header.name).is_ours and bool(self._table.originals_for_one_shots(kind))
 
@@ -101,8 +101,9 @@ class OriginalExecutors:
         """Return whether a DAG call goes to the executors that hold its functions, by the original protocol.
 
         A call that `was_for_ours` waits until ours are back, unless original ones have its functions by now.
+        No function of the DAG may have settings.
         """
-        if self.runs_on_ours(plan, now) or self._needs_ours(call, plan.names):
+        if self.runs_on_ours(plan, now) or self._needs_ours(call):
             return False
         return not was_for_ours or self._has_original_holder(plan)
 
@@ -142,29 +143,30 @@ class OriginalExecutors:
             return True
         return any(table.executors[address].kind == kind for address in table.ours)
 
-    def _needs_ours(self, call: Call, functions: Iterable[str]) -> bool:
+    def _needs_ours(self, call: Call) -> bool:
         """Return whether only our executors can run a call.
 
         Original executors read no inputs. And after a failed attempt here, the client would count attempts
         from 0.
         """
-        has_inputs = bool(call.inputs) or call.header.fields.has_futures
-        return has_inputs or bool(call.failures or self._promise_of(call.header, functions))
+        header = call.header
+        return bool(call.inputs or call.failures or header.promise or header.fields.has_futures)
 
     def _promise_of(self, header: Header, functions: Iterable[str]) -> str:
         if any(map(self._has_settings, functions)):
             return "knows neither batch_size nor setup"
-        return promise_of(header)
+        return header.promise
 
     def runs_on_ours(self, plan: Plan, now: float) -> bool:
         """Return whether our executors can run all functions of a DAG."""
-        if self._table.ours and not self.are_known:
+        table = self._table
+        if table.ours and not self.are_known:
             return True
         for function in plan.functions:
-            holders = self._table.functions.get(function.name)
+            holders = table.functions.get(function.name)
             if holders is None:
-                is_on_ours = bool(self._table.ours)
-            elif any([executor.takes_runs for executor in holders]):
+                is_on_ours = bool(table.ours)
+            elif table.ours and any([executor.takes_runs for executor in holders]):
                 is_on_ours = True
             else:
                 is_free = self._traits_of(function.name) == OUR_FUNCTION
@@ -175,19 +177,6 @@ class OriginalExecutors:
 
     def _has_original_holder(self, plan: Plan) -> bool:
         return any(map(self.hold, plan.names))
-
-
-def promise_of(header: Header) -> str:
-    """Return why an original executor cannot keep what a call asks for; "" if it can."""
-    if header.options.time_limit_ms:
-        return "cannot stop a call at its time limit"
-    if header.is_ruled:
-        return "does not report the end of a call, so the call can have neither a limit nor a lock"
-    if header.is_job:
-        return "does not report the end of a call, so the call cannot be a job"
-    if header.fields.stream:
-        return "sends no stream"
-    return ""
 
 
 def pick_holders(
@@ -203,12 +192,12 @@ def pick_holders(
             executor: Executor | None = pool.available.items[0]
         else:
             executor = policy.pick(pool, requests.get(name, request), table, rng)
-        if executor is not None and executor.suspected:
-            executor = any_reachable(pool, rng)  # the policy also picks overloaded ones at random
-        if executor is not None and _may_end(executor):
-            executor = next((each for each in pool if not (each.suspected or _may_end(each))), None)
-        if executor is None:
-            break
+            if executor is not None and executor.suspected:
+                executor = any_reachable(pool, rng)  # the policy also picks overloaded ones at random
+        if executor is None or executor.unpinned or executor.is_draining or executor.is_cut_off:
+            others = (each for each in pool if not (each.suspected or _may_end(each)))
+            if executor is None or (executor := next(others, None)) is None:
+                break
         picked.append(executor)
     return picked
 
@@ -236,6 +225,17 @@ def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) 
             f"{function!r} would run on an original executor, which reads no arguments of HTTP calls: "
             "call it from Python"
         )
+
+
+def has_our_fields(given: Mapping[str, cb.Arguments]) -> bool:
+    """Return False if the arguments of a DAG call certainly pass `check_arguments`."""
+    for arguments in given.values():
+        if arguments.keywords:
+            return True
+        for value in arguments.values:
+            if value.shared or value.type > cb.STRING:
+                return True
+    return False
 
 
 def check_dag_arguments(

@@ -98,7 +98,9 @@ class Dispatcher:
         """The traits of the public functions."""
         self.to_add = ToAdd()
         self.sent = 0
-        """How many calls were sent."""
+        """How many calls were sent to our executors."""
+        self.handed_over = 0
+        """How many calls were sent to original executors."""
         self._rules = rules
         self._dag_runs = dag_runs
         self._notices = notices
@@ -140,8 +142,8 @@ class Dispatcher:
         if not header.is_dag:
             kind = kinds.without_nameless(self.routes[header.target].kind)
             self._originals.check_function(header, kind, now)
-        elif (plan := self.plans.get(header.name)) is not None:
-            self._originals.check_dag(header, plan, now)
+        elif header.name in self.plans and (header.promise or self.routes[header.target].has_settings):
+            self._originals.check_dag(header, self.plans[header.name], now)
         if header.fields.can_send_values and self._lacks_ours(header, now):
             raise advised("original executors read no inputs", NEEDS_VALUES)
 
@@ -240,9 +242,9 @@ class Dispatcher:
         if is_new and call.header.reply_to:  # the original Cloudburst ignores arguments for other functions
             _check_functions(plan, call.arguments)
         originals = self._originals
-        is_for_originals = originals.get_dag(call, plan, again, now)
+        is_for_originals = not route.has_settings and originals.get_dag(call, plan, again, now)
         if is_for_originals and self._handing_over.send_dag(plan, call, now):
-            self.sent += 1
+            self.handed_over += 1
             return False
         restarting = originals.in_restart(plan) if is_for_originals or not self._executors.ours else ""
         if name := restarting or originals.without_pin_on_ours(plan):
@@ -500,7 +502,7 @@ class Dispatcher:
         if not taken.executor.takes_runs:
             try:
                 self._handing_over.send_call(taken.calls[0], taken.executor, now)
-                self.sent += 1
+                self.handed_over += 1
             except RaySchedError as error:
                 self._notices.append(Unsendable(taken.calls[0], error))
             return True
@@ -558,7 +560,7 @@ class Dispatcher:
             return
         self.waiting.take(queue, call, 1)
         self._handing_over.send_call(call, executor, now)
-        self.sent += 1
+        self.handed_over += 1
 
 
 _without_references: Final = lru_cache(maxsize=1024)(Request)

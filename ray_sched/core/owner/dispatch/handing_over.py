@@ -6,14 +6,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from operator import attrgetter
+from typing import Final
 
 from ray_sched.core.calls import original_messages
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import MAX_CACHED_BYTES, Call
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.handed_over import HandedOverCalls
 from ray_sched.core.calls.inputs import Inputs
+from ray_sched.core.calls.original_messages import DagMessages
 from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.calls.states import HAND_OVER, Candidates, HandedOver
+from ray_sched.core.calls.states import HAND_OVER, HandedOver
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.registry import is_private
@@ -23,6 +26,7 @@ from ray_sched.core.placement.original_executors import (
     OriginalExecutors,
     check_arguments,
     check_dag_arguments,
+    has_our_fields,
     pick_holders,
 )
 from ray_sched.core.placement.references import may_refer, references_of
@@ -30,6 +34,13 @@ from ray_sched.core.policies import Policy, Request, Rng
 from ray_sched.errors import NoResourcesError, NoSuchDagError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
+
+MAX_WAYS: Final = 1024
+MAX_KEPT_FUNCTIONS: Final = 50
+"""The ways of larger DAGs take much memory, and rarely repeat."""
+
+_address_of: Final = attrgetter("address")
+_sizes_of: Final = attrgetter("sizes")
 
 
 class HandingOver:
@@ -54,6 +65,8 @@ class HandingOver:
         self._effects = effects
         self._policy = policy
         self._rng = rng
+        self._ways: dict[tuple[object, ...], tuple[DagMessages, HandedOver]] = {}
+        """What DAG calls have in common, by their header, their executors, and the sizes of the pools."""
 
     def send_call(self, call: Call, executor: Executor, now: float) -> None:
         """Send the call of a function, which is in no queue. Raises BadMessageError."""
@@ -65,7 +78,8 @@ class HandingOver:
                 arguments = given.SerializeToString()
         message = original_messages.function_call(header, header.key_of(call.id), arguments)
         self._effects.to_originals.append((executor, original_messages.CALL, message))
-        self._note(call, [executor], (self._executors.free[executor.kind].sizes,), now)
+        state = HandedOver((executor.address,), (self._executors.free[executor.kind].sizes,))
+        self._note(call, [executor], state, now)
         self._executors.book(executor)
 
     def send_dag(self, plan: Plan, call: Call, now: float) -> bool:
@@ -81,16 +95,21 @@ class HandingOver:
         if len(picked) < len(plan.names):
             self._check_may_wait(plan, plan.names[len(picked)], now)
             return False
-        if given or header.is_continued:
+        if header.is_continued or has_our_fields(given):
             check_dag_arguments(plan, given, header.fields.continuation, picked)
         if not header.is_original:
             for each in given.values():
                 original_messages.rename_arrays(each)
-        unix_s = call.came_at + self._sessions.unix_offset_s
-        self._effects.to_originals += original_messages.schedules(
-            plan, header, call.id, given, picked, unix_s
-        )
-        self._note(call, picked, tuple([executors.functions[name].sizes for name in plan.names]), now)
+        sizes = (*map(_sizes_of, map(executors.functions.__getitem__, plan.names)),)
+        way = self._ways.get(key := (header, sizes, *picked))
+        if way is None or way[0].plan is not plan:
+            way = DagMessages(plan, header, picked), HandedOver((*map(_address_of, picked),), sizes)
+            if len(self._ways) >= MAX_WAYS:
+                self._ways.clear()
+            if len(picked) <= MAX_KEPT_FUNCTIONS and len(header.raw) <= MAX_CACHED_BYTES:
+                self._ways[key] = way
+        way[0].add(self._effects.to_originals, call.id, given, call.came_at + self._sessions.unix_offset_s)
+        self._note(call, picked, way[1], now)
         return True
 
     def _check_may_wait(self, plan: Plan, function: str, now: float) -> None:
@@ -103,12 +122,13 @@ class HandingOver:
             raise NoSuchDagError(f"DAG {plan.name!r} has lost its pins: register it again")
         raise NoResourcesError(f"no executor can take {function!r} of DAG {plan.name!r} now: try again")
 
-    def _note(self, call: Call, picked: list[Executor], sizes: tuple[Candidates, ...], now: float) -> None:
-        state = HandedOver(tuple([each.address for each in picked]), sizes)
+    def _note(self, call: Call, picked: list[Executor], state: HandedOver, now: float) -> None:
         self._table.transition([call], HAND_OVER, now, state)
-        self._executors.note_calls(picked)
         self._handed_over.add(call, now)
-        self._inputs.on_over([call], now)
+        if self._executors.limits_calls:
+            self._executors.note_calls(picked)
+        if self._inputs.is_used:
+            self._inputs.on_over([call], now)
 
 
 def given_to_functions(arguments: bytes) -> Mapping[str, cb.Arguments]:

@@ -30,6 +30,8 @@ class Route(NamedTuple):
     plan: Plan | None
     is_usual: bool
     """True if the call waits in a usual queue, and one executor runs all of it."""
+    has_settings: bool
+    """True if one of the `functions` has batches or `setup`, or is deployed."""
     has_original_functions: bool = False
     """True if the DAG has stateless functions of original clients."""
 
@@ -70,13 +72,16 @@ class Routes(dict[Target, Route]):
         name = target.name
         if not target.is_dag:
             kind = self._queues.known.kind_of(name, target.kind)
-            return Route(kind, (name,), self._codes_of((name,)), None, not self._queues.has_queue(target))
+            is_usual, has_settings = not self._queues.has_queue(target), self._queues.has_settings(name)
+            return Route(kind, (name,), self._codes_of((name,)), None, is_usual, has_settings)
         if (plan := self._plans.get(name)) is None:
             raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
         others = [name for name in plan.names if self._stateless.get(name, -1) < self._codes.get(name, 0)]
         is_whole = plan.is_chain and not self._queues.needs_steps(others)
-        codes = self._codes_of(plan.chain)
-        return Route(plan.kinds[0], plan.chain, codes, plan, is_whole, len(others) < len(plan.names))
+        codes, has_settings = self._codes_of(plan.chain), any(map(self._queues.has_settings, plan.names))
+        return Route(
+            plan.kinds[0], plan.chain, codes, plan, is_whole, has_settings, len(others) < len(plan.names)
+        )
 
     def _codes_of(self, functions: tuple[str, ...]) -> tuple[int, ...]:
         return tuple([self._codes.get(name, 0) for name in functions])
