@@ -139,7 +139,8 @@ class ExecutorUpdates:
         """Handle an end of an original executor's process that comes before this status."""
         self.follow_ports(now)
         executor = self._table.executors.get(address)
-        if executor is not None and executor.listed and not (message.functions or message.process):
+        had_functions = executor is not None and executor.listed and not executor.unpinned
+        if had_functions and not (message.functions or message.process):
             self._table.restarts(address, now)  # it loses functions in no other way
             self._on_ended(address, now)
         if (since := self._unheard.pop(address, None)) is not None:

@@ -341,7 +341,7 @@ class ExecutorTable(Availability):
     def restarts(self, address: Address, now: float) -> None:
         """Note that the process of an original executor has ended. Usually the next one follows."""
         executor = self.executors[address]
-        held = [*executor.functions]
+        held = executor.functions.difference(executor.unpinned[:1] if executor.unpinned else ())
         self.died(address)
         executor.awaiting_status, executor.unpinned = True, None
         executor.is_draining = executor.is_cut_off = False
