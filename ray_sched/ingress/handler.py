@@ -237,11 +237,13 @@ class CallHandler:
             self._journal.save()
 
     def before_replies(self) -> None:
-        """Save, and send the calls that are handed over. Their clients only wait for them after the reply."""
+        """Save, and send the new calls. Original clients poll for a result from their reply on."""
         if self.startup.phase is not RESTORING:
             self._journal.save()
             if self._effects.to_originals:
                 self._send_to_originals(time.monotonic())
+            elif self._effects.to_executors and not any(self._pending):  # else `flush` has to decide first
+                self._send(time.monotonic())
 
     def _send(self, now: float) -> None:
         """Send the messages for our own programs."""

@@ -36,10 +36,10 @@ from ray_sched.wire.ports import (
     KVS_CLIENT_RESPONSE,
     MGMT_PORTS,
 )
-from ray_sched.wire.readiness import Readiness, Waker, has_message
+from ray_sched.wire.readiness import Readiness, Waker
 from ray_sched.wire.relay_protocol import FROM_ROUTING, FROM_STORE
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
-from ray_sched.wire.sockets import Channels, bind_pull, is_taken, new_context, receive_batch
+from ray_sched.wire.sockets import BATCH, Channels, bind_pull, is_taken, new_context, receive_batch
 
 logger = logging.getLogger(__name__)
 
@@ -339,9 +339,10 @@ class KvsClient:
                 while self._relayed:
                     self._on_answer(*self._relayed.popleft())
                 for socket in ready:
-                    for answer in receive_batch(socket):
+                    answers = receive_batch(socket)
+                    for answer in answers:
                         self._on_answer(self._sockets[socket], answer)
-                    if has_message(socket):
+                    if len(answers) == BATCH:
                         readiness.check(socket)
                 self._carry_out(self._exchange.tick(time.monotonic()))
         except Exception:

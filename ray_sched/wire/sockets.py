@@ -108,11 +108,8 @@ def receive_batch(socket: Socket, most: int = BATCH, most_bytes: float = float("
     They should have one part; of others, return the last.
     """
     messages: list[bytes] = []
-    while len(messages) < most and most_bytes > 0:
-        try:
-            messages.append(receive(socket)[-1])
-        except zmq.Again:
-            break
+    while len(messages) < most and most_bytes > 0 and has_message(socket):
+        messages.append(receive(socket)[-1])
         most_bytes -= len(messages[-1])
     return messages
 
