@@ -30,7 +30,7 @@ from typing import Any, Final, NamedTuple
 import ray_sched
 
 WORKERS: Final = 3
-ROUNDS: Final = 3
+ROUNDS: Final = 5
 WAIT_S: Final = 120.0
 
 
