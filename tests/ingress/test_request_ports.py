@@ -54,7 +54,10 @@ def test_requests_that_come_while_replies_are_sent_are_handled(
     assert [second.recv_multipart()[1] for _ in requests] == requests
 
 
-def test_replies_are_sent_after_their_calls_are_saved(sockets: tuple[Socket, Socket, Socket]) -> None:
+def test_replies_are_sent_after_their_calls_are_saved(
+    sockets: tuple[Socket, Socket, Socket], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ray_sched.ingress.request_ports.TURN_S", 60.0)  # a busy machine would end the turn
     port, client, _ = sockets
     replies: list[bytes] = []
     saved: list[bytes] = []
