@@ -39,7 +39,7 @@ from ray_sched.kvs import store
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import MultiCausal, VectorClock
 from ray_sched.reference import CloudburstReference
-from ray_sched.serialization.values import dumps
+from ray_sched.serialization.values import dumps, dumps_for_all
 from ray_sched.web.http_calls import HttpCalls, json_of_state, state_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
@@ -122,7 +122,7 @@ class Machine:
 
     def has_plain_value(self, key: str) -> bool:
         """Return whether the store has the result as original programs read it."""
-        return self.kvs.get_bytes(key) == dumps(np.ones(SIZE // 8))
+        return self.kvs.get_bytes(key) == dumps_for_all(np.ones(SIZE // 8))
 
 
 @pytest.fixture
