@@ -122,7 +122,8 @@ class Machine:
 
     def has_plain_value(self, key: str) -> bool:
         """Return whether the store has the result as original programs read it."""
-        return self.kvs.get_bytes(key) == dumps_for_all(np.ones(SIZE // 8))
+        stored = dumps if key.startswith(RESULTS) else dumps_for_all  # only our clients find a long call
+        return self.kvs.get_bytes(key) == stored(np.ones(SIZE // 8))
 
 
 @pytest.fixture
