@@ -542,11 +542,21 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         return self
 
     def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
-        """Wait for all calls. If an error ends the block, cancel those that no executor has yet."""
-        if error is not None and not self.is_shared and self.is_connected:
+        """Wait for all calls. If an error ends the block or this wait, cancel the waiting calls."""
+        if self.is_shared or not self.is_connected:
+            self.shutdown(wait=False)
+        elif error is not None:
+            self._cancel_and_close()
+        else:
+            try:
+                self.shutdown()
+            except BaseException:  # Ctrl-C: a block that only makes calls spends its time in this wait
+                self._cancel_and_close()
+                raise
+
+    def _cancel_and_close(self) -> None:
+        if not self.is_closed:
             for mapped in self._maps:
                 mapped.stop()
             self.calls.cancel_all(self.calls.unfinished())
-            self.close()
-        else:
-            self.shutdown(wait=not self.is_shared)
+        self.close()

@@ -39,7 +39,15 @@ from ray_sched.wire.ports import (
 from ray_sched.wire.readiness import Readiness, Waker
 from ray_sched.wire.relay_protocol import FROM_ROUTING, FROM_STORE
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
-from ray_sched.wire.sockets import BATCH, Channels, bind_pull, is_taken, new_context, receive_batch
+from ray_sched.wire.sockets import (
+    BATCH,
+    Channels,
+    bind_pull,
+    destroy_after,
+    is_taken,
+    new_context,
+    receive_batch,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -115,9 +123,9 @@ class KvsClient:
                 addresses = responses, routing
                 if keys is not None:
                     addresses = keys.address_with_key(responses), keys.address_with_key(routing)
-        except BaseException:
+        except BaseException as error:
             self._authenticator.close()
-            self._context.destroy(0)
+            destroy_after(error, self._context)
             self._wake.close()
             raise
         self.addresses = addresses

@@ -16,6 +16,7 @@ import re
 import socket as sockets
 import struct
 import time
+import traceback
 from collections import OrderedDict, deque
 from collections.abc import Sequence
 from functools import lru_cache
@@ -55,6 +56,15 @@ def new_context() -> zmq.Context[Socket]:
     for option, value in zip(options, KEEP_ALIVE.values(), strict=True):
         context.setsockopt(option, value)
     return context
+
+
+def destroy_after(error: BaseException, context: zmq.Context[Socket]) -> None:
+    """Destroy a context after an error that was raised while its sockets were made."""
+    if not isinstance(error, Exception):
+        # Ctrl-C can come before the context has listed a new socket. Only the traceback holds that
+        # socket then, and `destroy` would wait for it forever.
+        traceback.clear_frames(error.__traceback__)
+    context.destroy(0)
 
 
 def keep_alive(connection: sockets.socket) -> None:

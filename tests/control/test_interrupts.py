@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import concurrent.futures
+import inspect
 import itertools
 import sys
+import threading
+import time
 from contextlib import ExitStack, closing
 from functools import partial
 from unittest import mock
 
 import pytest
+import zmq
 
 import ray_sched
 from ray_sched.cluster import names
@@ -99,3 +103,47 @@ def test_a_client_goes_on_after_ctrl_c_at_any_point(client_with, work, channel):
         assert not concurrent.futures.wait(futures.values(), WAIT_S).not_done, place
         assert [each.result() for each in futures.values()] == [number + 1 for number in futures], place
     assert point > 100
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.parametrize("maker", ["socket_for_results", "bind_pull"])
+def test_connect_ends_after_ctrl_c_in_the_making_of_a_socket(client_with, maker):
+    add_socket, ended = zmq.Context._add_socket, threading.Event()
+
+    def interrupt(context, socket):
+        if threading.current_thread() is thread and maker in [each.function for each in inspect.stack(0)]:
+            raise KeyboardInterrupt
+        add_socket(context, socket)
+
+    def connect():
+        with pytest.raises(KeyboardInterrupt):
+            ray_sched.connect(HOST)
+        ended.set()
+
+    thread = threading.Thread(target=connect, daemon=True)
+    with mock.patch.object(zmq.Context, "_add_socket", interrupt):
+        thread.start()
+        assert ended.wait(WAIT_S)
+
+
+def test_ctrl_c_in_the_wait_at_the_end_of_a_block_cancels_the_waiting_calls(client_with, tmp_path):
+    def hold(folder):
+        (folder / "started").touch()
+        while not (folder / "go").exists():
+            time.sleep(0.01)
+
+    client = ray_sched.connect(HOST)
+    try:
+        client.submit(hold, tmp_path)
+        eventually((tmp_path / "started").exists, "the only executor is busy")
+        waiting = client.submit((tmp_path / "ran").touch)
+        assert not waiting.running()
+        ctrl_c = mock.patch.object(client, "_finish", side_effect=KeyboardInterrupt)
+        with ctrl_c, pytest.raises(KeyboardInterrupt), client:
+            pass
+        assert client.is_closed
+    finally:
+        (tmp_path / "go").touch()
+        client.close()
+    client_with["local"].submit(int).result(WAIT_S)
+    assert not (tmp_path / "ran").exists()

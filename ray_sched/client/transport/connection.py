@@ -48,7 +48,7 @@ from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.ports import FUNCTION_CALL, tcp
 from ray_sched.wire.readiness import READABLE, Readiness, Socket, Waker, has_epoll, has_message
-from ray_sched.wire.sockets import new_context
+from ray_sched.wire.sockets import destroy_after, new_context
 
 log = logging.getLogger(__name__)
 
@@ -116,9 +116,9 @@ class Connection:
                 own_sockets += self._link.socket, self._link.events
             else:
                 own_sockets.append(socket_for_results(self._context, keys, local_ip))
-        except BaseException:
+        except BaseException as error:
             self._authenticator.close()
-            self._context.destroy(0)
+            destroy_after(error, self._context)
             raise
         self._address = ""
         if not relay_port:
