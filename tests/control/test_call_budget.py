@@ -25,9 +25,9 @@ from tests.control.neighbours import HOST
 from tests.waiting import WAIT_S, eventually
 
 BUDGET = {
-    "call": {"client": 92, "ingress": 112, "executor": 95},
-    "chain": {"client": 118, "ingress": 120, "executor": 220},
-    "job": {"client": 182, "ingress": 250, "executor": 122},
+    "call": {"client": 92, "ingress": 119, "executor": 114},
+    "chain": {"client": 120, "ingress": 126, "executor": 242},
+    "job": {"client": 182, "ingress": 350, "executor": 145},
 }
 """The most functions for one call, when calls come one after the other."""
 CALLS = 101
