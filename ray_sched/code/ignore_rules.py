@@ -7,6 +7,7 @@ one. A pattern is compared with one entry at a time: the caller knows whether th
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -23,7 +24,10 @@ class PathPattern:
         self.is_used = False
         """Whether the pattern has matched an entry."""
         self._needs_folder = line.rstrip().endswith("/")
-        patterns = GitIgnoreSpec.from_lines([line.rstrip()[:-1] if self._needs_folder else line]).patterns
+        try:
+            patterns = GitIgnoreSpec.from_lines([line.rstrip()[:-1] if self._needs_folder else line]).patterns
+        except re.error as error:
+            raise ValueError(f"{line!r} has a {error.msg}") from None
         if not patterns or patterns[0].include is None:
             raise ValueError(f"{line!r} is no pattern")
         self._pattern = patterns[0]

@@ -128,6 +128,8 @@ def project_of(
     if not os.path.isdir(real):
         raise BadMessageError(f"the project's folder {os.path.abspath(folder)!r} does not exist")
     project = Project(real, [])
+    include = [_as_pattern(each, real) for each in include]
+    exclude = [_as_pattern(each, real) for each in exclude]
     outside = [each for each in include if each.startswith("../")]
     wanted = _patterns("--include", [each for each in include if each not in outside])
     walk = _Walk(project, wanted, _patterns("--exclude", exclude))
@@ -141,8 +143,24 @@ def project_of(
     hints = settings.setup, settings.around, *settings.env.values()
     _add_imported(project, walk, {*map(_top, [*settings.modules, settings.django])}, {*map(_top, hints)})
     if unused := [each.description for each in wanted if not each.is_used]:
-        raise BadMessageError(f"{unused[0]} matches no file in {real}")
+        hint = ", or only files in a folder that --exclude names" if exclude else ""
+        raise BadMessageError(f"{unused[0]} matches no file in {real}{hint}")
     return project
+
+
+def _as_pattern(line: str, folder: str) -> str:
+    """Return the pattern for an absolute path, or one with `../`, that leads into the project's folder.
+
+    Other lines stay as they are. So does `/app/media` if the project `/app` has a folder `app`.
+    """
+    is_absolute = line.startswith("/") and not os.path.lexists(os.path.join(folder, line.split("/")[1]))
+    if not is_absolute and not line.startswith("../"):
+        return line
+    path = Path(os.path.normpath(os.path.join(folder, line)))
+    for parent in reversed(path.parents):
+        if os.path.realpath(parent) == folder:
+            return f"/{path.relative_to(parent)}{'/' * line.endswith('/')}"
+    return line
 
 
 def _patterns(option: str, lines: Sequence[str]) -> list[PathPattern]:
@@ -191,6 +209,17 @@ class _Walk:
             if _is_code(link.path) and os.path.isfile(target) and target not in self._project.files:
                 self._project.left_out.pop(target, None)
                 self._add_file(link._replace(path=target))
+            elif os.path.isfile(os.path.join(target, "__init__.py")):
+                self._add_linked_package(link._replace(path=target))
+
+    def _add_linked_package(self, package: _Entry) -> None:
+        """Add the modules of a package that a link leads to, if the package is in an ignored folder."""
+        left_out = self._project.left_out
+        places = map(str, (package.path, *Path(package.path).parents))
+        reason = next((left_out[place] for place in places if place in left_out), "")
+        if reason and not reason.startswith("--exclude") and reason not in _NEVER.values():
+            left_out.pop(package.path, None)
+            self._add(package._replace(ignored_by=reason, is_beside_code=True))
 
     def _add_root(self, entry: _Entry) -> None:
         if not self._project.has_place(entry.path):

@@ -189,3 +189,36 @@ def test_another_folder_with_the_same_path_is_not_the_project(tmp_path: Path) ->
     assert release_files.has_folder(files)  # an equal checkout
     write(folder, ["mail.txt"], "older")
     assert not release_files.has_folder(files)
+
+
+def test_a_pattern_with_a_wrong_range_is_skipped_in_a_file_and_refused_as_an_option(tmp_path: Path) -> None:
+    write(tmp_path, ["a.txt", "key.pem"])
+    write(tmp_path, [".gitignore"], "[z-a]\n*.pem\n")
+    assert names(scanned(tmp_path)) == {".gitignore", "a.txt"}
+    with pytest.raises(BadMessageError, match="--exclude: write a pattern"):
+        scanned(tmp_path, exclude=["[z-a]"])
+
+
+@pytest.mark.parametrize("start", ["{}/project", "{}/link", "../project"])
+def test_a_path_into_the_project_works_as_a_pattern(tmp_path: Path, start: str) -> None:
+    folder, start = tmp_path / "project", start.format(tmp_path)
+    write(folder, ["media/a", "shop/media/b", "data/c"])
+    write(folder, [".gitignore"], "data/")
+    (tmp_path / "link").symlink_to(folder)
+    project = scanned(folder, include=[f"{start}/data"], exclude=[f"{start}/media/"])
+    assert names(project) == {".gitignore", "shop/media/b", "data/c"}
+
+
+def test_an_include_in_an_excluded_folder_names_the_exclude(tmp_path: Path) -> None:
+    write(tmp_path, ["docs/keep.md"])
+    with pytest.raises(BadMessageError, match="a folder that --exclude names"):
+        scanned(tmp_path, include=["docs/keep.md"], exclude=["docs"])
+
+
+def test_a_link_brings_the_modules_of_an_ignored_package(tmp_path: Path) -> None:
+    modules = {"build/made/__init__.py", "build/made/inner/__init__.py", "build/made/a.py"}
+    write(tmp_path, [*modules, "build/made/key.pem", "build/other.py"])
+    write(tmp_path, [".gitignore"], "build/")
+    (tmp_path / "made").symlink_to("build/made")
+    assert names(scanned(tmp_path)) == {".gitignore", *modules}
+    assert names(scanned(tmp_path, exclude=["build"])) == {".gitignore"}
