@@ -13,6 +13,7 @@ the new format. `tests/kvs` has a file of each format.
 from __future__ import annotations
 
 import os
+import shutil
 import sqlite3
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
@@ -162,14 +163,21 @@ def _as_kvs_error(path: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise KvsError(
-            f"the store cannot open {path}: {error.strerror}; name another file (kvs.path)"
-        ) from error
+        raise KvsError(f"the store cannot open {path}: {error.strerror}; {_advice(path)}") from error
     except sqlite3.OperationalError as error:
         reason = "another process holds it" if "locked" in str(error) else error
-        raise KvsError(f"the store cannot use {path}: {reason}; name another file (kvs.path)") from error
+        raise KvsError(f"the store cannot use {path}: {reason}; {_advice(path)}") from error
     except (sqlite3.Error, BadMessageError, LatticeMismatchError, TypeError) as error:
         raise _unusable(path, str(error)) from error
+
+
+def _advice(path: str) -> str:
+    """Return what to do about a file that does not open. SQLite may call a full disk an "I/O error"."""
+    with suppress(OSError):
+        disk = shutil.disk_usage(os.path.dirname(path))
+        if disk.total and disk.free < SPLIT_BYTES:
+            return "its disk is full: make room there, and try again"
+    return "name another file (kvs.path)"
 
 
 def _unusable(path: str, reason: str) -> KvsError:
