@@ -32,6 +32,8 @@ def send_at_commit(job: TaskJob, result: Any) -> None:
     batch.add(job, result)
     for connection in opened:
         connection.on_commit(_Hook(batch.on_commit, connection.alias))
+        ids, *rest = connection.run_on_commit[-1]
+        connection.run_on_commit[-1] = _EarlierSavepoints(connection, ids), *rest
     if not opened:
         batch.send()
 
@@ -49,6 +51,23 @@ class _Hook(partial[None]):
     """An `on_commit` hook that calls `_Batch.on_commit`."""
 
 
+class _EarlierSavepoints(set[str]):
+    """The savepoints whose rollback removes a hook.
+
+    Django names only those of `atomic`. This also has those of `transaction.savepoint()`, whose ids end with
+    a rising number.
+    """
+
+    def __init__(self, connection: Any, ids: set[str]) -> None:
+        super().__init__(ids)
+        self._connection, self._latest = connection, connection.savepoint_state
+
+    def __contains__(self, id: object) -> bool:
+        number = str(id).rpartition("_x")[2]
+        is_numbered = number.isdecimal() and self._connection.savepoint_state >= self._latest  # not reset
+        return super().__contains__(id) or (is_numbered and int(number) <= self._latest)
+
+
 def _batches_of(entries: Sequence[Any]) -> list[_Batch]:
     """Return the batches in entries of `run_on_commit`: savepoints, a hook, and whether it is robust."""
     hooks: list[Any] = [hook for _, hook, _ in entries if isinstance(hook, _Hook)]
@@ -64,8 +83,8 @@ def _latest_batch(opened: Sequence[Any]) -> _Batch | None:
     return None
 
 
-def _savepoints_of(opened: Sequence[Any]) -> dict[str, set[str]]:
-    return {each.alias: {*filter(None, each.savepoint_ids)} for each in opened}
+def _savepoints_of(opened: Sequence[Any]) -> dict[str, tuple[set[str], int]]:
+    return {each.alias: ({*filter(None, each.savepoint_ids)}, each.savepoint_state) for each in opened}
 
 
 class _Batch:
@@ -104,7 +123,7 @@ class _Batch:
 
     def send_early(self, id: str) -> None:
         job, result = self.tasks[id]
-        if id in self._rows and find_row(id) is None:  # `savepoint_rollback` leaves the hooks
+        if id in self._rows and find_row(id) is None:  # a rollback in raw SQL leaves the hooks
             return
         try:
             send_now(job, result)

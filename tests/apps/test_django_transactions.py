@@ -151,6 +151,16 @@ with transaction.atomic():
 assert have_jobs(undone, in_savepoint) == [False, False]
 
 with transaction.atomic():
+    before = exists.enqueue(1)
+    savepoint = transaction.savepoint()
+    undone = exists.enqueue(1)
+    transaction.savepoint_rollback(savepoint)
+    pytest.raises(exceptions.TaskResultDoesNotExist, undone.refresh)
+    after = exists.enqueue(1)
+    transaction.savepoint_rollback(transaction.savepoint())
+assert have_jobs(before, undone, after) == [True, False, True]
+
+with transaction.atomic():
     asked, other = exists.enqueue(1), exists.enqueue(1)
     assert ended(asked).return_value is True
     assert have_jobs(asked, other) == [True, False]
@@ -178,10 +188,10 @@ from ray_sched.django.models import OutboxRow
 management.call_command("makemigrations", "ray_sched", "--check", "--dry-run")
 assert not OutboxRow.objects.exists()
 
-with transaction.atomic():
-    savepoint = transaction.savepoint()
+with transaction.atomic(), connection.cursor() as cursor:
+    cursor.execute("SAVEPOINT own")
     undone = exists.enqueue(1)
-    transaction.savepoint_rollback(savepoint)
+    cursor.execute("ROLLBACK TO SAVEPOINT own")
     pytest.raises(exceptions.TaskResultDoesNotExist, undone.refresh)
 assert have_jobs(undone) == [False]
 
