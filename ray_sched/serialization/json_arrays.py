@@ -112,6 +112,11 @@ def is_pandas(obj: Any) -> bool:
     return any(name_of(cls) in ("pandas.DataFrame", "pandas.Series") for cls in type(obj).__mro__)
 
 
+def is_missing(obj: Any) -> bool:
+    """Return whether an object is pandas' `NA` or `NaT`."""
+    return name_of(type(obj)) in ("pandas.NAType", "pandas.NaTType")
+
+
 def rows_of(table: Any) -> list[Any]:
     """Return the rows of a data frame, or the items of a series. Missing values become None.
 
@@ -120,7 +125,7 @@ def rows_of(table: Any) -> list[Any]:
     if table.ndim == 2:
         if any(name is not None for name in table.index.names) or table.index.dtype.kind not in "iu":
             table = table.reset_index(allow_duplicates=True)
-        if not table.columns.is_unique:
+        if not table.columns.is_unique or len(set(map(str, table.columns))) < len(table.columns):
             raise TypeError("a data frame has two columns of one name: rename one, or drop its index")
     objects = table.astype(object).where(table.notna(), None)
     rows: list[Any] = objects.to_dict("records") if table.ndim == 2 else objects.tolist()

@@ -23,7 +23,7 @@ from ray_sched.errors import BadMessageError, RefusedError
 from ray_sched.reference import CloudburstReference as CloudburstReference  # pickles of references need it
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.arrow_arrays import read_array
-from ray_sched.serialization.json_arrays import is_pandas, rows_of
+from ray_sched.serialization.json_arrays import is_missing, is_pandas, rows_of
 from ray_sched.serialization.numpy_pickles import for_numpy_1
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import delimited, original_error, parse
@@ -225,13 +225,23 @@ def plain_of(obj: Any) -> Any:
     """Return a list or a number for an array, its item, or a data frame. Raises TypeError."""
     if is_pandas(obj):
         return rows_of(obj)
+    if is_missing(obj):
+        return None
     if not hasattr(obj, "tolist"):
         raise TypeError(f"a {type(obj).__name__} cannot be converted to JSON: return plain values")
     is_time = getattr(getattr(obj, "dtype", None), "kind", "") in ("M", "m")  # or it loses its unit
-    return (obj.astype(str) if is_time else obj).tolist()
+    return _without_nat(obj.astype(str).tolist()) if is_time else obj.tolist()
+
+
+def _without_nat(times: Any) -> Any:
+    if isinstance(times, list):
+        return [_without_nat(each) for each in times]
+    return None if times == "NaT" else times
 
 
 def _encodable(obj: Any) -> Any:
+    if is_missing(obj):  # pydantic takes `NaT` for a date
+        return None
     if hasattr(obj, "tolist") or isinstance(obj, Iterator):  # pydantic would read an endless one
         return plain_of(obj)
     if isinstance(obj, (set, frozenset)):

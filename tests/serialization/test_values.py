@@ -288,3 +288,24 @@ def test_times_keep_their_unit_in_json() -> None:
     times = np.array(["2020-01-02"], dtype="datetime64[ns]")
     assert to_json_value(times).body == b'["2020-01-02T00:00:00.000000000"]'
     assert to_json_value(np.timedelta64(5, "ns")).body == b'"5 nanoseconds"'
+
+
+def test_missing_times_are_null_in_json() -> None:
+    times = np.array([["2020-01-02", "NaT"]], dtype="datetime64[D]")
+    assert to_json_value([times, np.timedelta64("NaT", "s")]).body == b'[[["2020-01-02", null]], null]'
+
+
+def test_pandas_missing_values_are_null_and_no_column_is_lost() -> None:
+    program = """
+import sys
+sys.path.append(sys.argv[1])
+import pandas as pd
+from ray_sched.serialization.values import json_of
+print(json_of([pd.NA, pd.NaT]))
+json_of(pd.DataFrame({0: [1], "0": [2]}))
+"""
+    packages = Path(__file__).parents[2] / "build" / "packages"
+    ended = subprocess.run(
+        [sys.executable, "-c", program, packages], capture_output=True, text=True, check=False
+    )
+    assert ended.stdout == "[null, null]\n" and "two columns of one name" in ended.stderr
