@@ -198,12 +198,24 @@ def _of_field(place: _Place, name: Any) -> _Place:
     return place
 
 
+_WIDEST: dict[str, str] = {
+    "numpy.floating": "float64",
+    "numpy.complexfloating": "complex128",
+    "numpy.integer": "int64",
+    "numpy.signedinteger": "int64",
+    "numpy.unsignedinteger": "uint64",
+}
+"""The type of items for each of NumPy's abstract types."""
+
+
 def _item_type_in(annotation: Any) -> Any:
     """Return the NumPy type of items that an annotation names; None unless there is exactly one."""
     found, left = set(), [annotation]
     while left:
         if _is_scalar(each := left.pop()):
             found.add(each)
+        elif widest := _WIDEST.get(name_of(each)):
+            found.add(getattr(sys.modules["numpy"], widest))
         left += typing.get_args(each)
     return found.pop() if len(found) == 1 else None
 

@@ -114,6 +114,8 @@ def test_an_annotated_array_arrives_as_one(http: Http) -> None:
         (np.ndarray, ["a", "bc"], np.array(["a", "bc"])),
         (NDArray[np.float32], [1, 0.1], np.array([1, 0.1], np.float32)),
         (NDArray[np.floating], [0.1], np.array([0.1])),
+        (NDArray[np.floating], [1], np.array([1.0])),
+        (NDArray[np.integer], [1.0], np.array([1])),
         (dict[str, NDArray[np.uint8]], {"a": [255]}, {"a": np.array([255], np.uint8)}),
         (Sequence[np.ndarray], [[1], [2, 3]], [np.array([1]), np.array([2, 3])]),
         (
