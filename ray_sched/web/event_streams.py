@@ -81,7 +81,9 @@ async def _events(items: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         async for item in items:
             yield event(item)
     except ProblemError as problem:
-        yield b"event: error\n" + event(json.dumps(problem.content).encode())
+        # The `openai` client takes an event without the member `error` for an item.
+        content = {**problem.content, "error": {"message": problem.detail}}
+        yield b"event: error\n" + event(json.dumps(content).encode())
 
 
 async def _lines(items: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
