@@ -184,6 +184,8 @@ class _WithCode(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, obj: Any) -> Any:
         if type(obj).__module__ == "numpy" and type(obj) in arrays.classes():
             return arrays.reduce(obj, self.proto, self.keeps_files)
+        if self.keeps_files and arrays.writes_to_file(obj):
+            return arrays.reduce_view(obj)
         # All programs know references by their name, even if the package `cloudburst` is this one's own.
         if obj is CloudburstReference:
             return NotImplemented

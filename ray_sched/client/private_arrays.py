@@ -77,7 +77,7 @@ class _Copier(cloudpickle.Pickler):  # type: ignore[misc]
         if key not in self.objects:
             if _is_large_array(obj):
                 self.objects[key] = obj, self._private(obj)
-            elif key in self._kept or is_code(obj) or (arrays.is_array(obj) and arrays.writes_to_file(obj)):
+            elif key in self._kept or is_code(obj) or arrays.writes_to_file(obj):
                 self.objects[key] = obj, obj
             else:
                 return None

@@ -33,6 +33,7 @@ LARGE_BYTES: Final = 1 << 16
 MAP_NORESERVE: Final = getattr(mmap, "MAP_NORESERVE", 0x4000)
 """Without this flag, Linux refuses a private mapping that is larger than its memory."""
 _DELETED: Final = " (deleted)"
+_CLASS_NAMES: Final = frozenset({"ndarray", "memmap", "recarray", "matrix", "MaskedArray"})
 
 
 class File(NamedTuple):
@@ -92,8 +93,22 @@ def reduce(array: Any, protocol: int, keeps_files: bool) -> Any:
     return NotImplemented
 
 
-def writes_to_file(array: Any) -> bool:
-    return bool(array.flags.writeable) and _memmap_below(array) is not None
+def reduce_view(obj: Any) -> Any:
+    """Reduce a record array, a matrix or a masked array around its plain array, which names the file."""
+    numpy = sys.modules["numpy"]
+    kind: Any = type(obj)
+    if kind in (numpy.recarray, numpy.matrix):
+        return numpy.ndarray.view, (numpy.asarray(obj), kind)
+    masked = functools.partial(kind, mask=obj.mask, fill_value=obj.fill_value, hard_mask=obj.hardmask)
+    return masked, (numpy.asarray(obj),)
+
+
+def writes_to_file(obj: Any) -> bool:
+    """Return whether an object is an array of one of NumPy's own classes whose changes go to a file."""
+    kind = type(obj)
+    if kind.__name__ not in _CLASS_NAMES or str(kind.__module__).partition(".")[0] != "numpy":
+        return False
+    return bool(obj.flags.writeable) and _memmap_below(obj) is not None
 
 
 def _memmap_below(array: Any) -> Any:

@@ -87,3 +87,18 @@ def test_a_file_without_a_path_is_refused_only_if_it_is_writable(tmp_path: Path)
         with pytest.raises(BadMessageError, match="was removed"):
             as_argument(table(file))
         assert not pickle.loads(as_argument(table(file, "r"))).any()
+
+
+@pytest.mark.filterwarnings("ignore::PendingDeprecationWarning")  # of `matrix`
+@pytest.mark.parametrize("view", [np.asmatrix, np.ma.array, lambda a: a.view(np.recarray)])
+def test_writes_to_the_other_classes_of_numpy_arrive_in_the_file(tmp_path: Path, view: Any) -> None:
+    sent = table(tmp_path / "a")
+    got = pickle.loads(as_argument(view(sent)))
+    got[3, 4] = 1
+    assert type(got) is type(view(sent)) and sent[3, 4] == sent.sum() == 1
+
+
+def test_a_masked_memmap_keeps_its_mask(tmp_path: Path) -> None:
+    sent = np.ma.array(table(tmp_path / "a"), mask=np.eye(300, 200), fill_value=7, hard_mask=True)
+    got = pickle.loads(as_argument(sent))
+    assert got.hardmask and np.array_equal(got.filled(), 7 * np.eye(300, 200))

@@ -225,8 +225,8 @@ def _stays(obj: Any) -> bool:
     kind = type(obj)
     if kind is object:  # a sentinel
         return True
-    if arrays.is_array(obj):
-        return arrays.writes_to_file(obj)
+    if (writes := arrays.writes_to_file(obj)) or arrays.is_array(obj):
+        return writes
     if kind is Served:
         return obj.setup is not None
     if kind in (str, bytes):
