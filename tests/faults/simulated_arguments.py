@@ -53,7 +53,7 @@ STAND_INS: Final = (
     (large_arguments, "own_files", SimpleNamespace(named=_file)),
     (LargeArguments, "prepare", _prepare),
     (LargeArguments, "_in_thread", _in_thread),
-    (LargeArguments, "_may_wait", lambda arguments: arguments._connection.may_wait),
+    (LargeArguments, "_may_wait", lambda arguments, **_: arguments._connection.may_wait),
 )
 
 

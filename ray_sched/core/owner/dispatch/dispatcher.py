@@ -301,6 +301,7 @@ class Dispatcher:
             self._reserves.pop(kind, None)
         for reserve in self._reserves.values():
             reserve.age(now)
+        self._handing_over.forget_ways()
         queues = self.waiting.queues
         self._no_executor_since = {q: since for q, since in self._no_executor_since.items() if q in queues}
         for queue in queues:

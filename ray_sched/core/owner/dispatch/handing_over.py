@@ -68,6 +68,10 @@ class HandingOver:
         self._ways: dict[tuple[object, ...], tuple[DagMessages, HandedOver]] = {}
         """What DAG calls have in common, by their header, their executors, and the sizes of the pools."""
 
+    def forget_ways(self) -> None:
+        """Let go of the DAGs, headers and executors of earlier calls. Call this at each heartbeat."""
+        self._ways.clear()
+
     def send_call(self, call: Call, executor: Executor, now: float) -> None:
         """Send the call of a function, which is in no queue. Raises BadMessageError."""
         header, arguments = call.header, call.arguments
