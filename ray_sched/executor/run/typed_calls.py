@@ -154,6 +154,8 @@ class FunctionTypes:
             if field is not None and field.is_required():
                 raise BadArgumentsError(f"missing a required argument: {name!r}")
             default = parameter.default if field is None else field.get_default(call_default_factory=True)
+            if field is not None and field.validate_default and (known := self._parameters[name]):
+                default = known.check(name, default)
             if is_by_position and place == positional:
                 arguments.insert(place, default)
                 positional += 1

@@ -260,3 +260,11 @@ def test_values_are_counted_before_they_are_converted(http: Http, monkeypatch: p
     assert status_of(list[float], b"0", 5000) == status_of(list[int], b"0", 5000) == 422
     assert status_of(list[float], b"0", 100) == status_of(list[float], b"0.123456", 5000) == 200
     assert status_of(list[int], b"255", 5000) == status_of(np.ndarray, b"0", 5000) == 200
+
+
+def test_a_default_is_converted_if_its_field_asks_for_that(http: Http) -> None:
+    def function(day: date = Field("2030-01-01", validate_default=True)):  # noqa: B008
+        return type(day).__name__
+
+    arguments = call("f", b"[]", "application/json").arguments
+    assert http.answer(http.send(http.register(function), arguments)) == (200, "date")
