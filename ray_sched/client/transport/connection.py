@@ -428,7 +428,7 @@ class Connection:
         """Let the connection's own thread do what Ctrl-C has interrupted. One callback may run again."""
         with self._lock:
             self._readiness.check_all()
-        self.call_later(0.0, lambda: None)
+        self.call_later(0.0, lambda: None)  # this wakes that thread, which then looks at all timers
         for callback, arguments in due:
             self.call_later(0.0, partial(callback, *arguments))
 
