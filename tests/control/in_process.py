@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,6 +14,8 @@ import ray
 from ray_sched.cluster import local_mode, names
 from ray_sched.cluster.group import PARTS
 from ray_sched.config import Config
+from ray_sched.executor.executor_server import ExecutorServer
+from tests.control.neighbours import HOST
 from tests.waiting import eventually
 from tests.wire.fakes import FakeExecutor, PinFunction, Pusher
 
@@ -35,6 +38,20 @@ def group(config: Config) -> Iterator[dict[str, Any]]:
         finally:
             for role in reversed(actors):
                 actors[role].stop()
+
+
+@contextmanager
+def group_with_executor(folder: Path) -> Iterator[None]:
+    """Run a group at `HOST` with one of our executors. `folder` is its runtime folder."""
+    config = Config(host=HOST).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
+    with group(config) as actors:
+        server = ExecutorServer(config, 0)
+        server.start()
+        try:
+            eventually(lambda: not actors[names.POLICY].unknown([(HOST, 0)]), "the group knows its executor")
+            yield
+        finally:
+            server.stop()
 
 
 def _start(cls: str, config: Config, role: str) -> Any:

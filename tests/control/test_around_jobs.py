@@ -10,12 +10,9 @@ import pytest
 
 import ray_sched
 from ray_sched.client.options import OF_FUNCTIONS, Options
-from ray_sched.cluster import names
-from ray_sched.config import Config
-from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.runtime import nesting
 from ray_sched.wire.jobs_pb2 import SetLimit
-from tests.control.in_process import group
+from tests.control.in_process import group_with_executor
 from tests.control.neighbours import HOST
 from tests.waiting import WAIT_S, eventually
 
@@ -25,13 +22,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*kvs-path")
 @pytest.fixture(scope="module")
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     folder = tmp_path_factory.mktemp("group")
-    config = Config(host=HOST).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
     with ExitStack() as stack:
-        policy = stack.enter_context(group(config))[names.POLICY]
-        executor = ExecutorServer(config, 0)
-        executor.start()
-        stack.callback(executor.stop)
-        eventually(lambda: not policy.unknown([(HOST, 0)]), "the group knows its executor")
+        stack.enter_context(group_with_executor(folder))
         yield stack.enter_context(closing(ray_sched.connect(HOST)))
 
 

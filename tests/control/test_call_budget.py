@@ -15,14 +15,11 @@ from unittest import mock
 import pytest
 
 import ray_sched
-from ray_sched.cluster import names
-from ray_sched.config import Config
 from ray_sched.core.executing import load
-from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.ingress import loop
-from tests.control.in_process import group
+from tests.control.in_process import group_with_executor
 from tests.control.neighbours import HOST
-from tests.waiting import WAIT_S, eventually
+from tests.waiting import WAIT_S
 
 BUDGET = {
     "call": {"client": 92, "ingress": 119, "executor": 114},
@@ -79,18 +76,13 @@ def usual(counts):
 def counted(tmp_path_factory):
     """The entries, and a function for each row of the budget."""
     folder, entries = tmp_path_factory.mktemp("group"), Entries()
-    config = Config(host=HOST).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
     with ExitStack() as stack:
         # Long functions take another way. These count as short, however slow the machine is.
         stack.enter_context(mock.patch.object(load, "LONG_US", 100))
         stack.enter_context(mock.patch.object(loop, "SWEEP_S", 1.0))
         threading.setprofile(entries.in_new_thread)
         stack.callback(threading.setprofile, None)
-        policy = stack.enter_context(group(config))[names.POLICY]
-        executor = ExecutorServer(config, 0)
-        executor.start()
-        stack.callback(executor.stop)
-        eventually(lambda: not policy.unknown([(HOST, 0)]), "the group knows its executor")
+        stack.enter_context(group_with_executor(folder))
         client = stack.enter_context(closing(ray_sched.connect(HOST)))
         one = client.function(lambda x: x + 1, name="one")
         chain = client.dag(lambda x: one(one(one(x))), name="chain")

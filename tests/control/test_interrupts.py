@@ -16,11 +16,8 @@ import pytest
 import zmq
 
 import ray_sched
-from ray_sched.cluster import names
-from ray_sched.config import Config
-from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.wire import local_channels
-from tests.control.in_process import group
+from tests.control.in_process import group_with_executor
 from tests.control.neighbours import HOST
 from tests.waiting import WAIT_S, eventually
 
@@ -34,13 +31,8 @@ pytestmark = pytest.mark.filterwarnings(
 @pytest.fixture(scope="module")
 def client_with(tmp_path_factory):
     folder = tmp_path_factory.mktemp("group")
-    config = Config(host=HOST).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
     with ExitStack() as stack:
-        policy = stack.enter_context(group(config))[names.POLICY]
-        executor = ExecutorServer(config, 0)
-        executor.start()
-        stack.callback(executor.stop)
-        eventually(lambda: not policy.unknown([(HOST, 0)]), "the group knows its executor")
+        stack.enter_context(group_with_executor(folder))
         clients = {"local": stack.enter_context(closing(ray_sched.connect(HOST)))}
         with mock.patch.object(local_channels, "connect", return_value=None):
             clients["zeromq"] = stack.enter_context(closing(ray_sched.connect(HOST)))
