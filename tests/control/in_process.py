@@ -15,7 +15,6 @@ from ray_sched.cluster import local_mode, names
 from ray_sched.cluster.group import PARTS
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
-from tests.control.neighbours import HOST
 from tests.waiting import eventually
 from tests.wire.fakes import FakeExecutor, PinFunction, Pusher
 
@@ -41,14 +40,14 @@ def group(config: Config) -> Iterator[dict[str, Any]]:
 
 
 @contextmanager
-def group_with_executor(folder: Path) -> Iterator[None]:
-    """Run a group at `HOST` with one of our executors. `folder` is its runtime folder."""
-    config = Config(host=HOST).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
+def group_with_executor(host: str, folder: Path) -> Iterator[None]:
+    """Run a group with one of our executors. `folder` is its runtime folder."""
+    config = Config(host=host).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
     with group(config) as actors:
         server = ExecutorServer(config, 0)
         server.start()
         try:
-            eventually(lambda: not actors[names.POLICY].unknown([(HOST, 0)]), "the group knows its executor")
+            eventually(lambda: not actors[names.POLICY].unknown([(host, 0)]), "the group knows its executor")
             yield
         finally:
             server.stop()

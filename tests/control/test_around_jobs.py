@@ -23,7 +23,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*kvs-path")
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     folder = tmp_path_factory.mktemp("group")
     with ExitStack() as stack:
-        stack.enter_context(group_with_executor(folder))
+        stack.enter_context(group_with_executor(HOST, folder))
         yield stack.enter_context(closing(ray_sched.connect(HOST)))
 
 

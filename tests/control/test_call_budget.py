@@ -82,7 +82,7 @@ def counted(tmp_path_factory):
         stack.enter_context(mock.patch.object(loop, "SWEEP_S", 1.0))
         threading.setprofile(entries.in_new_thread)
         stack.callback(threading.setprofile, None)
-        stack.enter_context(group_with_executor(folder))
+        stack.enter_context(group_with_executor(HOST, folder))
         client = stack.enter_context(closing(ray_sched.connect(HOST)))
         one = client.function(lambda x: x + 1, name="one")
         chain = client.dag(lambda x: one(one(one(x))), name="chain")

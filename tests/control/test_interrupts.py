@@ -32,7 +32,7 @@ pytestmark = pytest.mark.filterwarnings(
 def client_with(tmp_path_factory):
     folder = tmp_path_factory.mktemp("group")
     with ExitStack() as stack:
-        stack.enter_context(group_with_executor(folder))
+        stack.enter_context(group_with_executor(HOST, folder))
         clients = {"local": stack.enter_context(closing(ray_sched.connect(HOST)))}
         with mock.patch.object(local_channels, "connect", return_value=None):
             clients["zeromq"] = stack.enter_context(closing(ray_sched.connect(HOST)))
