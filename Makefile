@@ -17,6 +17,7 @@
 #   make build         build the wheel and the sdist in dist/, check them, and run the demo from each
 #   make lock          write the newest versions that pyproject.toml allows into requirements/
 #   make proto         generate the modules of ray_sched/wire
+#   make reference     generate the tables of options, settings, commands, metrics and errors in docs/
 #   make page          build the web page from web/ (needs Node.js)
 #   make clean         remove everything that these commands created
 
@@ -87,7 +88,7 @@ FOR_SLOW_TESTS := $(PACKAGES)/.installed $(METRICS_VENV)/.installed
 FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
 FOR_MACHINES := $(if $(shell command -v debootstrap),$(MACHINE))
 
-.PHONY: prepare demo test test-slow test-local test-metrics test-deploy test-containers test-machines test-lowest test-latest faults check docs build lock proto page bench bench-quick fuzz soak clean
+.PHONY: prepare demo test test-slow test-local test-metrics test-deploy test-containers test-machines test-lowest test-latest faults check docs build lock proto reference page bench bench-quick fuzz soak clean
 
 prepare: $(VENV)/.installed-dev $(FOR_TESTS) $(FOR_SLOW_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
 
@@ -163,7 +164,7 @@ check: $(VENV)/.installed-dev docs
 docs: $(VENV)/.installed-docs
 	! grep -n '](\.\./' docs/*.md
 	! grep -n '](\.\./\.\./' docs/guides/*.md
-	$(BIN)/python docs/generate.py build/reference
+	$(BIN)/python docs/generate.py --check
 	$(BIN)/zensical build --strict --clean
 
 # $(call run-demo-from,NAME,PACKAGE) installs a package with the locked dependencies into the new environment build/NAME.
@@ -206,6 +207,9 @@ UV_COMPILE = $(BIN)/uv pip compile --quiet --upgrade --universal --python-versio
 
 proto: $(VENV)/.installed-dev
 	$(PROTOC) --python_out=. --pyi_out=. $(PROTOS)
+
+reference: $(VENV)/.installed
+	$(BIN)/python docs/generate.py
 
 page: web/node_modules/.package-lock.json
 	OUT=../$(PAGE) npm --prefix web run --silent build
