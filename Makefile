@@ -45,7 +45,7 @@ install-project = $(1)/bin/python -m pip install --quiet --no-deps --no-build-is
 JOBS ?= 3
 
 LOCAL_VENV := .venv-local-mode
-LOCAL_TESTS := tests/local_mode tests/core/calls/test_dispatch.py tests/core/pins/test_pinning.py tests/core/catalog/test_updates.py
+LOCAL_TESTS := tests/local_mode tests/core/dispatch/test_dispatch.py tests/core/pins/test_pinning.py tests/core/catalog/test_updates.py
 
 METRICS_VENV := .venv-metrics
 METRICS_TESTS := tests/metrics/test_endpoint.py tests/nodes/test_tour.py

@@ -14,9 +14,9 @@ from typing import Final
 
 from benchmarks import payloads
 from ray_sched.config import Config, PolicyConfig
-from ray_sched.core.calls.original_messages import OriginalCall, split
 from ray_sched.core.catalog.dag_plans import plan_of
-from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.cloudburst.original_messages import OriginalCall, split
+from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Status
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.policies import load_policy

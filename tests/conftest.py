@@ -20,7 +20,7 @@ os.environ.update(OWN_CLUSTER)  # before a test imports Ray
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("busy")
 
-BY_FILE = ("cli", "client", "cluster", "control", "faults", "guarantees", "ingress", "nodes", "observe")
+BY_FILE = ("actors", "cli", "client", "cluster", "faults", "guarantees", "ingress", "nodes", "observe")
 """Folders whose files can run at the same time, since they share neither a cluster nor an address."""
 FIRST = (
     # The longest, so that none of them runs alone at the end.

@@ -19,8 +19,9 @@ from ray_sched.moved import MOVED
 ROOT = Path(ray_sched.__file__).parent
 LAYERS = (
     {"cli", "cloudburst", "django", "local"},
+    {"actors"},
     {"web"},
-    {"control", "executor"},
+    {"scheduler", "executor"},
     {"ingress", "relay"},
     {"cluster"},
     {"client", "inside_ray"},
@@ -67,7 +68,8 @@ def test_no_folder_imports_one_above_it() -> None:
 
 
 def test_executors_import_only_the_client_that_functions_use() -> None:
-    names = {name for file in (ROOT / "executor").rglob("*.py") for name in imports(file)}
+    files = [ROOT / "actors/executor.py", *(ROOT / "executor").rglob("*.py")]
+    names = {name for file in files for name in imports(file)}
     assert {name.rpartition(".")[0] for name in names if name.startswith("ray_sched.client")} == {
         *FOR_FUNCTIONS
     }
@@ -126,7 +128,7 @@ for cls in PARTS.values():
 print(*sys.modules)
 """
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    parts = ("client.client", "control.catalog", "core.owner", "executor.run", "web.app")
+    parts = ("client.client", "scheduler.catalog", "core.lifecycle", "executor.run", "web.app")
     assert {*loaded.split()} & {f"ray_sched.{part}" for part in parts} == set()
 
 

@@ -13,7 +13,6 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, overload
 
 from ray_sched.client import tracing
-from ray_sched.client.calls.aliases import CallableObjects
 from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters
 from ray_sched.client.dags import RemoteDag
 from ray_sched.client.functions import RemoteFunction, applying, plain, with_handler
@@ -30,6 +29,7 @@ from ray_sched.client.uploads.closures import Closures
 from ray_sched.client.uploads.deployments import Deployments
 from ray_sched.client.uploads.function_maker import FunctionMaker
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
+from ray_sched.client.values.aliases import CallableObjects
 from ray_sched.code.captured import Captured
 from ray_sched.code.function_code import build_function
 from ray_sched.errors import BadMessageError, NotRunningError

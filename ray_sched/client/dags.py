@@ -11,7 +11,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
-from ray_sched.client.calls.arguments import ArgumentDependencies
 from ray_sched.client.functions import (
     RemoteFunction,
     bind,
@@ -26,6 +25,7 @@ from ray_sched.client.request_builders import DagFunction, build_dag, build_dag_
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.client.uploads.registration import Registration, Snapshot
+from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.code.function_code import build_function
 from ray_sched.code.served import Served
 from ray_sched.core.catalog.registry import EXPIRES_S, GENERATED_MARK, arguments_of, is_private

@@ -10,7 +10,6 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
-from ray_sched.client.calls.arguments import ArgumentDependencies
 from ray_sched.client.calls.open_block import BlockMaker
 from ray_sched.client.calls.option_values import Handler
 from ray_sched.client.future import Future
@@ -20,6 +19,7 @@ from ray_sched.client.session import Session
 from ray_sched.client.streams import Items, Stream
 from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.client.uploads.registration import Registration, qualified_name
+from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.code.captured import HasFunction, is_code, is_imported
 from ray_sched.code.function_code import is_async, is_generator
 from ray_sched.errors import BadMessageError, InvalidDagError, RaySchedError

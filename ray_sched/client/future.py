@@ -98,7 +98,7 @@ class LargeResult:
 
 
 class Operations(NamedTuple):
-    """What the futures of a client ask it to do: see `in_flight/futures.py`."""
+    """What the futures of a client ask it to do: see `client/calls/futures.py`."""
 
     receive_until: Callable[[Callable[[], bool], float | None], None] = lambda is_done, timeout_s: None
     cancel: Callable[[Future[Any], bool], bool] = lambda future, force: False

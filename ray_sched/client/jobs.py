@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from google.protobuf.message import Message
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
-from ray_sched.client.calls.arguments import parse_given, store_large_values
 from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters, is_django_task
 from ray_sched.client.future import Future
 from ray_sched.client.peers.peer import Feature
@@ -20,6 +19,7 @@ from ray_sched.client.stored_values import StoredValues
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.client.transport.replies import response_in
+from ray_sched.client.values.arguments import parse_given, store_large_values
 from ray_sched.errors import BadMessageError, RefusedError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.current_call import Progress, progress_in

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from ray_sched.blobs.own_files import Sharing
-from ray_sched.client.calls.arguments import ArgumentDependencies, add_arguments
+from ray_sched.client.values.arguments import ArgumentDependencies, add_arguments
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of, is_private
 from ray_sched.errors import BadMessageError, InvalidDagError
 from ray_sched.serialization.values import dumps_small, forms_of

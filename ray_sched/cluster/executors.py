@@ -48,7 +48,7 @@ from ray_sched.wire.ports import FIRST_PLACED, MAX_THREADS
 
 log = logging.getLogger(__name__)
 
-EXECUTOR_CLASS: Final = "ray_sched.executor.actor:ExecutorActor"
+EXECUTOR_CLASS: Final = "ray_sched.actors.executor:ExecutorActor"
 WATCH_S: Final = 30.0
 """How long a call waits in an executor. If it never returned, the actor could not end."""
 MAX_RETRY_S: Final = 5.0

@@ -44,13 +44,13 @@ LATE: Final = "is_late"
 
 _EXECUTORS: Final = "executors"
 PARTS: Final = {
-    names.KVS: "ray_sched.control.kvs:KvsActor",
-    names.STATS: "ray_sched.control.stats:StatsActor",
-    names.POLICY: "ray_sched.control.pin_policy:PolicyActor",
-    names.SCHEDULER: "ray_sched.control.scheduler:SchedulerActor",
-    names.GOSSIP: "ray_sched.control.gossip:GossipActor",
-    names.INGRESS: "ray_sched.ingress.actor:IngressActor",
-    names.WEB: "ray_sched.web.actor:WebActor",
+    names.KVS: "ray_sched.actors.kvs:KvsActor",
+    names.STATS: "ray_sched.actors.stats_reporter:StatsActor",
+    names.POLICY: "ray_sched.actors.policy:PolicyActor",
+    names.SCHEDULER: "ray_sched.actors.scheduler:SchedulerActor",
+    names.GOSSIP: "ray_sched.actors.gossip:GossipActor",
+    names.INGRESS: "ray_sched.actors.ingress:IngressActor",
+    names.WEB: "ray_sched.actors.web:WebActor",
     _EXECUTORS: EXECUTOR_CLASS,
 }
 """The classes of the actors by role, in the order in which they become ready.

@@ -1,4 +1,4 @@
-"""The Scheduler's actor handle, as programs get it. `control/handle_methods.py` has its methods.
+"""The Scheduler's actor handle, as programs get it. `scheduler/handle_methods.py` has its methods.
 
 Ray pickles the functions and classes of a program's modules by name, but the Scheduler cannot import them.
 So the handle pickles functions and arguments in the caller, as the client does. It passes the `ObjectRef`s

@@ -9,7 +9,7 @@ from typing import Any
 from django.utils import timezone
 
 from ray_sched.code.around import with_around
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.django.connections import fresh_connections
 from ray_sched.django.framework import IS_BACKPORT, base, normalize_json, signals
 from ray_sched.django.results import Note, fail, succeed

@@ -23,15 +23,15 @@ from ray_sched.config import Config
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.catalog import nameless_releases
 from ray_sched.core.catalog.releases import ReleaseLoad, table_key
-from ray_sched.core.executing.events import DepartArrived
-from ray_sched.core.executing.run_log import MAX_RETURNED, FinishedRun
+from ray_sched.core.runs.events import DepartArrived
+from ray_sched.core.runs.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.io.io_thread import IoThread
 from ray_sched.executor.parts import DIED, Components
 from ray_sched.executor.run.call_history import History
+from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.run_thread import RunThread
-from ray_sched.executor.run.running import RunningFunction
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.observe.logs import entry_logger
 from ray_sched.wire.kinds import CPU, is_nameless, is_release

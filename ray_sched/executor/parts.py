@@ -12,15 +12,15 @@ from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.executing.events import Event, KeysExist, PinArrived, TriggerArrived
-from ray_sched.core.executing.load import ExecutorLoad
-from ray_sched.core.executing.run_queue import ExecutorQueue
+from ray_sched.core.runs.events import Event, KeysExist, PinArrived, TriggerArrived
+from ray_sched.core.runs.load import ExecutorLoad
+from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.errors import FunctionNotFoundError
+from ray_sched.executor.cloudburst.original_answers import OriginalAnswers
 from ray_sched.executor.code.loaded_functions import PREFIX, Functions
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.code.release import LoadedRelease
-from ray_sched.executor.io.original_answers import OriginalAnswers
 from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.receiver import Receiver
@@ -30,9 +30,9 @@ from ray_sched.executor.run.argument_reader import ArgumentReader
 from ray_sched.executor.run.async_calls import AsyncCalls
 from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.endings import Endings
+from ray_sched.executor.run.function_runner import Runner
 from ray_sched.executor.run.generators import Generators
 from ray_sched.executor.run.missing_keys import MissingKeys
-from ray_sched.executor.run.runner import Runner
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.user_library import OriginalLibrary, UserLibrary
 from ray_sched.executor.state.value_cache import ValueCache

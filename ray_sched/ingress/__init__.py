@@ -1,4 +1,4 @@
-"""The Ingress actor: the scheduler's ports, the executors, and the table of calls with its journal.
+"""The parts of the Ingress actor: its loop, its ports, its journal and its threads.
 
-The decisions are in `core.calls` and `core.placement`. `call_reports` reads the table for people.
+The decisions are in `core`. `call_reports` reads the table for people.
 """

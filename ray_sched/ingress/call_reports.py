@@ -28,10 +28,10 @@ from ray_sched.core.calls.states import (
     Sent,
     Transition,
 )
-from ray_sched.core.owner.dispatch.pacing import Unread
-from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.dispatch.pacing import Unread
+from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.rules import NamedLimit, describe
+from ray_sched.core.placement.limits import NamedLimit, describe
 from ray_sched.core.slices import Work, in_slices
 from ray_sched.core.stats.history import MAX_FOUND, Ring, TraceLine
 from ray_sched.runtime.current_call import Progress, progress_in

@@ -15,19 +15,19 @@ from typing import Any, Final
 
 from ray_sched.core.calls.call import Call, Header, header_of
 from ray_sched.core.calls.destination import ONCE
-from ray_sched.core.calls.original_messages import OriginalCall, split
 from ray_sched.core.calls.programs import is_program
 from ray_sched.core.calls.states import Ended, Paused
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.cloudburst.original_messages import OriginalCall, split
 from ray_sched.core.jobs.input_aliases import NamedInputs
-from ray_sched.core.owner.accepting import Refusals
-from ray_sched.core.owner.given import given_in
-from ray_sched.core.owner.option_checks import check_options
-from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.lifecycle.acceptance import Refusals
+from ray_sched.core.lifecycle.options import check_options
+from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.slices import LongWork
 from ray_sched.core.stats.open_maps import OpenMaps
+from ray_sched.core.values.arguments import given_in
 from ray_sched.errors import BadMessageError, KvsError, NoSuchDagError, RaySchedError
-from ray_sched.ingress.cancelling import Cancelling, Reached
+from ray_sched.ingress.cancellation import Cancelling, Reached
 from ray_sched.ingress.job_handler import JobHandler
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
 from ray_sched.serialization.values import dumps, failure

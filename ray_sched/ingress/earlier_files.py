@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.calls.handed_over import INGRESS_ENDED, LAST_SENDS_S
-from ray_sched.core.calls.original_messages import split
-from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.cloudburst.handed_over_calls import INGRESS_ENDED, LAST_SENDS_S
+from ray_sched.core.cloudburst.original_messages import split
+from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.journal.record_file import read, restored
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb

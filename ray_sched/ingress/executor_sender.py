@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 import zmq
 
-from ray_sched.core.calls.original_messages import CALL, SCHEDULE, TRIGGER
+from ray_sched.core.cloudburst.original_messages import CALL, SCHEDULE, TRIGGER
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.errors import BadMessageError
 from ray_sched.ingress.port_watch import PortWatch

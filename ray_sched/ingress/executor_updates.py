@@ -22,8 +22,8 @@ from ray_sched.cluster.messages import (
 )
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.calls.original_messages import CALL, SCHEDULE
-from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.cloudburst.original_messages import CALL, SCHEDULE
+from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.pins.events import parse_answer_name
 from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Executor, Status
 from ray_sched.core.placement.executor_table import ExecutorTable

@@ -31,14 +31,14 @@ from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, Known, Supply
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import RESULTS, Destination
 from ray_sched.core.calls.effects import Write
-from ray_sched.core.calls.original_messages import CALL
 from ray_sched.core.calls.programs import Program, Programs, detached, program_of
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.catalog.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.clock import SteadyClock
+from ray_sched.core.cloudburst.original_messages import CALL
 from ray_sched.core.jobs.ledger import SHELVED_S
-from ray_sched.core.owner.owner import CallOwner
-from ray_sched.core.placement import switching
+from ray_sched.core.lifecycle.owner import CallOwner
+from ray_sched.core.placement import release_switch
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.scaling import Needed, needed_by_calls
@@ -370,7 +370,7 @@ class CallHandler:
     def _request_releases(self) -> None:
         """Tell the Scheduler which functions with `setup` have calls, but no release."""
         self._functions.lacks_release = False
-        if called := switching.without_release(self._dispatcher.waiting):
+        if called := release_switch.without_release(self._dispatcher.waiting):
             self._outside.request_releases(called)
 
     def on_supply(self, supply: Supply) -> None:

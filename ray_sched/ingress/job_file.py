@@ -17,11 +17,11 @@ from functools import lru_cache
 from itertools import chain
 from typing import Any, Final, NamedTuple, TypeVar
 
-from ray_sched.core.calls.keys import REMEMBERED_S
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.jobs.failure_jobs import failure_job
 from ray_sched.core.jobs.rows import Commit, Row, ScheduleRow
-from ray_sched.core.placement.rules import LimitSettings, Start
+from ray_sched.core.placement.limits import LimitSettings, Start
+from ray_sched.core.values.idempotency_keys import REMEMBERED_S
 from ray_sched.errors import KvsError
 from ray_sched.kvs import history_table
 from ray_sched.kvs.shared_file import SUFFIXES, SharedConnection

@@ -21,9 +21,9 @@ from ray_sched.core.jobs import rows
 from ray_sched.core.jobs.clock_steps import ClockSteps, Deadline, deadlines
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules, listed
-from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.rules import LimitSettings
+from ray_sched.core.placement.limits import LimitSettings
 from ray_sched.errors import BadMessageError, KvsError, RaySchedError
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer

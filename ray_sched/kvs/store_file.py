@@ -20,8 +20,8 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from ray_sched.core.calls.results import NOT_IN_STORE
 from ray_sched.core.jobs.rows import SUCCEEDED
+from ray_sched.core.values.results import NOT_IN_STORE
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.history_table import CREATE_HISTORY
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice

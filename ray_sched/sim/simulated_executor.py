@@ -10,14 +10,14 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from ray_sched.core.calls.original_messages import CALL, TRIGGER
-from ray_sched.core.executing.events import Loaded, PinArrived, Run, ScheduleArrived, TriggerArrived
-from ray_sched.core.executing.load import ExecutorLoad, Utilization
-from ray_sched.core.executing.outcomes import Outcomes
-from ray_sched.core.executing.requests import DagRequest, OriginalRequest, RunRequest
-from ray_sched.core.executing.run_queue import ExecutorQueue
+from ray_sched.core.cloudburst.original_messages import CALL, TRIGGER
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.placement.references import references_of
+from ray_sched.core.runs.events import Loaded, PinArrived, Run, ScheduleArrived, TriggerArrived
+from ray_sched.core.runs.load import ExecutorLoad, Utilization
+from ray_sched.core.runs.outcomes import Outcomes
+from ray_sched.core.runs.requests import DagRequest, OriginalRequest, RunRequest
+from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.sim.clock import Clock
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

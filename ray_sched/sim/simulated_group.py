@@ -15,7 +15,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls.call import Header
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.catalog.peers import dags_in, locations_in, status_message
-from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Status
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.scaling import needed_by_calls

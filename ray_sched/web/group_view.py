@@ -10,7 +10,7 @@ from typing import Any, Final
 from ray_sched.cluster import names
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.group import Group
-from ray_sched.core.executing.run_log import FinishedRun
+from ray_sched.core.runs.run_log import FinishedRun
 from ray_sched.errors import NotRunningError
 from ray_sched.ingress.call_reports import CallReport
 from ray_sched.observe.metrics import Sample

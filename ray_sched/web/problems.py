@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from ray_sched.core.executing.run_log import CANCELLED
+from ray_sched.core.runs.run_log import CANCELLED
 from ray_sched.errors import (
     FunctionNotFoundError,
     NoResourcesError,

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from ray_sched.client.jobs import JobRequests
 from ray_sched.cluster import names
-from ray_sched.core.executing.run_log import ALL, MAX_RETURNED, FinishedRun
+from ray_sched.core.runs.run_log import ALL, MAX_RETURNED, FinishedRun
 from ray_sched.ingress.call_reports import WAITING, CallReport
 from ray_sched.runtime.remote_errors import title, without_hashes
 from ray_sched.web.group_view import GroupView

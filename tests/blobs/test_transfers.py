@@ -14,7 +14,7 @@ from ray_sched.blobs import shared_files, transfers
 from ray_sched.blobs.own_files import Sharing
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.transfers import BlobServer, Fetcher
-from ray_sched.client.calls.arguments import ArgumentDependencies, add_arguments
+from ray_sched.client.values.arguments import ArgumentDependencies, add_arguments
 from ray_sched.config import Config
 from ray_sched.journal.runtime_folder import remove_files
 from ray_sched.wire import cloudburst_pb2 as cb

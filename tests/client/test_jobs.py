@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
+from ray_sched.client.calls import finder
 from ray_sched.client.client import Client
 from ray_sched.client.functions import RemoteFunction
-from ray_sched.client.in_flight import finding
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.catalog.registry import FUNCTIONS
@@ -50,7 +50,7 @@ def test_the_client_keeps_nothing_of_a_job(ingress: FakeIngress, mail: Any) -> N
 def test_the_future_of_a_job_asks_for_its_result_when_it_is_used(
     ingress: FakeIngress, mail: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(finding, "FRESH_S", 0.0)
+    monkeypatch.setattr(finder, "FRESH_S", 0.0)
     job, call = mail.enqueue(17), ingress.next_call()
     assert not ingress.lookups
     assert not concurrent.futures.wait([job], 0).done
@@ -64,7 +64,7 @@ def test_the_future_of_a_job_asks_for_its_result_when_it_is_used(
 def test_a_new_job_needs_no_request_for_its_result(
     ingress: FakeIngress, mail: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(finding, "FRESH_S", math.inf)
+    monkeypatch.setattr(finder, "FRESH_S", math.inf)
     ingress.client.calls.channel.confirm(WAIT_S)
     job, call = mail.enqueue(17), ingress.next_call()
     assert not concurrent.futures.wait([job], 0).done
@@ -78,7 +78,7 @@ def test_a_new_job_needs_no_request_for_its_result(
 def test_a_new_job_asks_for_a_result_that_it_may_have_missed(
     ingress: FakeIngress, mail: Any, monkeypatch: pytest.MonkeyPatch, restarts: bool
 ) -> None:
-    monkeypatch.setattr(finding, "FRESH_S", math.inf)
+    monkeypatch.setattr(finder, "FRESH_S", math.inf)
     channel = ingress.client.calls.channel
     channel.confirm(WAIT_S)
     job, call, changes = mail.enqueue(17), ingress.next_call(), channel.answers.changes
@@ -95,7 +95,7 @@ def test_a_new_job_asks_for_a_result_that_it_may_have_missed(
 def test_a_job_that_ended_long_ago_is_done_at_once(
     ingress: FakeIngress, mail: Any, kvs: KvsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(finding, "FRESH_S", 0.0)
+    monkeypatch.setattr(finder, "FRESH_S", 0.0)
     job = mail.enqueue(17)
     ingress.states.clear()
     kvs.put_bytes(ONCE + job.id, dumps("sent"))

@@ -17,7 +17,7 @@ from ray_sched import cloudburst
 from ray_sched.cloudburst import CloudburstConnection, CloudburstReference
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
-from tests.control.in_process import group
+from tests.actors.in_process import group
 from tests.waiting import WAIT_S
 
 HOST = "127.0.46.1"

@@ -6,7 +6,7 @@ from collections import Counter
 
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.states import Held, Paused, Queued, RunsSteps, Sent
-from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.pins.pinning import Pinning
 from ray_sched.core.pins.states import HELD, LEFT_OVER, NEEDED, PLACED, _groups_of
 from ray_sched.core.placement.cached_keys import CachedKeys

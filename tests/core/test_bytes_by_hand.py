@@ -7,7 +7,7 @@ import pickle
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_sched.core.calls.original_messages import SCHEDULE, OriginalCall, split
+from ray_sched.core.cloudburst.original_messages import SCHEDULE, OriginalCall, split
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import accepted, delimited, varint

@@ -14,7 +14,7 @@ import cloudpickle
 import pytest
 
 from ray_sched.config import Config
-from ray_sched.core.executing import load
+from ray_sched.core.runs import load
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice

@@ -29,7 +29,7 @@ from tests.waiting import WAIT_S, eventually
 
 PROGRAM = """
 import pickle, sys, threading
-from ray_sched.core.executing import load
+from ray_sched.core.runs import load
 from ray_sched.executor.executor_server import ExecutorServer
 load.LATE_S = float('inf')  # as on a `Bench`
 config, owns_process = pickle.load(sys.stdin.buffer)

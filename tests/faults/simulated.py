@@ -21,19 +21,20 @@ from typing import Final
 from unittest import mock
 
 from ray_sched.client import streams
-from ray_sched.client.in_flight import answer_stream, sending, stored_results
+from ray_sched.client.calls import answer_stream
 from ray_sched.client.options import Options
 from ray_sched.client.peers import in_program
+from ray_sched.client.values import stored_results
 from ray_sched.config import Config
 from ray_sched.core import clock
 from ray_sched.core.calls import call as call_module
-from ray_sched.core.calls.callers import KEPT_S
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.programs import GONE_S
-from ray_sched.core.calls.results import NOT_IN_STORE
 from ray_sched.core.jobs import ledger
 from ray_sched.core.jobs.rows import SUCCEEDED, Row
-from ray_sched.core.owner import attempts
+from ray_sched.core.lifecycle import attempts
+from ray_sched.core.values.callers import KEPT_S
+from ray_sched.core.values.results import NOT_IN_STORE
 from ray_sched.ingress import handler, job_handler
 from ray_sched.wire import calls_pb2 as pb
 from tests.faults import simulated_arguments, simulated_clocks

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from ray_sched.client.calls.open_call import OpenCall
-from ray_sched.client.in_flight import large_arguments
-from ray_sched.client.in_flight.large_arguments import LargeArguments
+from ray_sched.client.values import large_arguments
+from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.core.calls.call import Header
 from ray_sched.core.calls.destination import GIVEN
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.faults.simulated_world import Work, World, require
 

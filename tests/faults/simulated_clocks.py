@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime, timezone
 from typing import Any, Final
 
-from ray_sched.core.calls.keys import REMEMBERED_S
+from ray_sched.core.values.idempotency_keys import REMEMBERED_S
 from tests.faults.simulated_world import Work, World, require
 
 SETTLE_S: Final = 3.0

@@ -7,15 +7,15 @@ import marshal
 import zlib
 from typing import Any, Final
 
-from ray_sched.core.calls.blobs import blob_name
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.calls.original_messages import CALL, SCHEDULE
 from ray_sched.core.calls.sessions import ENDED, NUMBERS_PER_S
-from ray_sched.core.executing.events import Run, ScheduleArrived, TriggerArrived
-from ray_sched.core.executing.load import ExecutorLoad
-from ray_sched.core.executing.outcomes import Outcomes, Record
-from ray_sched.core.executing.requests import DagRequest, OriginalRequest, RunRequest
-from ray_sched.core.executing.run_queue import ExecutorQueue
+from ray_sched.core.cloudburst.original_messages import CALL, SCHEDULE
+from ray_sched.core.runs.events import Run, ScheduleArrived, TriggerArrived
+from ray_sched.core.runs.load import ExecutorLoad
+from ray_sched.core.runs.outcomes import Outcomes, Record
+from ray_sched.core.runs.requests import DagRequest, OriginalRequest, RunRequest
+from ray_sched.core.runs.run_queue import ExecutorQueue
+from ray_sched.core.values.blobs import blob_name
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb

@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from ray_sched.config import Config
-from ray_sched.core.calls.blobs import AWAY_S
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Sends, Write
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.placement.executor import Address
+from ray_sched.core.values.blobs import AWAY_S
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.request_ports import Peer
 from ray_sched.ingress.startup import EXECUTORS

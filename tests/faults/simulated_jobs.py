@@ -9,8 +9,8 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from ray_sched.client.options import Options
-from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.jobs.rows import Row
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

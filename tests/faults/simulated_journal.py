@@ -9,11 +9,11 @@ import marshal
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from ray_sched.core.calls.blobs import LOST
-from ray_sched.core.calls.inputs import BLOCKED, NOT_STORED, UNKNOWN
 from ray_sched.core.calls.sessions import ENDED, SILENT, SUCCESSOR_S
 from ray_sched.core.jobs.ledger import INTERRUPTED
 from ray_sched.core.jobs.rows import Row
+from ray_sched.core.values.blobs import LOST
+from ray_sched.core.values.inputs import BLOCKED, NOT_STORED, UNKNOWN
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.answer_forms import is_blob

@@ -6,8 +6,8 @@ import itertools
 from collections import defaultdict
 from typing import Any, Final
 
-from ray_sched.core.executing.requests import RunRequest
-from ray_sched.core.placement.rules import LimitSettings
+from ray_sched.core.placement.limits import LimitSettings
+from ray_sched.core.runs.requests import RunRequest
 from tests.faults import simulated_table as table
 from tests.faults.simulated_world import Work, World, require
 

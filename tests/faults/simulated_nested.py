@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ray_sched.client.options import Options
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest
 from tests.faults.simulated_programs import Future, Program
 from tests.faults.simulated_world import BATCHED, Work, World
 

@@ -6,11 +6,11 @@ import math
 from collections.abc import Iterator
 from typing import Final
 
-from ray_sched.client.calls import inputs, large_results
-from ray_sched.core.calls import results
-from ray_sched.core.calls.blobs import BLOBS
+from ray_sched.client.values import inputs, large_results
 from ray_sched.core.calls.destination import ONCE
-from ray_sched.core.owner.dispatch import pacing
+from ray_sched.core.dispatch import pacing
+from ray_sched.core.values import results
+from ray_sched.core.values.blobs import BLOBS
 from tests.faults import simulated_table as table
 from tests.faults.simulated_executors import Executor
 from tests.faults.simulated_ingress import Ingress

@@ -9,18 +9,18 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
 
-from ray_sched.client.calls.arguments import ArgumentDependencies
-from ray_sched.client.calls.large_results import stored_or
 from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.calls.owner import Calls
 from ray_sched.client.future import LargeResult
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.streams import Items
+from ray_sched.client.values.arguments import ArgumentDependencies
+from ray_sched.client.values.large_results import stored_or
 from ray_sched.core.calls.destination import ONCE
-from ray_sched.core.calls.inputs import NOT_STORED, UNKNOWN
 from ray_sched.core.calls.programs import detached, program_of
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest
+from ray_sched.core.values.inputs import NOT_STORED, UNKNOWN
 from ray_sched.errors import (
     ExecutionError,
     KeyMissingError,

@@ -13,7 +13,7 @@ from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.records import Record
 from ray_sched.core.calls.states import Held, NeedsArguments, RunsSteps, Sent
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Address
 from ray_sched.ingress.handler import CallHandler
 from ray_sched.wire import blocks

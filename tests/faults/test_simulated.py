@@ -14,22 +14,22 @@ from typing import Any, NamedTuple
 import pytest
 
 from ray_sched.core.calls import records
-from ray_sched.core.calls.blobs import Blobs
-from ray_sched.core.calls.callers import Callers
-from ray_sched.core.calls.results import Results
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.clock import SteadyClock
-from ray_sched.core.executing.outcomes import Outcomes
+from ray_sched.core.dispatch.dispatcher import Dispatcher
+from ray_sched.core.dispatch.pacing import Pacing
 from ray_sched.core.jobs.clock_steps import ClockSteps
 from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules
-from ray_sched.core.owner import attempts
-from ray_sched.core.owner.dispatch.dispatcher import Dispatcher
-from ray_sched.core.owner.dispatch.pacing import Pacing
-from ray_sched.core.owner.restoring import Restoring
+from ray_sched.core.lifecycle import attempts
+from ray_sched.core.lifecycle.recovery import Restoring
 from ray_sched.core.placement.function_queues import FunctionQueues
-from ray_sched.core.placement.rules import NamedLimit
+from ray_sched.core.placement.limits import NamedLimit
+from ray_sched.core.runs.outcomes import Outcomes
+from ray_sched.core.values.blobs import Blobs
+from ray_sched.core.values.callers import Callers
+from ray_sched.core.values.results import Results
 from ray_sched.ingress.call_requests import CallRequests
 from ray_sched.ingress.job_handler import JobHandler
 from tests.faults.simulated import simulate

@@ -26,7 +26,7 @@ from ray_sched.kvs.store import Store
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
-from tests.control.in_process import group
+from tests.actors.in_process import group
 from tests.core.checks import check_pins, check_table
 from tests.executor.bench import Bench
 from tests.fuzz.inputs import NOWHERE, SESSION

@@ -32,11 +32,11 @@ from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.cli import key_files
 from ray_sched.client.client import Client
 from ray_sched.config import Config
-from ray_sched.core.calls.blobs import BLOBS
+from ray_sched.core.values.blobs import BLOBS
 from ray_sched.errors import ResultLostError
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.wire.ports import RELAY
-from tests.control.in_process import group
+from tests.actors.in_process import group
 from tests.guarantees.calls import SLOW_S, lines, note, wait_for
 from tests.guarantees.steps import MB, SIZE, address, clean, load, occupy, place, total, used_memory
 from tests.memory_limit import memory_limit

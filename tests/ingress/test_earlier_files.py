@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ray_sched.core.calls.handed_over import INGRESS_ENDED
+from ray_sched.core.cloudburst.handed_over_calls import INGRESS_ENDED
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.ingress.handlers import Ingress
 from tests.world.messages import ADDRESS, error_of, given

@@ -10,7 +10,7 @@ import pytest
 import zmq
 
 from ray_sched.cluster.actor_process import raise_file_limit
-from ray_sched.core.calls.original_messages import SCHEDULE, TRIGGER
+from ray_sched.core.cloudburst.original_messages import SCHEDULE, TRIGGER
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.ingress import executor_sender
 from ray_sched.ingress.executor_sender import HOLD_S, MAX_HELD, RETRY_S, UNPIN_S, ExecutorSender, SendOutcome

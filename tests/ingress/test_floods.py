@@ -11,7 +11,7 @@ from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, ports
-from tests.control.in_process import executor, group
+from tests.actors.in_process import executor, group
 from tests.floods import flood
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import FakeExecutor, LegacyClient, Pusher

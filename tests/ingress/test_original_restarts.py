@@ -8,7 +8,7 @@ import pytest
 
 from ray_sched.cluster.messages import ExecutorEnded
 from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_FUNCTION
-from ray_sched.core.owner.dispatch.dispatcher import NO_EXECUTOR_S
+from ray_sched.core.dispatch.dispatcher import NO_EXECUTOR_S
 from ray_sched.ingress.executor_updates import DRAIN_S
 from ray_sched.ingress.port_watch import BROKEN, GONE, OPEN, PortState
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from ray_sched.actors.kvs import KvsActor
 from ray_sched.config import Config
-from ray_sched.control.kvs import KvsActor
 from ray_sched.errors import PortTakenError
 from ray_sched.kvs.client import KvsClient
 from tests.waiting import WAIT_S

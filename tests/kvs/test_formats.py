@@ -16,11 +16,11 @@ import pytest
 
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.config import Config
-from ray_sched.control.catalog_store import CatalogStore
 from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice, MultiCausal, OrderedSetLattice, Priority
 from ray_sched.kvs.store import Store
+from ray_sched.scheduler.catalog_store import CatalogStore
 from ray_sched.serialization.values import loads
 
 from .conftest import read, serve

@@ -7,13 +7,13 @@ from contextlib import closing
 
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.config import Config
-from ray_sched.control.catalog_store import CatalogStore
 from ray_sched.kvs import store as store_module
 from ray_sched.kvs import value_parts as parts_module
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import MultiCausal, OrderedSetLattice, Priority
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.scheduler.catalog_store import CatalogStore
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
 

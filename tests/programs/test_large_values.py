@@ -14,7 +14,7 @@ import sys, time
 import numpy as np
 import ray_sched
 from ray_sched.blobs.transfers import BlobServer
-from ray_sched.client.in_flight.leaving import Leaving
+from ray_sched.client.calls.shutdown import Leaving
 
 
 def checked_leave(self, leave=Leaving.leave, **options):

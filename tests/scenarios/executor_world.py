@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.core.catalog.dag_plans import plan_of
-from ray_sched.core.executing.requests import DagRequest, OriginalRequest
-from ray_sched.core.executing.run_queue import (
+from ray_sched.core.runs.requests import DagRequest, OriginalRequest
+from ray_sched.core.runs.run_queue import (
     AnswerPin,
     CountDropped,
     DepartArrived,

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.config import PolicyConfig
 from ray_sched.core.calls.effects import Effects, Sends
-from ray_sched.core.calls.original_messages import CALL, SCHEDULE, OriginalCall, split
 from ray_sched.core.catalog.dag_plans import plan_of
+from ray_sched.core.cloudburst.original_messages import CALL, SCHEDULE, OriginalCall, split
 from ray_sched.core.pins.events import (
     Effect,
     PinRequest,

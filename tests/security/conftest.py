@@ -14,7 +14,7 @@ import ray_sched
 from ray_sched.cli import key_files
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
-from tests.control.in_process import group
+from tests.actors.in_process import group
 from tests.security.bait import Bait
 
 HOST, EXECUTORS, CLIENT = "127.0.18.2", "127.0.18.3", "127.0.18.31"

@@ -24,7 +24,7 @@ from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import message_types, ports, shared_pb2
 from ray_sched.wire.relay_protocol import HELLO, WELCOME, RelaySession
 from ray_sched.wire.relay_protocol import Message as Relayed
-from tests.control.in_process import group
+from tests.actors.in_process import group
 from tests.security.bait import Bait, lattices, payloads, with_bait
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import LegacyClient, Mailbox, Pusher

@@ -35,7 +35,7 @@ MAY_UNPICKLE = {
 }
 PICKLERS = r"_?c?pickle|cloudpickle|dill|marshal|shelve|joblib|jsonpickle"
 READERS = r"loads\w*|unpickling|from_value|object_in|Unpickler|find_class|eval|exec"
-ALLOWED = {("control/handle_methods.py", "values.loads")}
+ALLOWED = {("scheduler/handle_methods.py", "values.loads")}
 """It names the function that the reader of a `RemoteValue` calls."""
 
 

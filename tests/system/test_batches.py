@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import ray_sched
-from ray_sched.client.in_flight import batches
+from ray_sched.client.calls import batches
 from ray_sched.client.transport.connection import Connection
 from ray_sched.wire import ports
 

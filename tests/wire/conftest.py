@@ -17,7 +17,7 @@ import pytest
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.wire import ports
-from tests.control.in_process import group
+from tests.actors.in_process import group
 from tests.waiting import eventually
 from tests.wire.fakes import (
     AnnaClient,

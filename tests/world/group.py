@@ -14,9 +14,9 @@ from unittest import mock
 
 from ray_sched.core.calls.call import Header
 from ray_sched.core.catalog.function_settings import FunctionSettings
-from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.placement.executor import Status
-from ray_sched.core.placement.rules import LimitSettings
+from ray_sched.core.placement.limits import LimitSettings
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.ingress import handler
 from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb

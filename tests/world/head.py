@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from ray_sched.config import Config
-from ray_sched.core.calls.results import IN_ROW_BYTES
 from ray_sched.core.jobs.rows import Commit
-from ray_sched.core.owner.attempts import naming_pause
+from ray_sched.core.lifecycle.attempts import naming_pause
+from ray_sched.core.values.results import IN_ROW_BYTES
 from ray_sched.errors import KvsError, RaySchedError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms, jobs_pb2

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ray_sched.core.calls.call import Header, header_of
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.serialization.values import error_in, from_value, to_value
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -6,9 +6,9 @@ import itertools
 from collections.abc import Iterator
 from typing import Any
 
-from ray_sched.core.executing.outcomes import Outcomes
-from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.placement.executor import Address, Status
+from ray_sched.core.runs.outcomes import Outcomes
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import kinds

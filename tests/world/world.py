@@ -13,8 +13,8 @@ from google.protobuf.message import Message
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Effects, Sends, Write
-from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.placement.executor import Address
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress import handler
 from ray_sched.wire import calls_pb2 as pb

@@ -1,1 +1,1 @@
-"""A client's calls, from their arguments to their results."""
+"""Makes and sends a client's calls, and puts answers into their futures. `owner.py` connects the parts."""

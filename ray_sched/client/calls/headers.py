@@ -7,10 +7,10 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
-from ray_sched.client.calls.argument_files import ArgumentFiles
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.transport.connection import Connection
+from ray_sched.client.values.argument_files import ArgumentFiles
 from ray_sched.runtime import nesting
 from ray_sched.wire import calls_pb2 as pb
 

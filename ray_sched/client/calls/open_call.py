@@ -6,12 +6,12 @@ import contextvars
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ray_sched.client.calls.arguments import NO_DEPENDENCIES, ArgumentDependencies
 from ray_sched.client.calls.printed_lines import PrintedLines
 from ray_sched.client.calls.renewal import Register
 from ray_sched.client.future import Future, LargeResult
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.streams import Items
+from ray_sched.client.values.arguments import NO_DEPENDENCIES, ArgumentDependencies
 from ray_sched.errors import NotRunningError
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.wire import calls_pb2 as pb
@@ -51,7 +51,7 @@ class OpenCall:
     joined = ""
     """The id of the earlier call with its idempotency key, once the scheduler has named it."""
     check: Check | None = None
-    """Gets the result and ends the call. See `keyed.py`, also for the next three attributes."""
+    """Gets the result and ends the call. See `idempotency_keys.py`, also for the next three attributes."""
     compared: ArgumentDependencies = NO_DEPENDENCIES
     """All its futures and files, until its arguments are compared."""
     comparisons: dict[bool, Future[Any]] | None = None

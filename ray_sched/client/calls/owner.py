@@ -7,26 +7,26 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from ray_sched.client.calls.argument_files import ArgumentFiles
+from ray_sched.client.calls.answer_reader import AnswerReader
+from ray_sched.client.calls.call_maker import CallMaker
+from ray_sched.client.calls.channel import Events
+from ray_sched.client.calls.finder import Finder
+from ray_sched.client.calls.futures import Futures
 from ray_sched.client.calls.headers import Headers
+from ray_sched.client.calls.idempotency_keys import KeyedCalls, Submit
 from ray_sched.client.calls.job_calls import JobNeeds
-from ray_sched.client.calls.keyed import KeyedCalls, Submit
-from ray_sched.client.calls.large_results import LargeResults
-from ray_sched.client.calls.making import CallMaker
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Renewals
+from ray_sched.client.calls.sender import Sender
+from ray_sched.client.calls.shutdown import Leaving
 from ray_sched.client.future import Future
-from ray_sched.client.in_flight.channel import Events
-from ray_sched.client.in_flight.finding import Finder
-from ray_sched.client.in_flight.futures import Futures
-from ray_sched.client.in_flight.large_arguments import LargeArguments
-from ray_sched.client.in_flight.leaving import Leaving
-from ray_sched.client.in_flight.receiving import AnswerReader
-from ray_sched.client.in_flight.sending import Sender
-from ray_sched.client.in_flight.stored_results import StoredResults
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.in_program import retry
 from ray_sched.client.streams import Items
+from ray_sched.client.values.argument_files import ArgumentFiles
+from ray_sched.client.values.large_arguments import LargeArguments
+from ray_sched.client.values.large_results import LargeResults
+from ray_sched.client.values.stored_results import StoredResults
 from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb

@@ -11,20 +11,20 @@ from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any, Final
 
-from ray_sched.client.calls import inputs
-from ray_sched.client.calls.arguments import (
+from ray_sched.client.calls.job_calls import JobFuture
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.sender import Sender
+from ray_sched.client.future import Future
+from ray_sched.client.values import inputs
+from ray_sched.client.values.arguments import (
     ArgumentDependencies,
     Given,
     arguments_in,
     parse_given,
     put_nested_results,
 )
-from ray_sched.client.calls.job_calls import JobFuture
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls
-from ray_sched.client.future import Future
-from ray_sched.client.in_flight.sending import Sender
 from ray_sched.core.calls.programs import DETACHED, program_of
-from ray_sched.core.owner.attempts import pause_s
+from ray_sched.core.lifecycle.attempts import pause_s
 from ray_sched.errors import ExecutionError, RefusedError, Retry
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import error_of

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
-from ray_sched.client.calls.arguments import Given
+from ray_sched.client.calls.answer_stream import AnswerStream
+from ray_sched.client.calls.batches import Batches
+from ray_sched.client.calls.channel import Channel, Events
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
-from ray_sched.client.in_flight.answer_stream import AnswerStream
-from ray_sched.client.in_flight.batches import Batches
-from ray_sched.client.in_flight.channel import Channel, Events
 from ray_sched.client.options import NAMES
 from ray_sched.client.peers import in_program
 from ray_sched.client.peers.peer import Feature, Peer
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
+from ray_sched.client.values.arguments import Given
 from ray_sched.code import sources
-from ray_sched.core.calls import original_messages
 from ray_sched.core.calls.call import header_of
+from ray_sched.core.cloudburst import original_messages
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

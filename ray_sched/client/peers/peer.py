@@ -7,11 +7,11 @@ from collections.abc import Callable, Collection, Sequence
 from typing import ClassVar, Final
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
-from ray_sched.client.calls.arguments import Given
+from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
-from ray_sched.client.in_flight.channel import Channel
 from ray_sched.client.options import NAMES, Options
 from ray_sched.client.transport.connection import Connection
+from ray_sched.client.values.arguments import Given
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire.codec import WANTS_REASON

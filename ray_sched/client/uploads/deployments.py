@@ -1,4 +1,4 @@
-"""`Client.deploy`, `rollback`, `remove` and `apps`. The Scheduler does the work: see `control/apps.py`."""
+"""`Client.deploy`, `rollback`, `remove` and `apps`. The Scheduler does the work: see `scheduler/apps.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Writes the files of a release to the store. `control/release_store.py` has the Scheduler's side."""
+"""Writes the files of a release to the store. `scheduler/release_store.py` has the Scheduler's side."""
 
 from __future__ import annotations
 

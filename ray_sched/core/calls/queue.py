@@ -7,7 +7,7 @@
 
 Each kind of executor has a lane with two queues: one for calls that any executor can run, and one for DAGs,
 which only our executors take from a queue. If both queues can go on, the one with the deepest call is next,
-and at equal depth the one with the oldest call (`owner/dispatch`). Calls with large inputs wait in a further
+and at equal depth the one with the oldest call (`core/dispatch`). Calls with large inputs wait in a further
 queue for the machine that has them.
 """
 

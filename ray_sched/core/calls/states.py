@@ -98,14 +98,14 @@ class NeedsArguments(Held):
 
 @dataclass(slots=True)
 class NeedsInputs(Held):
-    """The call waits for the results of other calls: see `inputs.py`."""
+    """The call waits for the results of other calls: see `core/values/inputs.py`."""
 
     reason: ClassVar[str] = "inputs"
 
 
 @dataclass(slots=True)
 class NeedsRules(Held):
-    """The call waits for its lock and its limit: see `placement/rules.py`."""
+    """The call waits for its lock and its limit: see `core/placement/limits.py`."""
 
     reason: ClassVar[str] = "rules"
 

@@ -14,12 +14,12 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from ray_sched.core.calls.call import header_of
-from ray_sched.core.calls.keys import REMEMBERED_S
 from ray_sched.core.calls.states import Paused
 from ray_sched.core.clock import STEP_S
 from ray_sched.core.jobs.ledger import LOADED_AT_ONCE, RECALLED_S, Ledger
 from ray_sched.core.jobs.row_states import longest_pause_s
 from ray_sched.core.jobs.rows import Row
+from ray_sched.core.values.idempotency_keys import REMEMBERED_S
 
 
 class Deadline(NamedTuple):

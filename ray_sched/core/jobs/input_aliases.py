@@ -7,9 +7,9 @@ says so.
 
 from __future__ import annotations
 
-from ray_sched.core.calls import keys
 from ray_sched.core.calls.call import Header, header_of
 from ray_sched.core.jobs.ledger import Ledger
+from ray_sched.core.values import idempotency_keys
 from ray_sched.errors import RaySchedError, UnknownInputError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import advised
@@ -60,8 +60,8 @@ class NamedInputs:
             holder = ledger.owner.results.keys.shared_with(joined)
         if holder is None:
             return alias.id
-        if not keys.are_compared_later(holder.header, joined):
+        if not idempotency_keys.are_compared_later(holder.header, joined):
             return holder.id
-        if (needed := keys.for_comparison(holder)) is not None:
+        if (needed := idempotency_keys.for_comparison(holder)) is not None:
             self._advice.to_compare[alias.name].CopyFrom(needed)
         return alias.id

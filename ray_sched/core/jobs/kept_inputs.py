@@ -17,7 +17,7 @@ from typing import Final
 from ray_sched.core.calls.call import Call, Holder, Result, header_of
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.states import SUCCEEDED
-from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -2,8 +2,8 @@
 
 One commit is under way at a time, and has all that has changed since the one before it.
 
-- A call's end is written with its result, or after that is in the store (see `calls/results.py`). The call
-  stays in the table until its end is committed.
+- A call's end is written with its result, or after that is in the store (see `core/values/results.py`). The
+  call stays in the table until its end is committed.
 - If rows are durable, a run must not leave before the commit that has its call as running (`gates`).
 - If that commit fails, the runs are taken back, and the calls whose callers have no reply yet are refused.
 - A job that is not nearly due is *shelved*: it is only a row. It comes back when it is nearly due, and for a
@@ -20,7 +20,6 @@ from itertools import islice
 from typing import Final
 
 from ray_sched.config import Config
-from ray_sched.core.calls import keys
 from ray_sched.core.calls.call import Call, Header, Holder, Result, header_of
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.states import (
@@ -41,13 +40,14 @@ from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.row_states import RowState, end_of, failures_of, is_as_accepted, longest_pause_s
 from ray_sched.core.jobs.rows import Commit, Row, Rows
-from ray_sched.core.owner.attempts import (
+from ray_sched.core.lifecycle.attempts import (
     naming_pause,
 )
-from ray_sched.core.owner.owner import CallOwner
+from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.rules import LimitSettings, Start
+from ray_sched.core.placement.limits import LimitSettings, Start
 from ray_sched.core.slices import SLICE, Work, in_slices
+from ray_sched.core.values import idempotency_keys
 from ray_sched.errors import RaySchedError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
@@ -284,7 +284,7 @@ class Ledger:
             program=program_of(call.id),
             schedule=header.fields.schedule,
             key=header.key,
-            key_scope=keys.identity(header)[0] if self._keys.has(call) else "",
+            key_scope=idempotency_keys.identity(header)[0] if self._keys.has(call) else "",
             state=progress.state,
             attempts=progress.attempts,
             accepted_at=offset + call.came_at,
@@ -313,7 +313,7 @@ class Ledger:
     def _kept_s(self, header: Header, state: str) -> float:
         config = self._config
         listed_s = config.scheduler.failed_job_ttl_s if state == states.FAILED else config.kvs.result_ttl_s
-        return max(listed_s if header.is_job else keys.REMEMBERED_S, header.least_kept_s)
+        return max(listed_s if header.is_job else idempotency_keys.REMEMBERED_S, header.least_kept_s)
 
     def _hold(self, call: Call) -> None:
         if call not in self._held:
@@ -376,7 +376,7 @@ class Ledger:
         self.recall_ids(ids, now)
         self._keys.expire(now)
         if header.key and not self._keys.is_taken(header):
-            self._recall_key(header.key, keys.identity(header)[0], now)
+            self._recall_key(header.key, idempotency_keys.identity(header)[0], now)
 
     def recall_ids(self, ids: Iterable[str], now: float) -> None:
         """Load into the table those of these calls that are only rows."""
@@ -412,7 +412,9 @@ class Ledger:
         age_s = self.unix_s(now) - row.ended_at if row.ended_at else 0.0
         if age_s < -STEP_S:  # the clock was set back after its end
             age_s = now - self.stepped_at
-        return bool(row.key_scope) and (not row.ended_at or age_s < keys.ttl_s(header_of(row.header)))
+        return bool(row.key_scope) and (
+            not row.ended_at or age_s < idempotency_keys.ttl_s(header_of(row.header))
+        )
 
     def _recall(self, rows: Iterable[Row], now: float) -> None:
         for row in rows:

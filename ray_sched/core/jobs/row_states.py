@@ -5,9 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
-from ray_sched.core.calls import keys
 from ray_sched.core.calls.call import Call, Header
-from ray_sched.core.calls.results import NOT_IN_STORE
 from ray_sched.core.calls.states import (
     MARKS,
     SEND,
@@ -17,11 +15,13 @@ from ray_sched.core.calls.states import (
 )
 from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.rows import Row
-from ray_sched.core.owner.attempts import (
+from ray_sched.core.lifecycle.attempts import (
     NO_EXECUTOR_PAUSE_S,
     asked_pause_s,
     longest_job_pause_s,
 )
+from ray_sched.core.values import idempotency_keys
+from ray_sched.core.values.results import NOT_IN_STORE
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
@@ -63,9 +63,10 @@ def end_of(call: Call, ended: Ended) -> RowState:
     """Return what the row of an ended call says."""
     history = [each for each in call.history() if each.event not in (STORE, *MARKS)]
     was_sent = len(history) > 1 and history[1].event == SEND
-    has_not_begun = ended.kind in (pb.Outcome.NOT_RUN, pb.Outcome.CANCELLED) or keys.has_failed_with_input(
-        call
-    )
+    has_not_begun = ended.kind in (
+        pb.Outcome.NOT_RUN,
+        pb.Outcome.CANCELLED,
+    ) or idempotency_keys.has_failed_with_input(call)
     has_run = was_sent or not has_not_begun
     answer = call.answer if answer_forms.is_result(call.answer) else b""
     if len(answer) > MAX_ANSWER_BYTES or answer_forms.is_blob(call.answer):

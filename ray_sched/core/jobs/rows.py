@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
-from ray_sched.core.placement.rules import LimitSettings, Start
+from ray_sched.core.placement.limits import LimitSettings, Start
 from ray_sched.core.stats.tallies import MinuteRow
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import calls_pb2 as pb

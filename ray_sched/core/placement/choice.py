@@ -4,7 +4,8 @@ Our executors get a call if they have room (`availability.py`): first the one th
 is idle, then an idle one that has the function's code or the data, then the one that the policy picks
 (`policies/`). A chain runs on one executor.
 
-Original executors get one-shot calls one at a time. For their DAGs see `original_executors.py`.
+Original executors get one-shot calls one at a time. For their DAGs see
+`core/cloudburst/original_executors.py`.
 """
 
 from __future__ import annotations

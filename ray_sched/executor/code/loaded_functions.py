@@ -28,10 +28,10 @@ from ray_sched.code.source_lines import with_lines
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.registry import RUN, is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
+from ray_sched.executor.cloudburst.stateless import is_stateless
 from ray_sched.executor.code.fresh_functions import fresh
 from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms
-from ray_sched.executor.code.stateless import is_stateless
-from ray_sched.executor.run.calling import is_plain, served_of
+from ray_sched.executor.run.invocation import is_plain, served_of
 from ray_sched.executor.run.typed_calls import FunctionTypes, types_of
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of

@@ -19,7 +19,7 @@ from ray_sched.code import variables
 from ray_sched.core.catalog.nameless_releases import key_of_code
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.executor.code.loaded_functions import Functions
-from ray_sched.executor.run.calling import served_of
+from ray_sched.executor.run.invocation import served_of
 from ray_sched.observe.logs import fields
 from ray_sched.runtime.remote_errors import kind_of, place_of
 from ray_sched.wire import kinds

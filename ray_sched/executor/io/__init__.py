@@ -1,1 +1,1 @@
-"""An executor's sockets: what it receives, reports to the Ingress, and answers to original programs."""
+"""An executor's sockets: what it receives, and what it reports to the Ingress."""

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from typing import Any, Final, TextIO
 
 from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.process.process_settings import set_callers_log_level
 from ray_sched.runtime import nesting

@@ -15,7 +15,7 @@ import zmq
 from google.protobuf.message import DecodeError
 
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.executing.events import (
+from ray_sched.core.runs.events import (
     DepartArrived,
     Event,
     PinArrived,
@@ -23,7 +23,7 @@ from ray_sched.core.executing.events import (
     TriggerArrived,
     UnpinArrived,
 )
-from ray_sched.core.executing.requests import OriginalRequest
+from ray_sched.core.runs.requests import OriginalRequest
 from ray_sched.errors import BadMessageError
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -19,14 +19,14 @@ from operator import attrgetter
 from typing import Final
 
 from ray_sched.config import Config
-from ray_sched.core.calls.blobs import blob_prefix
 from ray_sched.core.calls.sessions import NUMBERS_PER_S
-from ray_sched.core.executing.load import ExecutorLoad, Utilization
-from ray_sched.core.executing.management import ManagementReports
-from ray_sched.core.executing.outcomes import MAX_SAVED_BYTES, Outcomes
-from ray_sched.core.executing.requests import RunRequest
-from ray_sched.core.executing.run_block import RunBlock
+from ray_sched.core.cloudburst.management import ManagementReports
 from ray_sched.core.pins.events import answer_name
+from ray_sched.core.runs.load import ExecutorLoad, Utilization
+from ray_sched.core.runs.outcomes import MAX_SAVED_BYTES, Outcomes
+from ray_sched.core.runs.requests import RunRequest
+from ray_sched.core.runs.run_block import RunBlock
+from ray_sched.core.values.blobs import blob_prefix
 from ray_sched.errors import BadMessageError
 from ray_sched.journal.journal_file import Journal
 from ray_sched.observe.logs import RateLimitedWarnings

@@ -1,4 +1,4 @@
-"""Stores the input hashes of calls with idempotency keys. `client/calls/keyed.py` compares them."""
+"""Stores the input hashes of calls with idempotency keys. The client compares them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from ray_sched.code.hashes import short_hash_of
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import calls_pb2 as pb

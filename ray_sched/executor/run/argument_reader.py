@@ -11,15 +11,15 @@ from typing import Any, Final
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.blobs.reader import Ref
 from ray_sched.core.calls.destination import SHARED_VALUES
-from ray_sched.core.executing.events import Run
-from ray_sched.core.executing.requests import RunRequest
-from ray_sched.core.executing.run_log import CANCELLED
+from ray_sched.core.runs.events import Run
+from ray_sched.core.runs.requests import RunRequest
+from ray_sched.core.runs.run_log import CANCELLED
 from ray_sched.errors import ExecutionError, KvsError, TimedOutError
+from ray_sched.executor.cloudburst.causal_dependencies import Dependencies
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.run.argument_hashes import store_hashes
-from ray_sched.executor.run.calling import Failed, Prepared, StoppedError, arguments_for_next, spread
+from ray_sched.executor.run.invocation import Failed, Prepared, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
-from ray_sched.executor.state.dependencies import Dependencies
 from ray_sched.executor.state.lattice_values import clock_of, revealed
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.value_cache import CachedValue, ValueCache

@@ -26,11 +26,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
-from ray_sched.core.executing.load import ExecutorLoad
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.load import ExecutorLoad
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.executor.code.program_modules import LoadedPrograms, ProcessState
-from ray_sched.executor.run.calling import Failed, StoppedError
+from ray_sched.executor.run.invocation import Failed, StoppedError
 from ray_sched.runtime import nesting
 
 SHORT_S: Final = 0.01

@@ -13,11 +13,11 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from ray_sched.core.calls.destination import LONG_CALL_S
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.executor.parts import Components
-from ray_sched.executor.run.calling import UNFINISHED, Failed, call, in_short, is_plain
-from ray_sched.executor.run.runner import STARTED
-from ray_sched.executor.run.running import RunningFunction
+from ray_sched.executor.run.call_stack import RunningFunction
+from ray_sched.executor.run.function_runner import STARTED
+from ray_sched.executor.run.invocation import UNFINISHED, Failed, call, in_short, is_plain
 from ray_sched.runtime import nesting
 from ray_sched.serialization.values import dumps_small
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.executing.events import AnswerPin, Event, Fail, ScheduleArrived, TriggerArrived
-from ray_sched.core.executing.requests import RunRequest, names_of
+from ray_sched.core.runs.events import AnswerPin, Event, Fail, ScheduleArrived, TriggerArrived
+from ray_sched.core.runs.requests import RunRequest, names_of
 from ray_sched.core.stats.history import Ring, serving
 
 

@@ -14,21 +14,22 @@ from functools import partial
 from typing import Any, Final
 
 from ray_sched.blobs import shared_files
-from ray_sched.core.calls.blobs import COPY, blob_name
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.registry import is_private
-from ray_sched.core.executing.requests import OriginalRequest, RunRequest
-from ray_sched.core.executing.retrying import outcome_after
-from ray_sched.core.executing.run_log import RunLog
-from ray_sched.core.owner.attempts import naming_pause
+from ray_sched.core.lifecycle.attempts import naming_pause
+from ray_sched.core.runs.requests import OriginalRequest, RunRequest
+from ray_sched.core.runs.retry_rule import outcome_after
+from ray_sched.core.runs.run_log import RunLog
+from ray_sched.core.values.blobs import COPY, blob_name
 from ray_sched.errors import HttpError, RaySchedError, Retry, TimeLimitError
+from ray_sched.executor.cloudburst.original_answers import OriginalAnswers
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
-from ray_sched.executor.io.original_answers import OriginalAnswers
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.run.argument_reader import NoInputError, NotSharedError
 from ray_sched.executor.run.call_history import History
-from ray_sched.executor.run.calling import (
+from ray_sched.executor.run.failure_log import FailureLog, is_last_failure_of_job
+from ray_sched.executor.run.invocation import (
     BadArgumentsError,
     Failed,
     NotRegisteredError,
@@ -39,7 +40,6 @@ from ray_sched.executor.run.calling import (
     unwrapped,
     within_limit,
 )
-from ray_sched.executor.run.failure_log import FailureLog, is_last_failure_of_job
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.kvs.lattices import Lattice, MultiCausal
 from ray_sched.kvs.objects import set_lattice

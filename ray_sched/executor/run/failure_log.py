@@ -16,7 +16,7 @@ import types
 from contextlib import AbstractContextManager
 from typing import Final
 
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.observe.logs import logger_of_jobs
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import title

@@ -15,9 +15,9 @@ from collections.abc import AsyncGenerator, Generator, Iterator
 from typing import Any, Final
 
 from ray_sched.core.catalog.registry import is_private
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.executor.io.reports import Reports
-from ray_sched.executor.run.calling import StoppedError, pickled, within_limit
+from ray_sched.executor.run.invocation import StoppedError, pickled, within_limit
 from ray_sched.runtime import nesting
 from ray_sched.serialization.values import to_json_value, to_value
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -10,8 +10,8 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
-from ray_sched.core.executing.events import KeysExist, TriggerArrived
-from ray_sched.core.executing.requests import DagRequest, RunRequest
+from ray_sched.core.runs.events import KeysExist, TriggerArrived
+from ray_sched.core.runs.requests import DagRequest, RunRequest
 from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 

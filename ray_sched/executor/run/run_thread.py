@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeVar
 
-from ray_sched.core.executing.events import (
+from ray_sched.core.runs.events import (
     AnswerPin,
     CountDropped,
     DepartArrived,
@@ -33,7 +33,7 @@ from ray_sched.core.executing.events import (
     Tick,
     Work,
 )
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
 from ray_sched.executor.code.loaded_functions import LoadError
@@ -42,7 +42,7 @@ from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components, FunctionsChanged
 from ray_sched.executor.run import saved_runs
 from ray_sched.executor.run.block_runner import BlockRunner
-from ray_sched.executor.run.running import RunningFunctions
+from ray_sched.executor.run.call_stack import RunningFunctions
 from ray_sched.observe.logs import fields
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import kind_of

@@ -7,7 +7,7 @@ import marshal
 from collections.abc import Sequence
 from pathlib import Path
 
-from ray_sched.core.executing.run_log import FinishedRun
+from ray_sched.core.runs.run_log import FinishedRun
 
 
 def save(path: Path, runs: Sequence[FinishedRun]) -> None:

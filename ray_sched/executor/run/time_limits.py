@@ -26,17 +26,17 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from ray_sched.core.executing.load import FOR_READER
-from ray_sched.core.executing.requests import RunRequest
-from ray_sched.core.executing.run_log import ALL, CANCELLED
+from ray_sched.core.runs.load import FOR_READER
+from ray_sched.core.runs.requests import RunRequest
+from ray_sched.core.runs.run_log import ALL, CANCELLED
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run import saved_runs
 from ray_sched.executor.run.async_calls import STOP_S
-from ray_sched.executor.run.calling import Failed, StoppedError
+from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.executor.run.failure_log import traceback_of
 from ray_sched.executor.run.generators import UNREAD
+from ray_sched.executor.run.invocation import Failed, StoppedError
 from ray_sched.executor.run.run_thread import SEND_S, RunThread
-from ray_sched.executor.run.running import Abandoned, RunningFunction
 from ray_sched.runtime.remote_errors import is_ours
 from ray_sched.wire import cloudburst_pb2 as cb
 

@@ -19,7 +19,7 @@ from ray_sched.code.annotations import (
     result_of,
 )
 from ray_sched.errors import BadMessageError
-from ray_sched.executor.run.calling import BadArgumentsError, Failed, Prepared
+from ray_sched.executor.run.invocation import BadArgumentsError, Failed, Prepared
 from ray_sched.serialization.values import data_url_of, is_sent_as_bytes, to_json_value
 from ray_sched.wire import cloudburst_pb2 as cb
 

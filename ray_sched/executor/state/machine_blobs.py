@@ -1,7 +1,7 @@
 """Writes, fetches, serves and removes the large values of an executor's machine.
 
 The copy of a result goes to the machine's folder, and the Ingress decides how long it stays: see
-`core/calls/blobs.py`. Copies of other values go to the machine's cache.
+`core/values/blobs.py`. Copies of other values go to the machine's cache.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from ray_sched.blobs.reader import Kind, NowhereError, Reader, Ref
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.transfers import BlobServer, Fetcher
 from ray_sched.config import Config
-from ray_sched.core.calls.blobs import BLOBS, STORED_S
 from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.core.values.blobs import BLOBS, STORED_S
 from ray_sched.errors import KvsError, RaySchedError, TimedOutError
 from ray_sched.executor.process.memory_guard import usable_memory
 from ray_sched.journal.runtime_folder import make_again, runtime_folder

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from ray_sched.client.in_flight import answer_stream
-from ray_sched.client.in_flight.answer_stream import CONFIRM_BYTES, AnswerStream
+from ray_sched.client.calls import answer_stream
+from ray_sched.client.calls.answer_stream import CONFIRM_BYTES, AnswerStream
 from ray_sched.errors import NotRunningError, TimedOutError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.message_types import CONFIRMATION

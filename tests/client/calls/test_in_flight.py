@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from ray_sched.client.calls import answer_stream
 from ray_sched.client.future import Future
-from ray_sched.client.in_flight import answer_stream
 from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.errors import ExecutionError, NotRunningError
 from ray_sched.kvs.client import KvsClient

@@ -9,8 +9,8 @@ from unittest import mock
 
 import pytest
 
+from ray_sched.client.calls import batches
 from ray_sched.client.client import Client
-from ray_sched.client.in_flight import batches
 from ray_sched.client.request_builders import Continuation
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import (

@@ -12,10 +12,10 @@ from ray_sched.client.uploads import registration
 from ray_sched.client.uploads.registration import LatestFunctions
 from ray_sched.code.captured import Captured
 from ray_sched.config import Config
-from ray_sched.control.catalog_store import CatalogStore
 from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.value_parts import PART_BYTES
+from ray_sched.scheduler.catalog_store import CatalogStore
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.answer_forms import STORED

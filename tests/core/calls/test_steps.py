@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.calls.blobs import blob_name
 from ray_sched.core.calls.states import QUEUED, SENT, Ended
 from ray_sched.core.catalog.dag_plans import plan_of
-from ray_sched.core.executing.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest
+from ray_sched.core.values.blobs import blob_name
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

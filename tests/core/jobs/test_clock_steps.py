@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from ray_sched.core.clock import SETTLE_S
-from ray_sched.core.owner.attempts import LONGEST_JOB_PAUSE_S
-from ray_sched.core.placement.rules import Start
+from ray_sched.core.lifecycle.attempts import LONGEST_JOB_PAUSE_S
+from ray_sched.core.placement.limits import Start
 from ray_sched.wire import jobs_pb2
 from tests.core.jobs.test_schedules import listed, schedule
 from tests.world.head import DAY, HOUR, Head

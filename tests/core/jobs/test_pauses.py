@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from ray_sched.core.owner.attempts import chosen_pause_s
+from ray_sched.core.lifecycle.attempts import chosen_pause_s
 from ray_sched.errors import RaySchedError
 from tests.core.jobs.test_clock_steps import YEAR, both_ways, step
 from tests.world.head import DAY, HOUR, Head

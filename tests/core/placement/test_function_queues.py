@@ -7,8 +7,8 @@ import itertools
 import pytest
 
 from ray_sched.core.catalog.function_settings import FunctionSettings, private_name
-from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.placement import function_queues
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import BadMessageError
 from tests.dags import dag
 from tests.world.group import Group

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.executing.requests import RunRequest
 from ray_sched.core.placement.near_data import PATIENCE
+from ray_sched.core.runs.requests import RunRequest
 from tests.world.messages import ids
 from tests.world.pipelines import SIZE, Pipelines, ip
 

@@ -17,15 +17,15 @@ import pytest
 from ray_sched.code import served, sources, variables
 from ray_sched.core.catalog.registry import RUN
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
-from ray_sched.core.executing.events import Run
-from ray_sched.core.executing.load import ExecutorLoad
-from ray_sched.core.executing.requests import RunRequest, run_header
+from ray_sched.core.runs.events import Run
+from ray_sched.core.runs.load import ExecutorLoad
+from ray_sched.core.runs.requests import RunRequest, run_header
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code import loaded_functions
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import LoadedPrograms
-from ray_sched.executor.run.running import RunningFunctions
+from ray_sched.executor.run.call_stack import RunningFunctions
 from ray_sched.kvs.lattices import LWW
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import dumps

@@ -14,7 +14,7 @@ import pytest
 from ray_sched.code import declarations
 from ray_sched.core.catalog.releases import ReleaseLoad
 from ray_sched.executor.code.release import LoadedRelease
-from ray_sched.executor.run.calling import call, call_batch
+from ray_sched.executor.run.invocation import call, call_batch
 from ray_sched.wire.apps_pb2 import DeployedFunction, ReleaseSettings
 from ray_sched.wire.calls_pb2 import CallOptions
 

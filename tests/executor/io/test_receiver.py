@@ -12,13 +12,13 @@ import pytest
 import zmq
 
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.executing.events import (
+from ray_sched.core.runs.events import (
     DepartArrived,
     Event,
     PinArrived,
     UnpinArrived,
 )
-from ray_sched.core.executing.requests import OriginalRequest
+from ray_sched.core.runs.requests import OriginalRequest
 from ray_sched.executor.io.receiver import BATCH, Receiver
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal

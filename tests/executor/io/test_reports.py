@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from ray_sched.core.executing.outcomes import MAX_SAVED_BYTES
+from ray_sched.core.runs.outcomes import MAX_SAVED_BYTES
 from ray_sched.journal.record_file import read
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import message_types

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.executor.run import calling, endings
+from ray_sched.executor.run import endings, invocation
 from ray_sched.serialization.values import dumps, loads
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -77,7 +77,7 @@ def test_only_the_result_of_a_long_call_is_to_be_kept(bench: Bench, monkeypatch:
 
 @both_ways
 def test_a_result_that_is_too_large_is_an_error(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calling, "MAX_RESULT_BYTES", 100_000)
+    monkeypatch.setattr(invocation, "MAX_RESULT_BYTES", 100_000)
     bench.register("large", lambda library: "x" * 100_000)
     bench.start()
     text, _ = failure(bench.result(bench.call("large")))

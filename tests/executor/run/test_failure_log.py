@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from ray_sched.client.functions import plain
-from ray_sched.core.executing.requests import RunRequest, run_header
+from ray_sched.core.runs.requests import RunRequest, run_header
 from ray_sched.errors import TimeLimitError
 from ray_sched.executor.run.failure_log import FailureLog
 from ray_sched.observe.logs import logger_of_jobs

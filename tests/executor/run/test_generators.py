@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from ray_sched.executor.run import calling, generators
+from ray_sched.executor.run import generators, invocation
 from ray_sched.serialization.values import loads
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -42,7 +42,7 @@ def test_a_generator_goes_on_with_credit_until_nobody_reads(
 
 def test_an_item_that_is_too_large_is_an_error(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """The Ingress would refuse its report, and wait for it for ever."""
-    monkeypatch.setattr(calling, "MAX_RESULT_BYTES", 1000)
+    monkeypatch.setattr(invocation, "MAX_RESULT_BYTES", 1000)
     bench.register("grow", lambda library: ("x" * size for size in (1, 1000)))
     bench.start()
     run = bench.ingress.run("grow", stream=True)

@@ -6,8 +6,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from ray_sched.core.executing.requests import RunRequest, run_header
-from ray_sched.executor.run.running import RunningFunction
+from ray_sched.core.runs.requests import RunRequest, run_header
+from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.time_limits import TimeLimits
 
 

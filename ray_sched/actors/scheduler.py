@@ -1,0 +1,240 @@
+"""The Scheduler actor, which owns the functions, DAGs and apps of a group.
+
+The Ingress forwards the requests of clients to it (`request_function` etc.). `scheduler/catalog.py` does the
+work. It waits in the caller's thread. Python programs can also call the actor through its handle: see
+`scheduler/handle_methods.py`.
+
+Those methods make it an async actor. They have an event loop of their own, so other requests do not queue
+behind them. All other methods share the default loop. Requests do their blocking work in `Threads`.
+
+Do not add a second concurrency group. In Ray 2.61, a group's thread that begins late runs the event loop of
+the next group, and its own group never answers.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from functools import partial
+from typing import Any, Final
+
+import ray
+
+from ray_sched.cluster import names
+from ray_sched.cluster.actor_client import ActorClient, Threads, Worker
+from ray_sched.cluster.actor_process import prepare_process, run_or_exit
+from ray_sched.cluster.call_trace import ActorTrace
+from ray_sched.cluster.metrics_publisher import MetricsPublisher
+from ray_sched.cluster.ray_internals import DEFAULT_GROUP
+from ray_sched.cluster.turns import Turn
+from ray_sched.config import Config
+from ray_sched.core.catalog.updates import Update
+from ray_sched.core.stats.history import serving
+from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
+from ray_sched.observe.metrics import Sample
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import ports, shared_pb2
+from ray_sched.wire.apps_pb2 import AppRequest
+from ray_sched.wire.codec import OK, Reply, check_texts, parse, parse_text, refusal
+
+log = logging.getLogger(__name__)
+
+LOAD_RETRY_S: Final = 1.0
+_THREADS: Final = {"functions": 8, "lists": 8, "dags": 32, "deletes": 8, "peers": 8, "apps": 8}
+"""The number of threads for each kind of request."""
+MAX_OPEN: Final = 1_000_000
+"""The most open calls of methods in each event loop. Further ones wait in Ray."""
+
+
+def _direct(method: str) -> Any:
+    """Return an actor's method for programs that have Ray's own handle, as programs of version 0.2 do."""
+
+    async def call(self: SchedulerActor, *args: Any, **keywords: Any) -> Any:
+        from ray_sched.cluster.handle import HandleRequest
+
+        return await self._handle.carry_out(HandleRequest(method, args, keywords, {}))
+
+    call.__name__ = method
+    return ray.method(concurrency_group="api")(call)
+
+
+class SchedulerActor:
+    CONCURRENCY_GROUPS: Final = {DEFAULT_GROUP: MAX_OPEN, "api": MAX_OPEN}
+
+    def __init__(self, config: Config) -> None:
+        from ray_sched.kvs.client import KvsClient
+        from ray_sched.scheduler.apps import Apps  # see `group.PARTS`
+        from ray_sched.scheduler.catalog import Catalog
+        from ray_sched.scheduler.handle_methods import HandleMethods
+
+        prepare_process(config, "scheduler")
+        self._config = config
+        self._kvs = KvsClient.of_group(config)
+        self._catalog = Catalog(config, self._kvs)
+        self._apps = Apps(config, self._kvs, self._catalog)
+        self._ingress = ActorClient(config.group_name, names.INGRESS)
+        self._handle = HandleMethods(config, self._kvs)
+        self._requests = Threads("scheduler", _THREADS)
+        self._worker = Worker("scheduler-clean-up")
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=run_or_exit, args=(self._run,), name="scheduler", daemon=True)
+        self._thread.start()
+        self._metrics = MetricsPublisher(config, "scheduler", self.samples)
+
+    def _run(self) -> None:
+        while not self._catalog.is_loaded.is_set():
+            try:
+                self._catalog.setups.load()
+                self._apps.load()
+                self._catalog.load()
+            except RaySchedError as error:
+                log.warning("waiting for the key-value store: %s", error)
+                if self._stopping.wait(LOAD_RETRY_S):
+                    return
+        run_apps = partial(self._apps.run, self._stopping)
+        threading.Thread(target=run_or_exit, args=(run_apps,), name="apps", daemon=True).start()
+        next_sync = 0.0
+        while True:
+            self._catalog.publish_if_behind()
+            if self._stopping.wait(self._config.constants.heartbeat_s):
+                return
+            if time.monotonic() >= next_sync:
+                next_sync = time.monotonic() + self._config.constants.sync_period_s
+                self._catalog.reconcile()
+                self._worker.run(self._catalog.clean_up)
+
+    def stop(self) -> None:
+        self._stopping.set()
+        self._metrics.stop()
+        self._thread.join(self._config.threads_stop_timeout_s)
+        self._worker.close()
+        self._requests.close()
+        self._handle.close()
+
+    # --- requests from clients, forwarded by the Ingress ---
+
+    async def request_function(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
+        return await self._requests.run("functions", self._handle_request, port, body, deadline, request)
+
+    async def request_list(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
+        return await self._requests.run("lists", self._handle_request, port, body, deadline, request)
+
+    async def request_dag(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
+        return await self._requests.run("dags", self._handle_request, port, body, deadline, request)
+
+    async def request_delete(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
+        return await self._requests.run("deletes", self._handle_request, port, body, deadline, request)
+
+    async def request_apps(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
+        return await self._requests.run("apps", self._handle_request, port, body, deadline, request)
+
+    def _handle_request(self, port: int, body: bytes, deadline: float, request: str) -> Reply:
+        """Carry out a request, and return its reply. `request` is its id.
+
+        After `deadline` (monotonic seconds) the Ingress has already refused the request, so it must have no
+        effect.
+        """
+        with serving(request):
+            try:
+                if time.monotonic() > deadline:
+                    raise NoResourcesError("the request reached the scheduler too late: try again")
+                return self._reply_to(port, body)
+            except RaySchedError as error:
+                return refusal(error)
+            except Exception as error:
+                log.exception("a request failed")
+                return refusal(error)
+
+    def _reply_to(self, port: int, body: bytes) -> Reply:
+        if port == ports.FUNCTION_CREATE:
+            function = parse(cb.Function, body)
+            check_texts(function, self._config.constants.max_name_bytes)
+            self._catalog.create_function(function)
+            return OK._replace(registered="" if function.expires else function.name)
+        elif port == ports.LIST:
+            prefix = parse_text("prefix", body)
+            listed = self._catalog.list_functions(prefix)
+            return Reply(shared_pb2.StringSet(keys=listed).SerializeToString())
+        elif port == ports.DAG_CREATE:
+            dag = parse(cb.Dag, body)
+            replicas, replace = dag.num_replicas, dag.replace
+            dag.ClearField("num_replicas")
+            dag.ClearField("replace")
+            self._catalog.create_dag(dag, replicas, replace)
+        elif port == ports.DAG_DELETE:
+            self._catalog.delete_dag(parse_text("DAG name", body))
+        elif port == ports.FUNCTION_CALL:
+            return Reply(self._apps.carry_out(parse(AppRequest, body)).SerializeToString())
+        else:
+            raise BadMessageError(f"port {port} takes no requests")
+        return OK
+
+    # --- for Python programs that have the actor handle ---
+
+    @ray.method(concurrency_group="api")
+    async def serve(self, turn: Turn, body: bytes, *resolved: Any) -> Any:
+        return await self._handle.serve(turn, body, resolved)
+
+    register = _direct("register")
+    register_dag = _direct("register_dag")
+    call = _direct("call")
+    call_dag = _direct("call_dag")
+    delete_dag = _direct("delete_dag")
+    list = _direct("list")
+    get = _direct("get")
+    put = _direct("put")
+
+    # --- for the other actors ---
+
+    def whole_update(self) -> Update | None:
+        """Return all that the Ingress needs after a restart or a lost update; None until that is loaded."""
+        return self._catalog.full_update()
+
+    def keep_dags(self, names: Sequence[str]) -> None:
+        """From the Ingress: jobs or schedules need these functions and DAGs."""
+        self._catalog.keep_dags(names)
+
+    async def make_releases(self, called: Mapping[str, str]) -> None:
+        """From the Ingress: calls of these functions with `setup` wait, each for a kind of executor."""
+        if self._catalog.is_loaded.is_set():  # the Ingress asks again
+            await self._requests.run("apps", self._catalog.setups.add_private, called)
+
+    def dag_functions(self) -> dict[str, Sequence[str]]:
+        return {name: [each.name for each in dag.functions] for name, dag in self._catalog.dags().items()}
+
+    async def learn_dags(self, candidates: Sequence[str]) -> None:
+        await self._requests.run("peers", self._catalog.learn_dags, candidates)
+
+    # --- status ---
+
+    def ready(self) -> dict[str, Any]:
+        self._catalog.is_loaded.wait(self._config.start_timeout_s)
+        return {"functions": len(self._catalog.functions()), "dags": len(self._catalog.dags())}
+
+    def status(self) -> dict[str, Any]:
+        from ray_sched.client.uploads.deployments import release_in
+
+        return {
+            "pid": os.getpid(),
+            "functions": self._catalog.functions(),
+            "apps": [
+                {**asdict(release_in(each)), "created_at": each.created_at} for each in self._apps.shown()
+            ],
+            "dags": {
+                name: {
+                    "functions": [function.name for function in dag.functions],
+                    "connections": [[link.source, link.sink] for link in dag.connections],
+                }
+                for name, dag in self._catalog.dags().items()
+            },
+        }
+
+    def why(self, name: str) -> ActorTrace:
+        return self._catalog.why(name)
+
+    def samples(self) -> Sequence[Sample]:
+        return [*self._catalog.samples()]

@@ -1,0 +1,227 @@
+"""Takes the scheduler's answers, and ends the futures with them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from ray_sched.client.calls.channel import Channel
+from ray_sched.client.calls.open_block import Answer, block_with, call_of
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls, SentArguments
+from ray_sched.client.calls.printed_lines import PrintedLines
+from ray_sched.client.calls.sender import Sender
+from ray_sched.client.future import LargeResult
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.replies import response_in
+from ray_sched.client.values.large_arguments import LargeArguments
+from ray_sched.client.values.large_results import LargeResults
+from ray_sched.client.values.stored_results import StoredResults
+from ray_sched.core.calls.destination import ONCE
+from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError, RefusedError
+from ray_sched.kvs.lattices import Lattice
+from ray_sched.kvs.objects import payload_of
+from ray_sched.serialization.values import error_in, may_be_error
+from ray_sched.wire import answer_forms, blocks
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+from ray_sched.wire.message_types import ANSWERS
+
+_ANSWERS: Final = ANSWERS.decode()
+_ORDERS: Final = answer_forms.KEEP, answer_forms.RESEND, answer_forms.FREE
+
+
+class AnswerReader:
+    """Handles the answers for a client's calls. Thread-safe.
+
+    `retry` gets a call and an error that went to the store without passing a scheduler. It returns whether it
+    makes the call again.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        table: OpenCalls,
+        channel: Channel,
+        sender: Sender,
+        stored: StoredResults,
+        large_arguments: LargeArguments,
+        large_results: LargeResults,
+        retry: Callable[[OpenCall, cb.Value, RefusedError], bool],
+    ) -> None:
+        self._connection = connection
+        self._table = table
+        self._channel = channel
+        self._sender = sender
+        self._stored = stored
+        self._large_arguments = large_arguments
+        self._large_results = large_results
+        self._retry = retry
+
+    def on_message(self, kind: str, body: bytes) -> None:
+        if kind != _ANSWERS:
+            return
+        answers = parse(pb.Answers, body)
+        progress, results = deque(answers.progress), deque(zip(answers.ids, answers.values, strict=True))
+        if not self._channel.answers.take(answers, len(body)):
+            return
+        try:
+            self._on_answers(progress, results)
+        except BaseException:  # Ctrl-C, or a callback's SystemExit. The scheduler does not send them again.
+            self._go_on_later(progress, results)
+            raise
+
+    def _go_on_later(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
+        def go_on() -> None:
+            try:
+                self._on_answers(progress, results)
+            except BaseException:
+                if progress or results:
+                    self._connection.call_later(0.0, go_on)
+                raise
+
+        self._connection.call_later(0.0, go_on)
+
+    def _on_answers(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
+        table = self._table
+        while progress:
+            each = progress.popleft()
+            if (call := call_of(each.id, table)) is not None:
+                try:
+                    _on_progress(call, each.progress)
+                except Exception as error:
+                    table.fail(call, error)
+        while results:
+            id, answer = results[0]
+            if (call := table.sent.get(id)) is None or answer.startswith(blocks.PREFIX):
+                of_items = self._on_answer_without_call(id, answer)
+                results.popleft()
+                results.extendleft(reversed(of_items))
+                continue
+            try:
+                if call.held is None and answer_forms.is_result(answer) and not may_be_error(answer):
+                    table.finish(call, answer)
+                else:
+                    self._on_answer(call, answer)
+            except Exception as error:
+                table.fail(call, error)
+            except BaseException:
+                if not call.future.has_ended():  # it may have been removed already
+                    table.sent[id] = call
+                    if call.is_own:
+                        table.unfinished[call.future] = call
+                raise
+            results.popleft()
+        self._channel.answers.on_taken()
+
+    def _on_answer_without_call(self, id: str, answer: bytes) -> list[Answer]:
+        """Handle an answer for a block, or for a call that has ended.
+
+        Returns the answers of the items that are calls of their own.
+        """
+        if (found := block_with(id, self._table)) is not None:
+            block, position = found
+            if block.outcomes[position] is None or blocks.is_block(answer):
+                return block.take(position, answer)
+        if answer_forms.is_blob(answer):
+            self._large_results.release(id)
+        elif answer in _ORDERS:
+            self._on_order(id, None, answer)
+        return []
+
+    def _on_answer(self, call: OpenCall, answer: bytes) -> None:
+        call.is_accepted = True
+        if answer_forms.is_result(answer):
+            self.deliver(call, answer)
+        elif answer_forms.is_blob(answer):
+            id = call.future.id
+            self._large_arguments.hold(call)
+            self.deliver(call, self._large_results.held.get(id) or self._large_results.add(id, answer))
+        elif answer in _ORDERS:
+            self._on_order(call.future.id, call, answer)
+        elif (place := answer_forms.at_key(answer)).is_there:
+            if place.key.startswith(ONCE):
+                call.future.source_id = place.key.removeprefix(ONCE)
+            self._table.finish(call, partial(self._stored.read, place.key))
+        else:
+            self.wait_for_key(call, place.key)
+
+    def _on_order(self, id: str, call: OpenCall | None, order: bytes) -> None:
+        """Move or free the large arguments of a call, which may have ended here."""
+        arguments = self._large_arguments
+        if order == answer_forms.FREE:
+            arguments.free(id, call)
+        elif (large := arguments.held.get(id) or (call.large if call else None)) is not None:
+            on_refused = partial(self._on_not_replaced, large, call)
+            arguments.replace_soon(large, on_refused, to_store=order == answer_forms.KEEP)
+
+    def _on_not_replaced(
+        self, large: SentArguments, call: OpenCall | None, reply: list[bytes] | RaySchedError
+    ) -> None:
+        try:
+            response_in(reply, f"call {large.what}")
+        except RaySchedError as error:
+            if call is not None:
+                self._table.fail(call, error)
+            with contextlib.suppress(RaySchedError):
+                self._channel.cancel([large.id], pb.Cancellation.WAITING, large.timeout_s)
+
+    def wait_for_key(self, call: OpenCall, key: str) -> None:
+        """End a call when the store has a value at this store key."""
+        id = call.future.id
+
+        def is_wanted() -> bool:
+            return self._table.sent.get(id) is call
+
+        def on_read(result: Lattice | RaySchedError) -> None:
+            if not is_wanted():
+                return
+            if isinstance(result, RaySchedError):
+                self._table.fail(call, result)
+                return
+            try:
+                self.deliver(call, result)
+            except Exception as error:
+                self._table.fail(call, error)
+
+        self._stored.wait_for(key, is_wanted, on_read)
+
+    def deliver(self, call: OpenCall, result: bytes | Lattice | LargeResult) -> None:
+        """End a call with a result, unless the result is an error after which the call is made again."""
+        if (held := call.held) is not None:
+            held.append(result)
+        elif not isinstance(result, LargeResult):
+            if not self._makes_again(call, result):
+                self._table.finish(call, result)
+        elif call.future.has_callbacks:
+            self._large_results.run_callbacks(partial(self._table.finish, call, result))
+        else:
+            self._table.finish(call, result)
+
+    def _makes_again(self, call: OpenCall, result: bytes | Lattice) -> bool:
+        try:
+            raw = result if isinstance(result, bytes) else payload_of(result)
+            value = parse(cb.Value, raw if may_be_error(raw) else b"")
+            refused = error_in(value)
+            if refused is None:
+                return False
+            if isinstance(refused, FunctionNotFoundError) and self._sender.renew(call, is_new=True):
+                return True
+            if value.error.input_id and self._sender.repeat_with_own_inputs(call):
+                return True
+            return not isinstance(result, bytes) and self._retry(call, value, refused)
+        except BadMessageError:  # the future reports it
+            return False
+
+
+def _on_progress(call: OpenCall, progress: cb.Progress) -> None:
+    call.is_accepted = True  # or a group that has lost the call would get it again
+    if progress.HasField("item"):
+        if call.items is not None:
+            call.items.add(progress)
+    elif call.context is not None:
+        call.printed = call.printed or {}
+        call.printed.setdefault(progress.source, PrintedLines(call.context)).add(progress)

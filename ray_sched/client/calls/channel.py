@@ -1,0 +1,153 @@
+"""A client's messages about calls, to our scheduler and back. `peers/older.py` has the original ones."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from ray_sched.client.calls.answer_stream import AnswerStream
+from ray_sched.client.calls.batches import Batches
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection, OnReply
+from ray_sched.client.transport.presence import Presence
+from ray_sched.client.transport.replies import response_in
+from ray_sched.errors import NotRunningError, RaySchedError
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import ports
+from ray_sched.wire.codec import parse
+from ray_sched.wire.message_types import CANCELLATION, LOOKUP, SET_LIMIT
+
+MAX_NAMES: Final = 1000
+"""The most ids in one request. The scheduler does nothing else while it looks them up."""
+REPLY_S: Final = 5.0
+"""The time-out of requests that no thread waits for."""
+
+
+class Events(NamedTuple):
+    """The callbacks from a channel to its owner."""
+
+    on_refused: Callable[[OpenCall, list[bytes] | RaySchedError], None]
+    """Gets a call and the reply to it, or the reason why there is none."""
+    on_stored: Callable[[OpenCall, str], None]
+    """Gets an accepted call, and the store key at which its result will be stored without an answer."""
+    on_new_stream: Callable[[], None]
+    """Is called when answers may have been lost for good."""
+
+
+class Channel:
+    """Sends a client's requests about calls. Thread-safe.
+
+    With `reports`, it reports to the scheduler that this program still runs. For `is_for_server` see
+    `Batches`.
+    """
+
+    def __init__(
+        self, connection: Connection, table: OpenCalls, events: Events, program: str, *, reports: bool,
+        is_for_server: bool,
+    ) -> None:  # fmt: skip
+        self.caller = program
+        """The id with which this client takes answers."""
+        self.batches = Batches(connection, events.on_refused, is_for_server)
+        self._presence = Presence(connection, program) if reports else None
+        self.answers = AnswerStream(
+            connection, program, table.sent, events.on_new_stream, table.fail_sent, self._presence
+        )
+        self._connection = connection
+        self._sent = table.sent
+        self._events = events
+
+    @property
+    def reply_to(self) -> str:
+        """The address to which the scheduler sends results."""
+        return self._connection.reply_to
+
+    def send(self, call: OpenCall) -> None:
+        """Send a call now or soon. Raises NotRunningError."""
+        self.batches.add(call, len(self._sent))
+        self.answers.on_sent(call.sent_at)
+
+    def send_many(self, calls: list[OpenCall], now: float) -> None:
+        """Send calls with small arguments now. Raises NotRunningError."""
+        self.batches.add_many(calls)
+        self.answers.on_sent(now)
+
+    def confirm(self, wait_s: float = 0.0) -> None:
+        """Confirm the answers that have come: see `AnswerStream.confirm`."""
+        self.answers.confirm(wait_s)
+
+    def can_cancel(self) -> bool:
+        return True
+
+    def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
+        """Let the scheduler cancel calls; return whether one of them was waiting.
+
+        A thread that must not wait gets True. Raises TimedOutError, NotRunningError, and KvsError if the
+        cancel of a job cannot be written.
+        """
+        self.batches.send()
+        parts = [pb.Cancellation(ids=ids, scope=scope).SerializeToString(), CANCELLATION]
+        what = f"cancel call {ids[0]}"
+        if self._connection.is_in_callback() or asyncio._get_running_loop() is not None:
+            self._connection.send_request(ports.FUNCTION_CALL, parts, what, timeout_s, lambda reply: None)
+            return True
+        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
+        if any(reply[1:]):
+            response_in(reply, what)
+        return parse(cb.GenericResponse, reply[0]).success
+
+    def state_of(self, name: str, timeout_s: float, *, watch: bool = False) -> str:
+        """Return the state of a call by its id or idempotency key; "" if the scheduler does not have it.
+
+        With `watch`, its result is sent to this client. Raises TimedOutError, NotRunningError.
+        """
+        return self._look_up(name, timeout_s, watch).states.get(name, "")
+
+    def work_of(self, name: str, timeout_s: float) -> cb.WorkDone | None:
+        """Return how far a running call is, if its function has reported that. Raises as `state_of` does."""
+        return self._look_up(name, timeout_s, watch=False).work.get(name)
+
+    def _look_up(self, name: str, timeout_s: float, watch: bool) -> pb.CallStates:
+        self.batches.send()
+        lookup = pb.Lookup(names=[name])
+        if watch:
+            lookup.caller, lookup.reply_to = self.caller, self.reply_to
+        parts, what = [lookup.SerializeToString(), LOOKUP], f"find call {name!r}"
+        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s, attempts=READ_ATTEMPTS)
+        if any(reply[1:]):
+            response_in(reply, what)
+        return parse(pb.CallStates, reply[0])
+
+    def resume(self, names: Sequence[str], on_reply: OnReply) -> None:
+        """Ask for the results of calls. The reply has their states. Raises NotRunningError."""
+        self._ask(pb.Lookup(names=names, caller=self.caller, reply_to=self.reply_to, resumes=True), on_reply)
+
+    def look_up(self, names: Sequence[str], on_reply: OnReply) -> None:
+        """Ask for the states of calls, without their results. Raises NotRunningError."""
+        self._ask(pb.Lookup(names=names), on_reply)
+
+    def deepen(self, name: str, depth: int) -> None:
+        """Say that a function may wait for a call that it has not made."""
+        with contextlib.suppress(NotRunningError):
+            self._ask(pb.Lookup(names=[name], depth=depth), lambda _: None)
+
+    def _ask(self, lookup: pb.Lookup, on_reply: OnReply) -> None:
+        parts = [lookup.SerializeToString(), LOOKUP]
+        self._connection.send_request(ports.FUNCTION_CALL, parts, "find calls", REPLY_S, on_reply)
+
+    def set_limit(self, message: bytes) -> None:
+        """Send a serialized `SetLimit` without waiting. The next call shows whether it has failed."""
+        with contextlib.suppress(NotRunningError):
+            parts = [message, SET_LIMIT]
+            self._connection.send_request(ports.FUNCTION_CALL, parts, "set a limit", REPLY_S, lambda _: None)
+
+    def keep_in_touch(self) -> None:
+        """Report this program now, although it may have no calls."""
+        self.answers.check_scheduler(time.monotonic())
+
+    def say_goodbye(self) -> None:
+        if self._presence is not None:
+            self._presence.say_goodbye()

@@ -1,0 +1,116 @@
+"""Makes the futures of a client, and does what they ask for: waiting, cancelling, and the state of a call."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from ray_sched.client.calls.answer_reader import AnswerReader
+from ray_sched.client.calls.channel import MAX_NAMES, Channel
+from ray_sched.client.calls.open_block import OpenBlock
+from ray_sched.client.calls.open_call import OpenCalls
+from ray_sched.client.future import Future, Operations
+from ray_sched.client.transport.connection import Connection
+from ray_sched.core.calls.states import DONE, SENT
+from ray_sched.errors import NotRunningError, RaySchedError
+from ray_sched.runtime.current_call import Progress, progress_in
+from ray_sched.wire import calls_pb2 as pb
+
+CANCEL_S: Final = 2.0
+"""How long `cancel_all` waits."""
+PAUSE_S: Final = 0.05
+ENDING_S: Final = 2.0
+"""A call with a lock that ends within this time has not waited for the calls that it has made."""
+
+
+class Futures:
+    """The operations behind the methods of a client's futures. Thread-safe."""
+
+    def __init__(
+        self, connection: Connection, table: OpenCalls, channel: Channel, receiver: AnswerReader
+    ) -> None:
+        operations = Operations(self._receive_until, self._cancel, self._is_running, self._progress_of)
+        self.links = connection.host, operations
+        """The last arguments of `Future`."""
+        self._connection = connection
+        self._table = table
+        self._channel = channel
+        self._receiver = receiver
+        self._pid = os.getpid()
+
+    @property
+    def is_forked(self) -> bool:
+        return os.getpid() != self._pid
+
+    def _receive_until(self, is_done: Callable[[], bool], timeout_s: float | None) -> None:
+        if os.getpid() != self._pid:
+            raise NotRunningError("the call was made before a fork: only the parent process gets its result")
+        self._channel.batches.send()
+        self._connection.receive_until(is_done, timeout_s)
+
+    def is_open(self, id: str, timeout_s: float) -> bool:
+        """Return whether the scheduler has a call that has not ended. Raises RaySchedError."""
+        return self._channel.state_of(id, timeout_s) not in ("", DONE)
+
+    def stays_open(self, timeout_s: float, id: str) -> bool:
+        """Return whether a call is still open after `ENDING_S`. This implements `Future.stays_open`."""
+        until = time.monotonic() + ENDING_S
+        while (is_open := self.is_open(id, timeout_s)) and time.monotonic() < until:
+            time.sleep(PAUSE_S)
+        return is_open
+
+    def _is_running(self, future: Future[Any]) -> bool:
+        call = self._table.sent.get(future.id)
+        with contextlib.suppress(RaySchedError):
+            if call is not None:
+                state = self._channel.state_of(future.id, call.timeout_s)
+                if not state and call.options.key is not None:  # it shares the result of another call
+                    state = self._channel.state_of(call.options.key, call.timeout_s)
+                return state in (SENT, DONE) and not future.has_ended()
+        return False
+
+    def _progress_of(self, future: Future[Any]) -> Progress | None:
+        if (call := self._table.sent.get(future.id)) is None:
+            return None
+        work = self._channel.work_of(future.id, call.timeout_s)
+        return None if work is None else progress_in(work)
+
+    # --- cancelling ---
+
+    def _cancel(self, future: Future[Any], force: bool) -> bool:
+        """Cancel a future's call, and return whether that has worked. This implements `Future.cancel`."""
+        sent = self._table.sent.get(future.id)
+        call = self._table.unfinished.get(future, sent)
+        if call is None or self.is_forked or (sent and not self._channel.can_cancel()):
+            return False
+        if isinstance(call, OpenBlock):  # each item gets its answer: some may run
+            call.is_cancelled = True
+            self.cancel(future.id, force, call.timeout_s)
+            return False
+        call.held, is_cancelled = [], False
+        try:
+            is_cancelled = not sent or self.cancel(future.id, force, call.timeout_s) or force
+        finally:
+            if not is_cancelled:
+                held, call.held = call.held, None
+                for result in held:
+                    self._receiver.deliver(call, result)
+        return is_cancelled and self._table.remove(call)
+
+    def cancel(self, id: str, force: bool, timeout_s: float) -> bool:
+        """Let the scheduler cancel a call; return whether no executor had it yet.
+
+        With `force`, also a call that runs is stopped. Raises TimedOutError, NotRunningError.
+        """
+        scope = pb.Cancellation.RUNNING if force else pb.Cancellation.WAITING
+        return self._channel.cancel([id], scope, timeout_s)
+
+    def cancel_all(self, futures: Sequence[Future[Any]]) -> None:
+        """Cancel those calls that no executor has yet, without waiting for each."""
+        ids = [future.id for future in futures if future.id in self._table.sent or not future.cancel()]
+        with contextlib.suppress(RaySchedError):
+            for start in range(0, len(ids), MAX_NAMES):
+                self._channel.cancel(ids[start : start + MAX_NAMES], pb.Cancellation.WAITING, CANCEL_S)

@@ -1,0 +1,320 @@
+"""Sends calls that have their headers and arguments.
+
+The scheduler owns a call once it has accepted it. A client sends a call again only if it was not accepted, or
+could not run because the group was started anew and lacks its function.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from ray_sched.client.calls.answer_stream import CONFIRM_S
+from ray_sched.client.calls.channel import Channel
+from ray_sched.client.calls.open_block import OpenBlock
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.renewal import Renewals
+from ray_sched.client.future import Future
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.replies import response_in
+from ray_sched.client.values import inputs
+from ray_sched.client.values.large_arguments import LargeArguments
+from ray_sched.core.calls.call import header_of
+from ray_sched.errors import (
+    NoSuchDagError,
+    NoSuchLimitError,
+    QueueFullError,
+    RaySchedError,
+    TimedOutError,
+    UnknownInputError,
+)
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire.codec import RETRY_AFTER_MS, parse
+
+EARLY_S: Final = 0.05
+"""The pause before a call is sent again that has reached the scheduler before its input."""
+EARLY_REFUSALS: Final = 4
+"""How often a call is sent again if its missing input is another client's.
+
+After that, the call waits in the program, because the input may be in another group.
+"""
+
+
+class Sender:
+    """Sends calls, and handles their refusals. Thread-safe.
+
+    `on_advice` gets a refused call, and has to send it in another form.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        table: OpenCalls,
+        channel: Channel,
+        renewals: Renewals,
+        large_arguments: LargeArguments,
+        on_advice: Callable[[OpenCall, pb.Advice], None],
+    ) -> None:
+        self._on_advice = on_advice
+        self._connection = connection
+        self._table = table
+        self._channel = channel
+        self._renewals = renewals
+        self._large_arguments = large_arguments
+        self._offers: dict[OpenCall, object] = {}
+        """The calls of `_hand_over` that have no reply, each with a token of its latest request."""
+        self._is_watching = threading.Lock()
+
+    def send(self, call: OpenCall) -> None:
+        """Send a call, unless it was cancelled. Raises NotRunningError."""
+        future, table = call.future, self._table
+        if future not in table.unfinished:
+            return
+        if call.dependencies.futures and not self._has_inputs(call):
+            return
+        self._large_arguments.prepare(call)
+        call.sent_at, call.is_accepted = time.monotonic(), False
+        if not call.wants_result:
+            self._hand_over(call)
+            return
+        table.sent[future.id] = call
+        try:
+            self._channel.send(call)
+        except BaseException:
+            table.sent.pop(future.id, None)
+            raise
+
+    def send_many(self, calls: list[OpenCall]) -> None:
+        """Add new calls with small arguments to the table, and send them. Raises NotRunningError."""
+        now, table = time.monotonic(), self._table
+        for call in calls:
+            call.sent_at = now
+            table.unfinished[call.future] = table.sent[call.future.id] = call
+        try:
+            self._channel.send_many(calls, now)
+        except BaseException:
+            for call in calls:
+                table.remove(call)
+            raise
+
+    def _has_inputs(self, call: OpenCall) -> bool:
+        """Set the inputs of a call. If it has to wait here for them, return False, and send it later."""
+        needs = call.dependencies
+        found = inputs.split(needs, self._table, self._connection.host)
+        if found is None:
+            call.sent_at = 0.0
+            fail = partial(self._table.fail, call)
+            inputs.when_done(needs, call.future.what, partial(self._resolve, call), fail)
+            return False
+        call.inputs, call.aliases, results = found
+        call.arguments += results
+        return True
+
+    def _resolve(self, call: OpenCall) -> None:
+        """Send a call whose futures are done, with those results that the scheduler may not have."""
+        call.inputs, call.aliases, results = inputs.resolved(call.dependencies)
+        call.arguments += results
+        self.send(call)
+
+    def _hand_over(self, call: OpenCall) -> None:
+        """Leave a call to the scheduler. Raises NotRunningError.
+
+        The call's future gets the id under which the result can be found. That is the id of an earlier call
+        if both have the same idempotency key.
+        """
+        token = object()
+
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            if self._offers.get(call) is not token:
+                return
+            del self._offers[call]
+            try:
+                id = response_in(reply, f"call {call.future.what}").response_id or call.future.id
+            except RaySchedError as error:
+                self._large_arguments.on_refused(call, reply)
+                if not self._mend(call, error):
+                    self._table.fail(call, error)
+            else:
+                self._table.end(call, id.encode())
+
+        if call.inputs:  # they may wait for their message
+            self._channel.batches.send()
+        self._offers[call] = token
+        try:
+            self._channel.batches.send_alone(call, on_reply)
+        except BaseException:
+            self._offers.pop(call, None)
+            raise
+        self._watch_offers()
+
+    def _watch_offers(self) -> None:
+        """Notice a restart of the scheduler while replies are missing: a confirmation shows it."""
+
+        def on_timer() -> None:
+            self._is_watching.release()
+            if self._offers:
+                self._channel.confirm()
+                self._watch_offers()
+
+        if self._is_watching.acquire(blocking=False):
+            self._connection.call_later(CONFIRM_S, on_timer)
+
+    def offer_again(self) -> None:
+        """Send the jobs without a reply again, after a possible restart. The scheduler ignores known ids."""
+        for call in [*self._offers]:
+            if call.options.detached:
+                self.send_again(call)
+
+    # --- sending again ---
+
+    def on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+        """Handle a refusal or a missing reply: send the call again, or fail it."""
+        if self._table.sent.get(call.future.id) is not call:
+            return
+        if isinstance(reply, TimedOutError) and _was_resumed(call):
+            return
+        if isinstance(call, OpenBlock):
+            for item in call.all_but({}):
+                self.on_refused(item, reply)
+            return
+        try:
+            response_in(reply, f"call {call.future.what}")
+        except RaySchedError as error:
+            self._large_arguments.on_refused(call, reply)
+            if isinstance(error, QueueFullError) and call.waits_for_room:
+                self.send_later(call, RETRY_AFTER_MS / 1000 * random.uniform(0.5, 1.5))
+                return
+            is_renewed = isinstance(error, NoSuchDagError) and self.renew(call, is_new=False)
+            if not is_renewed and not self._mend(call, error):
+                self._table.fail(call, error)
+
+    def _mend(self, call: OpenCall, error: RaySchedError) -> bool:
+        """Send a refused call again with the limit or the inputs that the scheduler lacks, if possible."""
+        if isinstance(error, NoSuchLimitError):
+            return self._renew_limit(call)
+        if not isinstance(error, UnknownInputError):
+            return False
+        if not error.advice:
+            return self._mend_inputs(call)
+        try:
+            self._on_advice(call, parse(pb.Advice, error.advice))
+        except Exception as failure:
+            self._table.fail(call, failure)
+        return True
+
+    def _mend_inputs(self, call: OpenCall) -> bool:
+        needs = call.dependencies
+        futures = (needs.futures | needs.stand_ins).values()
+        may_come = any(inputs.is_of_other_client(each, self._table) for each in futures)
+        if any(self._comes_after(each, call) for each in futures):
+            self._connection.call_later(EARLY_S, partial(self.send_again, call))
+        elif may_come and call.early_refusals < EARLY_REFUSALS:
+            call.early_refusals += 1
+            self._connection.call_later(EARLY_S, partial(self.send_again, call))
+        elif futures:
+            needs.refusals += 1
+            needs.must_wait = True
+            self.send_later(call, 0.0)
+        else:
+            return False
+        return True
+
+    def _comes_after(self, future: Future[Any], call: OpenCall) -> bool:
+        """Return whether an input was sent again after a call, or may be."""
+        source = self._table.sent.get(future.id)
+        return source is not None and (not source.is_accepted or source.sent_at > call.sent_at)
+
+    def repeat_with_own_inputs(self, call: OpenCall) -> bool:
+        """Repeat a call that has failed with an input for which it had a stand-in. Return whether it is.
+
+        A stand-in fails when the first call with the idempotency key fails. The real input then runs itself,
+        and may succeed.
+        """
+        needs = call.dependencies
+        sources = filter(None, map(self._table.unfinished.get, needs.futures.values()))
+        if not needs.stand_ins and not any(each.is_repeated for each in sources):
+            return False
+        self.repeat(call)
+        return True
+
+    def repeat(self, call: OpenCall) -> None:
+        """Make a call again that has not run, when its inputs have succeeded."""
+        call.is_repeated = call.dependencies.must_wait = True
+        self.send_later(call, 0.0, is_new=True)
+
+    def send_again(self, call: OpenCall) -> None:
+        """Send a call again now.
+
+        This is safe: the scheduler accepts an id or an idempotency key only once.
+        """
+        try:
+            self.send(call)
+            self._channel.batches.send()  # before any confirmation, after which it would forget the id
+        except RaySchedError as error:
+            self._table.fail(call, error)
+
+    def send_later(self, call: OpenCall, delay_s: float, *, is_new: bool = False) -> None:
+        """Send a call again. If it `is_new`, the scheduler has ended it before, and it needs another id."""
+        future = call.future
+        self._table.sent.pop(future.id, None)
+        call.is_accepted, call.joined = False, ""
+        if is_new:
+            first, _, count = future.id.partition(".")
+            id = f"{first}.{int(count or 0) + 1}"
+            future.id, future.key = id, id if future.key == future.id else future.key
+            call.change_header(repetition=call.failures)
+
+        def send() -> None:
+            try:
+                self.send(call)
+            except RaySchedError as error:
+                self._table.fail(call, error)
+
+        self._connection.call_later(delay_s, send)
+
+    def renew(self, call: OpenCall, *, is_new: bool) -> bool:
+        """Register the call's function or DAG again, then send the call.
+
+        Return False if that is impossible.
+        """
+        register = call.register
+        if register is None and call.is_own:
+            register = self._renewals.by_name.get(header_of(call.header).name)
+        if register is None or call.is_renewed:
+            return False
+        call.is_renewed = True
+        if call.dependencies.futures:  # they may be renewed, too, and get other ids
+            call.dependencies.must_wait = True
+        self._table.sent.pop(call.future.id, None)
+        self._renewals.begin(call.sent_at)
+
+        def renew() -> None:
+            try:
+                register()
+            except Exception as error:  # for example, the function refers to what cannot be pickled by now
+                self._table.fail(call, error)
+            else:
+                self.send_later(call, 0.0, is_new=is_new)
+
+        # This thread receives the replies to the registration.
+        threading.Thread(target=renew, name="renew", daemon=True).start()
+        return True
+
+    def _renew_limit(self, call: OpenCall) -> bool:
+        """Create a limit of this client again for a group that was started anew, and then send the call."""
+        message = self._renewals.limits.get(call.options.limit or "")
+        if message is None or call.has_renewed_limit:
+            return False
+        call.has_renewed_limit = True
+        self._channel.set_limit(message)
+        self.send_again(call)
+        return True
+
+
+def _was_resumed(call: OpenCall) -> bool:
+    """Return whether a call without a reply was found, or sent again, after a restart of the scheduler."""
+    return call.is_accepted or time.monotonic() < call.sent_at + call.timeout_s

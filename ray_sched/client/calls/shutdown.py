@@ -1,0 +1,124 @@
+"""Leaves a client's calls to the scheduler, at `close` or at the end of the program."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import time
+import weakref
+from collections.abc import Callable
+from typing import Final
+
+from ray_sched.client.calls.channel import Channel
+from ray_sched.client.calls.open_call import OpenCalls, SentArguments
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.presence import at_exit, ends_normally
+from ray_sched.client.values.large_arguments import LargeArguments, fits_in_message
+from ray_sched.errors import RaySchedError
+from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
+
+PAUSE_S: Final = 0.05
+FOR_EVER_S: Final = 1e9
+
+
+class Leaving:
+    """Hands calls over to the scheduler. `before_exit` runs at a normal exit, and may still make calls."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        table: OpenCalls,
+        channel: Channel,
+        large_arguments: LargeArguments,
+        before_exit: Callable[[], None],
+    ) -> None:
+        self.is_planned = False
+        self.has_left = False
+        """Whether the program is exiting. Nothing would then wait for a further call to be accepted."""
+        self._connection = connection
+        self._table = table
+        self._channel = channel
+        self._large_arguments = large_arguments
+        self._before_exit = before_exit
+        _of_process(os.getpid()).add(self)
+
+    def plan(self) -> None:
+        """Prepare for the end of the program, before its first call."""
+        self.is_planned = True
+        self._channel.keep_in_touch()  # it says goodbye at the exit, which has to come last
+        at_exit(self._on_exit)
+
+    def close_streams(self) -> None:
+        for call in [*self._table.unfinished.values()]:
+            if call.items is not None:
+                call.items.close()
+
+    def _on_exit(self) -> None:
+        if ends_normally() and not self._connection.is_closed:
+            self._before_exit()
+            self.close_streams()
+            while self._wait_for_unsent():  # the scheduler may refuse a call, which then waits here
+                pass
+        else:
+            self.leave(waits_for_room=True)
+        self._large_arguments.close()  # a transfer that is still under way would read freed memory
+        self.has_left = True
+
+    def _wait_for_unsent(self) -> bool:
+        """Send the calls that wait here for their inputs. Return whether some are waiting again."""
+        for call in [*self._table.unfinished.values()]:
+            while not call.sent_at and not call.future.done(PAUSE_S):
+                pass
+        self.leave(waits_for_room=True)
+        are_all_sent = all(call.sent_at for call in [*self._table.unfinished.values()])
+        return not self._connection.is_closed and not are_all_sent
+
+    def leave(self, *, waits_for_room: bool) -> None:
+        """Return when the scheduler has accepted all calls, and none of them needs a file of this program."""
+        self._channel.batches.send()
+        with_files = self._replace_files()
+        self._wait_until_accepted(waits_for_room)
+        for large in with_files:
+            if (call := self._table.sent.get(large.id)) is not None:
+                reading_s = large.timeout_s + large.size / SLOWEST_BYTES_PER_S
+                call.future.done(FOR_EVER_S if waits_for_room else reading_s)
+
+    def _replace_files(self) -> list[SentArguments]:
+        """Move the arguments in files to the store, or into messages. Return those that are too large."""
+        with_files: list[SentArguments] = []
+
+        def replace(large: SentArguments) -> None:
+            self._large_arguments.replace(large, lambda refusal: with_files.append(large), to_store=True)
+            self._channel.confirm(large.timeout_s + len(large.message) / SLOWEST_BYTES_PER_S)
+
+        for large in self._large_arguments.leave([*self._table.sent.values()]):
+            if fits_in_message(large):
+                with contextlib.suppress(RaySchedError, OSError):
+                    replace(large)
+            else:
+                with_files.append(large)
+        return with_files
+
+    def _wait_until_accepted(self, waits_for_room: bool) -> None:
+        calls = (self._table.unfinished if waits_for_room else self._table.sent).values()
+        while unaccepted := [call for call in [*calls] if call.sent_at and not call.is_accepted]:
+            if self._connection.is_closed or self._connection.is_in_callback():
+                break
+            size = sum(len(call.sent_arguments) for call in unaccepted)
+            self._channel.confirm(unaccepted[0].timeout_s + size / SLOWEST_BYTES_PER_S)
+            if not all(call.is_accepted or call.future.has_ended() for call in unaccepted):
+                time.sleep(PAUSE_S)
+
+
+@functools.cache
+def _of_process(pid: int) -> weakref.WeakSet[Leaving]:
+    """Return the objects of a process. At its exit, those without calls leave after all others."""
+    found = weakref.WeakSet[Leaving]()
+
+    def leave_all() -> None:
+        for each in [*found]:
+            each.has_left = True
+
+    at_exit(leave_all)
+    return found

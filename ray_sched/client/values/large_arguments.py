@@ -1,0 +1,299 @@
+"""Moves and frees a program's large arguments. `core/values/arguments.py` is the scheduler's side.
+
+| place | when |
+| --- | --- |
+| files of the program | executors can read them, and the call does not have to outlive the program |
+| the store | otherwise; when the scheduler says so; at `close` |
+| the message | they are not very large, the store does not take them, or this thread must not wait for it |
+
+A job from a thread that must not wait is sent at once, so that it keeps its place among the calls. Its
+arguments move from the message to the store afterwards.
+
+`OpenCall.arguments` stay as they were made. Only what is sent names the store.
+
+In the store, a file of one call belongs to that call, and the scheduler frees it. A file that several calls
+name is a shared value, which this program frees.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Final
+
+from ray_sched.blobs import own_files
+from ray_sched.blobs.own_files import IN_PARTS, STORED_BYTES, OwnFile
+from ray_sched.blobs.shared_files import LARGE_BYTES
+from ray_sched.client.calls.channel import MAX_NAMES, Channel
+from ray_sched.client.calls.open_call import OpenCall, SentArguments
+from ray_sched.client.peers.peer import Peer
+from ray_sched.client.shared_values import SharedValues
+from ray_sched.client.transport.connection import Connection, OnReply
+from ray_sched.client.values.argument_files import ArgumentFiles
+from ray_sched.client.values.arguments import Given, arguments_in, store_large_values, without_files
+from ray_sched.config import SchedulerConfig
+from ray_sched.core.calls.call import header_of
+from ray_sched.core.calls.destination import GIVEN
+from ray_sched.core.values.blobs import STORED_S
+from ray_sched.errors import KvsError, RaySchedError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+from ray_sched.wire.sizes import MAX_VALUE_BYTES
+
+LATEST_S: Final = 10.0
+"""How long the files of the latest call outlive it, so that the next call need not send them again."""
+AVOID_S: Final = 30.0
+"""After a failed upload, arguments stay in messages for this time. Otherwise each call may wait in vain."""
+STORE_LATER_S: Final = 0.05
+"""The pause before the arguments of a job move from its message to the store. A short job ends sooner."""
+
+
+class LargeArguments:
+    """The large arguments of one client's calls. Thread-safe."""
+
+    def __init__(
+        self, connection: Connection, kvs: KvsClient, peer: Peer, channel: Channel, files: ArgumentFiles
+    ) -> None:
+        self.held: dict[str, SentArguments] = {}
+        """By id, the arguments of ended calls that run again if their large results are lost."""
+        self._connection = connection
+        self._kvs = kvs
+        self._peer = peer
+        self._channel = channel
+        self._files = files
+        self._is_leaving = self._avoids_store = False
+        self._numbers = itertools.count()
+        self._moving = threading.RLock()
+        self._thread = ThreadPoolExecutor(1, "arguments")
+        self._shared: SharedValues | None = None
+        self._latest: list[OwnFile] = []
+        self._latest_until, self._has_timer = 0.0, threading.Lock()
+
+    def reuse_with(self, shared: SharedValues) -> None:
+        """Let calls have parts of their arguments in common."""
+        self._shared, self._files.reuses = shared, True
+
+    # --- moving ---
+
+    def prepare(self, call: OpenCall) -> None:
+        """Choose the place for the arguments of a call that is sent next."""
+        # A job may wait for long. In the store, its arguments take no memory meanwhile.
+        is_on_disk = call.options.detached and self._peer.is_durable
+        stored_bytes = LARGE_BYTES if is_on_disk else STORED_BYTES
+        if not call.has_files and len(call.arguments) < stored_bytes:
+            call.large = None
+            return
+        # If it is sent again, the scheduler may have the earlier message, and ignore this one.
+        may_be_in_use = call.large is not None and call.large.needs_program and not self._is_leaving
+        call.large = large = SentArguments(call, stored_bytes)
+        if large.files and (self._files.may_travel or any(file.is_reused for file in large.files)):
+            self._keep_latest(large.files)
+        is_readable = call.has_files and not any(file.is_for_store for file in large.files)
+        if is_readable and (self._files.in_files or may_be_in_use or not fits_in_message(large)):
+            return
+        # Without `kvs.path`, a job's row outlives a process of the store, and the store's values do not.
+        may_store = self._peer.is_durable or not call.options.detached
+        may_wait = self._may_wait(even_in_loop=call.blocks_caller)
+        with contextlib.suppress(OSError):  # the files are gone, which the call's executor will report
+            self._move(large, to_store=may_store and may_wait)
+        large.needs_program = large.is_in_files
+        stores_later = is_on_disk and not may_wait and self._peer.takes_stored_arguments
+        if large.keys or stores_later:
+            call.change_header(has_files=True)
+        if stores_later:
+            large.header = call.header
+            self._connection.call_later(STORE_LATER_S, partial(self._store_when_accepted, call, large))
+
+    def _store_when_accepted(self, call: OpenCall, large: SentArguments) -> None:
+        if call.large is not large or call.future.has_ended() or call.joined:
+            return
+        if call.is_accepted:
+            self._in_thread(partial(self._store_accepted, call, large))
+        else:
+            self._connection.call_later(STORE_LATER_S, partial(self._store_when_accepted, call, large))
+
+    def _store_accepted(self, call: OpenCall, large: SentArguments) -> None:
+        """Move the arguments of a job from its message to the store. After an error they stay there."""
+        with self._moving, contextlib.suppress(RaySchedError):
+            self._move(large, to_store=self._may_wait() and not call.future.has_ended())
+            if large.keys:
+                self._channel.batches.replace_arguments(large, lambda refusal: None)
+
+    def _keep_latest(self, files: list[OwnFile]) -> None:
+        self._latest, self._latest_until = files, time.monotonic() + LATEST_S
+        if self._has_timer.acquire(blocking=False):
+            self._connection.call_later(LATEST_S, self._on_timer)
+
+    def _on_timer(self) -> None:
+        if (left_s := self._latest_until - time.monotonic()) > 0:
+            self._connection.call_later(left_s, self._on_timer)
+        else:
+            self._latest = []
+            self._has_timer.release()
+
+    def leave(self, calls: list[OpenCall]) -> list[SentArguments]:
+        """Use no further files, and return the arguments that have to move before the program ends.
+
+        These are the arguments of the open `calls`. If one of these calls has inputs, the `held` arguments
+        move too, because calls that have ended may have to run again.
+        """
+        self._is_leaving = True
+        self._files.stop_using()
+        needed = [call.large for call in calls if call.large is not None]
+        if any(call.inputs for call in calls):
+            needed += self.held.copy().values()
+        return [large for large in needed if large.needs_program]
+
+    def replace(self, large: SentArguments, on_refused: OnReply, *, to_store: bool) -> None:
+        """Give the scheduler arguments that need nothing of this program. Raises RaySchedError, OSError."""
+        self._files.stop_using()
+        if not to_store and self._shared is not None:
+            self._shared.forget_files()
+        with self._moving:
+            if large.is_in_files or not to_store:
+                self._move(large, to_store=to_store and self._may_wait())
+            self._channel.batches.replace_arguments(large, on_refused)
+            large.needs_program = False
+
+    def replace_soon(self, large: SentArguments, on_refused: OnReply, *, to_store: bool) -> None:
+        """Run `replace` in another thread, so that the receiving one goes on.
+
+        `on_refused` also gets errors.
+        """
+
+        def replace() -> None:
+            try:
+                self.replace(large, on_refused, to_store=to_store)
+            except Exception as error:
+                on_refused(RaySchedError(f"the arguments of {large.what} cannot be sent again: {error}"))
+
+        self._in_thread(replace)
+
+    def _in_thread(self, function: Callable[[], None]) -> None:
+        try:
+            self._thread.submit(function)
+        except RuntimeError:  # the program ends, and `Leaving` moves what is left
+            self._connection.call_later(0.0, partial(self._unless_moving, function))
+
+    def _unless_moving(self, function: Callable[[], None]) -> None:
+        """Call a function once `_moving` is free, without blocking.
+
+        The thread that holds the lock may be waiting for a reply, which only this thread can receive.
+        """
+        if not self._moving.acquire(blocking=False):
+            self._connection.call_later(0.05, partial(self._unless_moving, function))
+            return
+        try:
+            function()
+        finally:
+            self._moving.release()
+
+    def _may_wait(self, *, even_in_loop: bool = False) -> bool:
+        is_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
+        return not is_callback and (even_in_loop or asyncio._get_running_loop() is None)
+
+    def _move(self, large: SentArguments, *, to_store: bool) -> None:
+        if to_store and self._peer.takes_stored_arguments and not self._avoids_store:
+            try:
+                large.message, large.is_in_files = self._stored(large), False
+                return
+            except RaySchedError:
+                self._remove(large)
+                self._avoids_store = True
+                self._connection.call_later(AVOID_S, partial(setattr, self, "_avoids_store", False))
+        large.message = without_files(header_of(large.header), large.own) if large.has_files else large.own
+        large.is_in_files, large.keys = False, []
+
+    def _stored(self, large: SentArguments) -> bytes:
+        """Write the large values to the store, and return arguments that name them. Raises RaySchedError."""
+        given: Given = (cb.DagCall if header_of(large.header).is_dag else cb.Arguments).FromString(large.own)
+        for arguments in arguments_in(given).values():
+            for value in arguments.values:
+                if value.parts:
+                    names = {part.file for part in value.parts if part.file}
+                    keys = {name: self._put_file(large, name) for name in names}
+                    for part in value.parts:
+                        part.key = keys.get(part.file, "")
+                    value.blob.key = IN_PARTS
+                elif value.shared:
+                    value.blob.key = self._put_file(large, value.shared)
+        store_large_values(given, large.stored_bytes, partial(self._put, large))
+        return given.SerializeToString() if large.keys or large.has_files else large.own
+
+    def _put_file(self, large: SentArguments, name: str) -> str:
+        file = own_files.named(name)
+        _check_size(file.size)
+        if file.is_reused and self._shared is not None:
+            return self._shared.key_of(file)
+        return self._put(large, bytes(file.content().whole))
+
+    def _put(self, large: SentArguments, content: bytes) -> str:
+        _check_size(len(content))
+        key = f"{GIVEN}{large.id}-{next(self._numbers)}"
+        large.keys.append(key)
+        self._kvs.put_expiring(key, content, STORED_S)
+        return key
+
+    # --- freeing ---
+
+    def on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+        """Remove the stored arguments of a call, unless the scheduler may have accepted it."""
+        if call.large is not None and not isinstance(reply, RaySchedError):
+            self._remove(call.large)
+
+    def _remove(self, large: SentArguments) -> None:
+        while large.keys:
+            with contextlib.suppress(RaySchedError):  # then it expires
+                self._kvs.remove_future(large.keys.pop())
+
+    def hold(self, call: OpenCall) -> None:
+        """Keep the files of a call that has ended with a large result, until the scheduler frees them."""
+        large = call.large
+        if large is None or not (call.options.retries and self._peer.frees_files):
+            return
+        if large.needs_program and not large.is_freed:
+            self.held[large.id] = large
+
+    def free(self, id: str, call: OpenCall | None) -> None:
+        """Free the files of a call, because the scheduler no longer needs them. It may still be open here."""
+        self.held.pop(id, None)
+        if call is not None and call.large is not None:
+            call.large.is_freed = True
+
+    def check_held(self) -> None:
+        """Free the files of the calls that the scheduler no longer has. Use it after answers were lost."""
+        ids = [*self.held]
+        for start in range(0, len(ids), MAX_NAMES):
+            some = ids[start : start + MAX_NAMES]
+            with contextlib.suppress(RaySchedError):
+                self._channel.look_up(some, partial(self._on_looked_up, some))
+
+    def _on_looked_up(self, ids: list[str], reply: list[bytes] | RaySchedError) -> None:
+        if isinstance(reply, RaySchedError) or any(reply[1:]):
+            self._connection.call_later(1.0, self.check_held)
+            return
+        for id in {*ids}.difference(parse(pb.CallStates, reply[0]).states):
+            self.held.pop(id, None)
+
+    def close(self) -> None:
+        self._thread.shutdown(wait=False)
+        self._files.close()
+        self.held.clear()
+        self._latest = []
+
+
+def _check_size(size: int) -> None:
+    if size > MAX_VALUE_BYTES:
+        raise KvsError(f"the store takes up to {MAX_VALUE_BYTES} bytes")
+
+
+def fits_in_message(large: SentArguments) -> bool:
+    return large.size < SchedulerConfig.max_message_bytes

@@ -1,0 +1,1 @@
+"""Decisions that serve only the original executors and the management node of Cloudburst."""

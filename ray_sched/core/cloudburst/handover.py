@@ -1,0 +1,140 @@
+"""Sends calls to original executors, in the messages of the original protocol.
+
+`original_executors.py` says which calls go there, and `handed_over_calls.py` follows them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from operator import attrgetter
+from typing import Final
+
+from ray_sched.core.calls.call import MAX_CACHED_BYTES, Call
+from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.calls.states import HAND_OVER, HandedOver
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.catalog.registry import is_private
+from ray_sched.core.cloudburst import original_messages
+from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
+from ray_sched.core.cloudburst.original_executors import (
+    OriginalExecutors,
+    check_arguments,
+    check_dag_arguments,
+    has_our_fields,
+    pick_holders,
+)
+from ray_sched.core.cloudburst.original_messages import DagMessages
+from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.references import may_refer, references_of
+from ray_sched.core.policies import Policy, Request, Rng
+from ray_sched.core.values.inputs import Inputs
+from ray_sched.errors import NoResourcesError, NoSuchDagError
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
+
+MAX_WAYS: Final = 1024
+MAX_KEPT_FUNCTIONS: Final = 50
+"""The ways of larger DAGs take much memory, and rarely repeat."""
+
+_address_of: Final = attrgetter("address")
+_sizes_of: Final = attrgetter("sizes")
+
+
+class HandingOver:
+    def __init__(
+        self,
+        table: CallTable,
+        executors: ExecutorTable,
+        originals: OriginalExecutors,
+        sessions: Sessions,
+        handed_over: HandedOverCalls,
+        inputs: Inputs,
+        effects: Effects,
+        policy: Policy,
+        rng: Rng,
+    ) -> None:
+        self._table = table
+        self._executors = executors
+        self._originals = originals
+        self._sessions = sessions
+        self._handed_over = handed_over
+        self._inputs = inputs
+        self._effects = effects
+        self._policy = policy
+        self._rng = rng
+        self._ways: dict[tuple[object, ...], tuple[DagMessages, HandedOver]] = {}
+        """What DAG calls have in common, by their header, their executors, and the sizes of the pools."""
+
+    def forget_ways(self) -> None:
+        """Let go of the DAGs, headers and executors of earlier calls. Call this at each heartbeat."""
+        self._ways.clear()
+
+    def send_call(self, call: Call, executor: Executor, now: float) -> None:
+        """Send the call of a function, which is in no queue. Raises BadMessageError."""
+        header, arguments = call.header, call.arguments
+        if arguments:
+            check_arguments(executor, header.name, given := parse(cb.Arguments, arguments))
+            if not header.is_original:
+                original_messages.rename_arrays(given)
+                arguments = given.SerializeToString()
+        message = original_messages.function_call(header, header.key_of(call.id), arguments)
+        self._effects.to_originals.append((executor, original_messages.CALL, message))
+        state = HandedOver((executor.address,), (self._executors.free[executor.kind].sizes,))
+        self._note(call, [executor], state, now)
+        self._executors.book(executor)
+
+    def send_dag(self, plan: Plan, call: Call, now: float) -> bool:
+        """Send a DAG call to the executors that hold its functions.
+
+        Returns False if it has to wait until executors start. Raises RaySchedError.
+        """
+        executors, header, given = self._executors, call.header, given_to_functions(call.arguments)
+        requests = {}
+        if may_refer(call.arguments):
+            requests = {name: Request(name, references_of(each.values)) for name, each in given.items()}
+        picked = pick_holders(executors, self._policy, self._rng, plan, requests)
+        if len(picked) < len(plan.names):
+            self._check_may_wait(plan, plan.names[len(picked)], now)
+            return False
+        if header.is_continued or has_our_fields(given):
+            check_dag_arguments(plan, given, header.fields.continuation, picked)
+        if not header.is_original:
+            for each in given.values():
+                original_messages.rename_arrays(each)
+        sizes = (*map(_sizes_of, map(executors.functions.__getitem__, plan.names)),)
+        way = self._ways.get(key := (header, sizes, *picked))
+        if way is None or way[0].plan is not plan:
+            way = DagMessages(plan, header, picked), HandedOver((*map(_address_of, picked),), sizes)
+            if len(self._ways) >= MAX_WAYS:
+                self._ways.clear()
+            if len(picked) <= MAX_KEPT_FUNCTIONS and len(header.raw) <= MAX_CACHED_BYTES:
+                self._ways[key] = way
+        way[0].add(self._effects.to_originals, call.id, given, call.came_at + self._sessions.unix_offset_s)
+        self._note(call, picked, way[1], now)
+        return True
+
+    def _check_may_wait(self, plan: Plan, function: str, now: float) -> None:
+        """Raise RaySchedError unless an executor may come for a function of a DAG."""
+        pinned, originals = self._executors.functions, self._originals
+        lacks_pin = not all(map(pinned.__contains__, plan.names))
+        if originals.in_restart(plan) or (lacks_pin and originals.may_come(plan.kinds[0], now)):
+            return
+        if is_private(plan.name) and function not in pinned:  # its client then registers it again
+            raise NoSuchDagError(f"DAG {plan.name!r} has lost its pins: register it again")
+        raise NoResourcesError(f"no executor can take {function!r} of DAG {plan.name!r} now: try again")
+
+    def _note(self, call: Call, picked: list[Executor], state: HandedOver, now: float) -> None:
+        self._table.transition([call], HAND_OVER, now, state)
+        self._handed_over.add(call, now)
+        if self._executors.limits_calls:
+            self._executors.note_calls(picked)
+        if self._inputs.is_used:
+            self._inputs.on_over([call], now)
+
+
+def given_to_functions(arguments: bytes) -> Mapping[str, cb.Arguments]:
+    """Return the arguments of a DAG call, by function. Raises BadMessageError."""
+    return parse(cb.DagCall, arguments).function_args

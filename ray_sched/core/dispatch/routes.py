@@ -1,0 +1,88 @@
+"""What the Ingress knows of functions and DAGs, and what follows from it for all calls of one target.
+
+A route is worked out for the first call that needs it. It holds until the Scheduler reports a change.
+
+A function of an original client counts as one with state, until an executor has loaded its latest code and
+found none (`executor/cloudburst/stateless.py`). So the first call of a chain runs as steps, and later ones
+whole.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
+
+from ray_sched.core.calls.call import Target
+from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.placement.function_queues import FunctionQueues
+from ray_sched.errors import NoSuchDagError
+
+MAX_ROUTES: Final = 10_000
+"""Callers choose the names, so the routes need a limit."""
+
+
+class Route(NamedTuple):
+    kind: str
+    """The kind of executor; for a DAG, that of its first function."""
+    functions: tuple[str, ...]
+    """The function, or those of a DAG in an order in which they can run."""
+    codes: tuple[int, ...]
+    """When each of the `functions` was registered: see `Run.codes`."""
+    plan: Plan | None
+    is_usual: bool
+    """True if the call waits in a usual queue, and one executor runs all of it."""
+    has_settings: bool
+    """True if one of the `functions` has batches or `setup`, or is deployed."""
+    has_original_functions: bool = False
+    """True if the DAG has stateless functions of original clients."""
+
+
+class Routes(dict[Target, Route]):
+    """The route of each target. Call `clear` after a change of `plans`, `codes`, or what `queues` knows.
+
+    Looking up a DAG that does not exist raises NoSuchDagError.
+    """
+
+    def __init__(self, plans: Mapping[str, Plan], codes: Mapping[str, int], queues: FunctionQueues) -> None:
+        self._plans = plans
+        self._codes = codes
+        self._queues = queues
+        self._stateless: dict[str, int] = {}
+        """The functions of original clients that keep no state, each with the code for which that holds."""
+
+    def learn_stateless(self, pinned: Iterable[str], stateless: Mapping[str, int]) -> None:
+        """Note what an executor has found out about its pinned functions: see `ThreadStatus.stateless`."""
+        known = self._stateless
+        for name in pinned if stateless or known else ():
+            if name not in stateless:
+                if known.pop(name, None) is not None:
+                    self.clear()
+            elif stateless[name] > known.get(name, -1):
+                if len(known) >= MAX_ROUTES:  # executors repeat it
+                    known.clear()
+                known[name] = stateless[name]
+                self.clear()
+
+    def __missing__(self, target: Target) -> Route:
+        if len(self) >= MAX_ROUTES:
+            self.clear()
+        route = self[target] = self.work_out(target)
+        return route
+
+    def work_out(self, target: Target) -> Route:
+        name = target.name
+        if not target.is_dag:
+            kind = self._queues.known.kind_of(name, target.kind)
+            is_usual, has_settings = not self._queues.has_queue(target), self._queues.has_settings(name)
+            return Route(kind, (name,), self._codes_of((name,)), None, is_usual, has_settings)
+        if (plan := self._plans.get(name)) is None:
+            raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
+        others = [name for name in plan.names if self._stateless.get(name, -1) < self._codes.get(name, 0)]
+        is_whole = plan.is_chain and not self._queues.needs_steps(others)
+        codes, has_settings = self._codes_of(plan.chain), any(map(self._queues.has_settings, plan.names))
+        return Route(
+            plan.kinds[0], plan.chain, codes, plan, is_whole, has_settings, len(others) < len(plan.names)
+        )
+
+    def _codes_of(self, functions: tuple[str, ...]) -> tuple[int, ...]:
+        return tuple([self._codes.get(name, 0) for name in functions])

@@ -1,1 +1,0 @@
-"""What one executor decides. The rest of the core is what schedulers decide."""

@@ -1,0 +1,16 @@
+"""The life of a call, from its acceptance to its end. `owner.py` connects the parts.
+
+A part uses only those below it in this list, and `core/dispatch`. To reach a part above it, it leaves a
+notice (`core/calls/notices.py`).
+
+| part | subject |
+| --- | --- |
+| `recovery`, `shutdown` | the start and the end of the Ingress |
+| `acceptance`, `reports` | what clients and executors send |
+| `store_failures` | results that are lost on their way to the store, or pile up before it |
+| `step_ends` | what follows the end of a DAG's function |
+| `admission` | what a call waits for before it is queued |
+| `cancellation` | ending a call from outside |
+| `attempts` | how an attempt ends, and whether another one follows |
+| `options`, `pauses`, `mode` | what these parts look up |
+"""

@@ -1,0 +1,214 @@
+"""The way of a call to its queue: it waits for its time, then for its inputs, then for its lock and limit.
+
+A call for which a more deeply nested one waits gets the same depth: see `core/placement/depths.py`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from ray_sched.config import Config
+from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.states import (
+    HOLD,
+    IN_QUEUE,
+    RELEASE,
+    REMAKE,
+    Held,
+    NeedsInputs,
+    NeedsRules,
+    Paused,
+    Queued,
+    Sent,
+)
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.dispatch.dispatcher import Dispatcher
+from ray_sched.core.dispatch.pacing import Pacing
+from ray_sched.core.lifecycle.attempts import NOT_SHARED, Attempts
+from ray_sched.core.lifecycle.cancellation import Cancellations
+from ray_sched.core.lifecycle.mode import STORE_PAUSE_S, GroupMode
+from ray_sched.core.lifecycle.pauses import Pauses
+from ray_sched.core.placement.depths import Depths
+from ray_sched.core.placement.limits import Rules
+from ray_sched.core.slices import SLICE
+from ray_sched.core.values.inputs import InputError, Inputs
+from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.serialization.values import failure
+from ray_sched.wire.calls_pb2 import Outcome
+
+
+class Admission:
+    def __init__(
+        self,
+        config: Config,
+        mode: GroupMode,
+        table: CallTable,
+        pauses: Pauses,
+        inputs: Inputs,
+        pacing: Pacing,
+        rules: Rules,
+        depths: Depths,
+        dag_runs: DagRuns,
+        dispatcher: Dispatcher,
+        attempts: Attempts,
+        cancellations: Cancellations,
+    ) -> None:
+        self._max_message_bytes = config.scheduler.max_message_bytes
+        self._mode = mode
+        self._table = table
+        self._pauses = pauses
+        self._inputs = inputs
+        self._pacing = pacing
+        self._rules = rules
+        self._depths = depths
+        self._dag_runs = dag_runs
+        self._dispatcher = dispatcher
+        self._attempts = attempts
+        self._cancellations = cancellations
+        self.pending: Final = table.held.calls, *inputs.pending, depths.needed, pacing.lines, pacing.early
+        """While all of these are empty, nothing is due."""
+
+    def admit(self, call: Call, now: float, *, first: bool = False) -> None:
+        """Let a call that is in no queue wait for its inputs, its lock and its limit, and for an executor."""
+        try:
+            # Skip a call that is made again: it goes to the front of its lock, and must not wait for its
+            # inputs there.
+            if call.latest_event != REMAKE:
+                self._rules.join(call, self._inputs_of, now)
+            if not self._has_inputs(call, now):
+                return
+            self._inputs.forget(call)
+            self._pacing.on_ready(call)
+            if call.header.is_ruled:
+                self._rules.join(call, self._inputs_of, now)
+                self._wait_for_rules(call, now)
+                return
+        except RaySchedError as error:
+            self._attempts.on_unsendable(call, error, now)
+            return
+        if isinstance(call.state, Held):
+            self._table.transition([call], RELEASE, now, IN_QUEUE)
+        self.place(call, now, first=first)
+
+    def resume(self, call: Call, now: float) -> None:
+        """Admit a call after a pause. Only a job that is due for the first time goes behind the others."""
+        self.admit(call, now, first=bool(call.failures) or not call.header.is_job)
+
+    def place(
+        self, call: Call, now: float, *, first: bool = False, again: bool = True, has_begun: bool = False
+    ) -> None:
+        """Put a `Queued` call into its queue, as `Dispatcher.place` does.
+
+        A call that `has_begun` goes on although the group stops.
+        """
+        if not has_begun and not self._mode.may_start(call.header):
+            self._cancellations.turn_away(call, now)
+            return
+        if self._mode.waits_for_store(call.header):
+            self._pauses.pause(call, now + STORE_PAUSE_S, now)
+            return
+        if call.header.is_step and call.header.depth < (depth := self._dag_runs.of_step(call).depth):
+            self._table.rewrite(call, call.header.with_depth(depth), call.arguments, now)
+        try:
+            self._dispatcher.place([call], now, first=first, again=again)
+        except RaySchedError as error:
+            self._attempts.on_unsendable(call, error, now)
+
+    def rewrite(self, call: Call, header: Header, arguments: bytes, now: float) -> None:
+        """Give an open call a new header and arguments, and move it to the queue where it then belongs."""
+        was_in_queue = call.queue is not None
+        self._dispatcher.waiting.remove(call, may_return=True)
+        self._table.rewrite(call, header, arguments, now)
+        if was_in_queue:
+            self.place(call, now)
+
+    def _inputs_of(self, call: Call) -> Sequence[Call]:
+        return self._inputs.take(call) if call.inputs else ()
+
+    def _has_inputs(self, call: Call, now: float) -> bool:
+        """Return whether a call has its inputs. If not, it is held or has ended. Raises BadMessageError."""
+        if not call.inputs:
+            return True
+        whole = self._dag_runs.whole(call)
+        verdict = self._inputs.check(call, whole, now)
+        if isinstance(verdict, InputError):
+            self._attempts.fail(call, verdict.kind, verdict.text, verdict.value, now)
+            return False
+        if not verdict:
+            self._deepen_inputs(call, call.header.depth)
+        size = len(whole.arguments) + call.input_bytes
+        if verdict and size > self._max_message_bytes:
+            hint = "raise scheduler.max_message_bytes, or combine the inputs in several steps"
+            raise BadMessageError(f"its arguments and inputs have {size} bytes: {hint}")
+        return verdict
+
+    def _wait_for_rules(self, call: Call, now: float) -> None:
+        """Hold a call until it gets its lock and its limit. Raises NoSuchLimitError."""
+        if call.header.limit:
+            self._rules.limit_named(call.header.limit)
+        if not isinstance(call.state, NeedsRules):
+            self._table.transition([call], HOLD, now, NeedsRules())
+        self._rules.hold(call)
+
+    # --- held calls that can go on ---
+
+    @property
+    def due_at(self) -> float:
+        """When `release_due` has something to do."""
+        if self._inputs.is_due or self._depths.needed:
+            return -math.inf
+        if not self._table.held.calls:  # no call waits for a pause, a lock or a limit
+            return self._pacing.due_at
+        return min(self._pauses.due_at, self._rules.due_at, self._pacing.due_at)
+
+    def release_due(self, now: float) -> None:
+        """Go on with a slice of the held calls that have what they wait for."""
+        if self._pacing.lines:
+            self._pacing.release_due(now)
+        if early := self._pacing.take_early(now):
+            self._admit_in_front(early, now)
+        for call in self._inputs.take_due(SLICE):
+            if isinstance(call.state, NeedsInputs):
+                self.admit(call, now)
+        for call in self._pauses.take_due(now, SLICE):
+            self._on_time(call, now)
+        for call in self._rules.grant(now):
+            self._table.transition([call], RELEASE, now, IN_QUEUE)
+            self.place(call, now)
+        for call, depth in self._depths.take(SLICE):
+            self._set_depth(call, depth, now)
+
+    def _admit_in_front(self, calls: list[Call], now: float) -> None:
+        """Admit calls at the front of their queues, in order. Calls with a limit go to the limit's end."""
+        with_limit = [call for call in calls if call.header.is_ruled]
+        others = [call for call in calls if not call.header.is_ruled]
+        for call in [*with_limit, *reversed(others)]:
+            self.admit(call, now, first=True)
+
+    def _on_time(self, call: Call, now: float) -> None:
+        if isinstance(call.state, Paused):
+            self.resume(call, now)
+        else:
+            reason = f"{NOT_SHARED}, and its program has not sent them again"
+            self._attempts.fail(call, Outcome.NOT_RUN, reason, failure(reason), now)
+
+    # --- calls for which nested ones wait ---
+
+    def _deepen_inputs(self, call: Call, depth: int) -> None:
+        inputs = self._inputs.of.get(call, ()) if depth else ()
+        for each in sorted(reversed(inputs), key=lambda each: bool(each.inputs)):  # depth first
+            self._depths.require(each, depth)
+
+    def _set_depth(self, call: Call, depth: int, now: float) -> None:
+        if (run := self._dag_runs.latest.get(call)) is not None:  # it may outlast its call
+            run.depth = max(run.depth, depth)
+            for step in reversed(run.steps.values()):
+                self._depths.require(step, depth)
+        # An executor may return a call that it has.
+        if isinstance(call.state, (Queued, Held, Sent)) and call.header.depth < depth:
+            self.rewrite(call, call.header.with_depth(depth), call.arguments, now)
+            self._deepen_inputs(call, depth)
+            self._rules.on_deepened(call)

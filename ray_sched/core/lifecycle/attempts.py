@@ -1,0 +1,275 @@
+"""The attempts at a call: how one ends, and whether another one follows.
+
+| an attempt ends because | the call |
+| --- | --- |
+| the function returns | ends with its result |
+| the function raises an error of `retry_on` | is repeated, `retries` times |
+| it reaches its time limit, and TimeLimitError matches `retry_on` | is repeated, `retries` times |
+| the function raises `Retry`, which may name the pause | is repeated, `retries` times |
+| its executor is gone | is repeated, `retries` times |
+| memory has run out: it would end the next executor, too | fails |
+| it has not started: the executor is busy or stops, or the run was lost | waits again; no attempt counts |
+
+A call is not repeated after it was cancelled, or after its caller has got an item. An attempt at a DAG runs
+all of its functions. The pauses between attempts double, and each varies by up to a half. They stay within
+`retry_delay_s`. Without it, they grow from about 0.1 s to 10 s, and those of a job to an hour.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from typing import Final
+
+from ray_sched.core.calls.call import Call, Result
+from ray_sched.core.calls.destination import LONG_CALL_S
+from ray_sched.core.calls.notices import Notices, StepEnded, ToPlace
+from ray_sched.core.calls.states import (
+    CANCEL,
+    END,
+    HOLD,
+    IN_QUEUE,
+    RELEASE,
+    RETRY,
+    RETURN,
+    SUCCEEDED,
+    Ended,
+    NeedsArguments,
+    Paused,
+    Sent,
+)
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.cloudburst import original_messages
+from ray_sched.core.cloudburst.original_executors import SharedArgumentError
+from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.lifecycle.mode import GroupMode
+from ray_sched.core.lifecycle.options import is_delay
+from ray_sched.core.lifecycle.pauses import Pauses
+from ray_sched.core.policies import Rng
+from ray_sched.core.runs.run_log import CANCELLED
+from ray_sched.core.stats.books import Books
+from ray_sched.core.values.arguments import GivenValues
+from ray_sched.core.values.inputs import Inputs
+from ray_sched.core.values.results import Results
+from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
+from ray_sched.serialization.values import failure
+from ray_sched.wire import answer_forms, blocks
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.calls_pb2 import Outcome
+from ray_sched.wire.codec import code_of, parse
+
+FIRST_PAUSE_S: Final = 0.1
+LONGEST_PAUSE_S: Final = 10.0
+LONGEST_JOB_PAUSE_S: Final = 3600.0
+NO_EXECUTOR_PAUSE_S: Final = 5.0
+"""A durable job that finds no executor tries again after this time."""
+ARGUMENTS_S: Final = 600.0
+"""Time that a client has to send arguments again. It may be busy, or have ended."""
+IS_FINAL: Final = cb.Value(error=cb.RemoteError(is_final=True)).SerializeToString()
+NOT_SHARED: Final = "has large arguments that its executor cannot read"
+PROGRAM_GONE: Final = f"{NOT_SHARED}, and its client was closed"
+
+
+def pause_s(failures: int, rng: Rng, longest_s: float = LONGEST_PAUSE_S) -> float:
+    """Return the pause after this number of failed attempts."""
+    return _pause_s(failures, longest_s, rng.random())
+
+
+def chosen_pause_s(failures: int, rng: Rng, retry_delay_s: Sequence[float]) -> float:
+    """Return the pause after this number of failed attempts, for a call with `retry_delay_s`."""
+    first_s = retry_delay_s[0]
+    longest_s = retry_delay_s[1] if len(retry_delay_s) > 1 else max(LONGEST_JOB_PAUSE_S, 2 * first_s)
+    usual_s = min(first_s * 2.0 ** min(failures - 1, 60), longest_s)
+    least_s, most_s = max(usual_s / 2, first_s), min(1.5 * usual_s, longest_s)
+    return least_s + (most_s - least_s) * rng.random()
+
+
+def asked_pause_s(answer: bytes) -> float | None:
+    """Return the pause that an error value names, if it does."""
+    with contextlib.suppress(BadMessageError):
+        error = parse(cb.Value, answer).error
+        if error.HasField("retry_after_s") and is_delay(error.retry_after_s):
+            return error.retry_after_s
+    return None
+
+
+def naming_pause(seconds: float) -> bytes:
+    """Return what to append to an error value, so that it names a pause."""
+    return cb.Value(error=cb.RemoteError(retry_after_s=seconds)).SerializeToString()
+
+
+def longest_job_pause_s(failures: int) -> float:
+    return _pause_s(failures, LONGEST_JOB_PAUSE_S, 1.0)
+
+
+def _pause_s(failures: int, longest_s: float, chance: float) -> float:
+    usual_s = min(FIRST_PAUSE_S * 2.0 ** min(failures - 1, 20), longest_s)
+    return min(usual_s * (0.5 + chance), LONGEST_JOB_PAUSE_S)
+
+
+class Attempts:
+    """Ends attempts and calls. A call that is passed in must be in no queue and in no session."""
+
+    def __init__(
+        self,
+        mode: GroupMode,
+        table: CallTable,
+        results: Results,
+        given: GivenValues,
+        inputs: Inputs,
+        pauses: Pauses,
+        dag_runs: DagRuns,
+        plans: dict[str, Plan],
+        books: Books,
+        notices: Notices,
+        rng: Rng,
+    ) -> None:
+        self._mode = mode
+        self._table = table
+        self._results = results
+        self._given = given
+        self._inputs = inputs
+        self._pauses = pauses
+        self._dag_runs = dag_runs
+        self._plans = plans
+        self._books = books
+        self._notices = notices
+        self._rng = rng
+
+    # --- the call ends ---
+
+    def succeed(self, calls: list[Call], results: Sequence[Result], now: float) -> None:
+        """End calls with one header, whose results are neither large nor kept."""
+        header = calls[0].header
+        if header.is_step or header.is_continued:
+            for call, result in zip(calls, results, strict=True):
+                self.end(call, SUCCEEDED, result, now)
+        else:
+            self._table.transition(calls, END, now, SUCCEEDED, results=results)
+            self._deliver(calls, now)
+
+    def end(self, call: Call, state: Ended, result: Result, now: float) -> None:
+        """End a call, unless it has succeeded and goes on as its continuation."""
+        header = call.header
+        if state.kind == Outcome.DONE and header.is_continued and not header.is_step:
+            self._continue(call, result.answer, now)
+            return
+        if call.count > 1:  # each item of a block gets this error
+            result = Result(blocks.joined([result.answer] * call.count))
+        self._table.transition([call], END, now, state, results=[result])
+        if header.is_step:
+            self._inputs.on_over([call], now)
+            self._notices.append(StepEnded(call))
+            return
+        if answer_forms.is_blob(result.answer):
+            self._results.add_blob(call, self._inputs.of.get(call, ()), now)
+        self._deliver([call], now)
+
+    def _deliver(self, calls: list[Call], now: float) -> None:
+        if self._inputs.is_used:
+            self._inputs.on_over(calls, now)
+        self._results.deliver(calls, now)
+
+    def end_as_cancelled(self, call: Call, now: float, *, has_begun: bool = False) -> None:
+        reason = f"{CANCELLED} while it ran" if has_begun else f"{CANCELLED} before it started"
+        answer = failure(reason, cause=cb.RemoteError.CANCELLED)
+        self.end(call, Ended(Outcome.CANCELLED, reason), Result(answer), now)
+
+    def _continue(self, call: Call, answer: bytes, now: float) -> None:
+        """Let a call go on as the DAG of its continuation."""
+        continuation = call.header.fields.continuation
+        plan = self._plans.get(continuation.name)
+        if isinstance(call.state, Sent):  # it has no END for this run
+            self._books.on_returned(call.header.target, 1)
+        self._table.transition([call], RETURN if isinstance(call.state, Sent) else RELEASE, now, IN_QUEUE)
+        try:
+            header, arguments = original_messages.continued(
+                call.header, continuation, parse(cb.Value, answer), plan
+            )
+            if call.header.fields.has_futures:  # the results that its client has sent along
+                arguments += cb.DagCall(inputs=parse(cb.DagCall, call.arguments).inputs).SerializeToString()
+        except RaySchedError as error:
+            self.on_unsendable(call, error, now)
+            return
+        self._table.rewrite(call, header, arguments, now)
+        if self.is_unwanted(call):
+            self.end_as_cancelled(call, now)
+        else:
+            self._notices.append(ToPlace(call, first=True, has_begun=True))
+
+    # --- an attempt has failed ---
+
+    def fail(self, call: Call, kind: int, error: str, answer: bytes, now: float) -> None:
+        """Repeat a call if `kind` and its options allow that, or end it with the error.
+
+        A step is never repeated alone: its whole DAG is.
+        """
+        header = call.header
+        if kind == Outcome.MAY_RETRY and not header.is_step:
+            has_attempts_left = _has_attempts_left(call)
+            if has_attempts_left and CANCEL in call.marks:  # without the cancellation, it would run again
+                self.end_as_cancelled(call, now, has_begun=True)
+                return
+            if has_attempts_left and not call.marks:
+                self._pauses.hold(call, RETRY, Paused(now + self._pause_s(call, answer), error), now)
+                return
+            kind = Outcome.FAILED
+        if call.failures and header.is_kept:  # after a hand-over, its client may read this from the store
+            answer += IS_FINAL
+        if header.is_job and call.notes is not None:
+            answer += call.notes.for_error()
+        is_long = not header.is_step and now - (call.sent_at() or now) >= LONG_CALL_S
+        self.end(call, Ended(kind, error), Result(answer, is_kept=is_long), now)
+
+    def _pause_s(self, call: Call, answer: bytes) -> float:
+        header, failures = call.header, call.failures + 1
+        if (asked_s := asked_pause_s(answer)) is not None:
+            return asked_s
+        if header.options.retry_delay_s:
+            return chosen_pause_s(failures, self._rng, header.options.retry_delay_s)
+        return pause_s(failures, self._rng, LONGEST_JOB_PAUSE_S if header.is_job else LONGEST_PAUSE_S)
+
+    # --- the call has not started, so no attempt counts ---
+
+    def give_back(self, call: Call, now: float) -> None:
+        """Queue a call again that its executor has not started."""
+        self._table.transition([call], RETURN, now, IN_QUEUE)
+        if self.is_unwanted(call):
+            self.end_as_cancelled(call, now)
+        else:
+            self._notices.append(ToPlace(call, first=True))
+
+    def is_unwanted(self, call: Call) -> bool:
+        """Return whether a call was cancelled, or is a step of a DAG that has failed."""
+        return CANCEL in call.marks or (call.header.is_step and self._dag_runs.of_step(call).has_failed)
+
+    def on_unsendable(self, call: Call, error: RaySchedError, now: float) -> None:
+        """End a call that cannot be sent, unless waiting may help."""
+        mode = self._mode
+        may_wait = call.header.options.detached and mode.is_durable and not mode.is_draining
+        if isinstance(error, SharedArgumentError):
+            self.ask_for_arguments(call, now, into_message=True)
+        elif type(error) is NoResourcesError and may_wait:
+            self._pauses.pause(call, now + NO_EXECUTOR_PAUSE_S, now)
+        else:
+            self.fail(call, Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now)
+
+    def ask_for_arguments(self, call: Call, now: float, *, into_message: bool = False) -> None:
+        """Handle a call whose executor cannot read its large arguments: ask its program to move them."""
+        whole = self._dag_runs.whole(call)
+        caller = whole.header.caller
+        if isinstance(call.state, Sent) and self._given.may_be_readable(whole, call, now):
+            self.give_back(call, now)
+        elif self._results.callers.has_departed(caller):
+            self.fail(call, Outcome.NOT_RUN, PROGRAM_GONE, failure(PROGRAM_GONE), now)
+        elif caller and not whole.has_ended:
+            self._pauses.hold(call, HOLD, NeedsArguments(now + ARGUMENTS_S), now)
+            self._given.ask_to_move(whole, now, into_message=into_message)
+        else:  # a client of 0.2 makes a new call
+            answer = failure(NOT_SHARED, cause=cb.RemoteError.NOT_SHARED)
+            self.fail(call, Outcome.NOT_RUN, NOT_SHARED, answer, now)
+
+
+def _has_attempts_left(call: Call) -> bool:
+    return call.failures + call.header.fields.repetition < call.header.retries

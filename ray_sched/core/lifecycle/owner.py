@@ -1,0 +1,395 @@
+"""The entry point for all events of calls. The Ingress owns a call until nobody needs its result.
+
+Events come in as methods. They change the table, and add to `effects`. The caller writes `table.records` to
+the journal as one record, and only then carries out the effects and sends its replies.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from ray_sched.config import Config
+from ray_sched.core.calls.call import Call, CallerId, Header
+from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.notices import Notices, StepEnded, ToAdmit, ToPause, ToPlace, Unsendable
+from ray_sched.core.calls.sessions import ExecutorSession, Sessions
+from ray_sched.core.calls.states import NeedsArguments, Queued
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
+from ray_sched.core.dispatch.blocks import may_be_one_record
+from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.dispatch.dispatcher import Dispatcher
+from ray_sched.core.dispatch.pacing import Pacing
+from ray_sched.core.lifecycle.acceptance import Accepting, Refusals
+from ray_sched.core.lifecycle.admission import Admission
+from ray_sched.core.lifecycle.attempts import Attempts
+from ray_sched.core.lifecycle.cancellation import Cancellations
+from ray_sched.core.lifecycle.mode import GroupMode
+from ray_sched.core.lifecycle.pauses import Pauses
+from ray_sched.core.lifecycle.recovery import Restoring
+from ray_sched.core.lifecycle.release_options import with_release
+from ray_sched.core.lifecycle.reports import RunReports
+from ray_sched.core.lifecycle.shutdown import Stopping
+from ray_sched.core.lifecycle.step_ends import StepEnds
+from ray_sched.core.lifecycle.store_failures import Storing
+from ray_sched.core.placement.depths import Depths
+from ray_sched.core.placement.executor import Address, Executor
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.limits import Rules, Start
+from ray_sched.core.policies import Policy, Rng
+from ray_sched.core.slices import Work, finish
+from ray_sched.core.stats.books import Books
+from ray_sched.core.values.arguments import GivenValues
+from ray_sched.core.values.blobs import Blobs
+from ray_sched.core.values.holds import Holds
+from ray_sched.core.values.inputs import Inputs
+from ray_sched.core.values.results import Results
+from ray_sched.errors import BadMessageError
+from ray_sched.wire import blocks
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import internal_pb2 as internal
+
+
+class CallOwner:
+    """Connects the parts of this folder, and passes their notices on.
+
+    `nonce` is a random number of 63 bits for each process. `unix_offset_s` is the Unix time minus the
+    monotonic time. All other times are monotonic. `shelved_s` is given if a `Ledger` follows the table: it
+    takes over the jobs that pause for longer.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        executors: ExecutorTable,
+        policy: Policy,
+        rng: Rng,
+        nonce: int,
+        unix_offset_s: float,
+        shelved_s: float = math.inf,
+    ) -> None:
+        has_ledger = shelved_s < math.inf
+        self._rng = rng
+        self._nonce = nonce
+        self._has_more = False
+        self._notices: Notices = deque()
+        notices = self._notices
+        self.mode = mode = GroupMode(is_durable=bool(config.kvs.path))
+        self.deployed_options: Mapping[str, bytes] = {}
+        """The serialized `CallOptions` of each deployed function: see `Update.options`."""
+        self.effects = effects = Effects()
+        self.depths = depths = Depths()
+        self.rules = rules = Rules(depths)
+        self.table = table = CallTable(config.constants.remembered, rules.on_changed, has_ledger=has_ledger)
+        self.sessions = sessions = Sessions(config, effects, unix_offset_s)
+        self.blobs = blobs = Blobs(config, table, sessions, effects)
+        self.holds = holds = Holds(table, blobs)
+        self.results = results = Results(config, table, effects, holds, blobs, nonce + 1)
+        self.given = given = GivenValues(table, results.callers, effects)
+        self.inputs = inputs = Inputs(table, blobs, holds, has_ledger=has_ledger)
+        self.pacing = pacing = Pacing(config, executors, sessions, blobs, inputs)
+        self.handed_over = handed_over = HandedOverCalls(config, table, holds, results, effects)
+        self.pauses = pauses = Pauses(table, shelved_s)
+        self.dag_runs = dag_runs = DagRuns(table, holds, rules, notices, nonce >> 32)
+        self.dispatcher = dispatcher = Dispatcher(
+            config, table, executors, sessions, handed_over, inputs, pacing, rules, dag_runs, notices,
+            effects, policy, rng,
+        )  # fmt: skip
+        plans, waiting = dispatcher.plans, dispatcher.waiting
+        self.books = books = Books(table.log, plans)
+        self._executors = executors
+        self._splitting = splitting = dispatcher.splitting
+        self.attempts = attempts = Attempts(
+            mode, table, results, given, inputs, pauses, dag_runs, plans, books, notices, rng
+        )
+        self._cancellations = cancellations = Cancellations(
+            table, waiting, sessions, results.keys, pauses, dag_runs, attempts, splitting
+        )
+        self._admission = admission = Admission(
+            config, mode, table, pauses, inputs, pacing, rules, depths, dag_runs, dispatcher, attempts,
+            cancellations,
+        )  # fmt: skip
+        self._step_ends = StepEnds(blobs, dag_runs, attempts, cancellations, results)
+        self._accepting = Accepting(
+            config, mode, table, sessions, results, handed_over, pauses, inputs, rules, dag_runs, dispatcher,
+            attempts, admission, given, depths,
+        )  # fmt: skip
+        self._reports = RunReports(
+            table, executors, sessions, results.callers, blobs, inputs, rules, books, dag_runs, attempts,
+            splitting, dispatcher.leave_to_originals,
+        )  # fmt: skip
+        self._storing = Storing(mode, blobs, results, inputs, waiting, pauses, attempts)
+        self._stopping = Stopping(mode, table, waiting, sessions, blobs, dag_runs, cancellations)
+        self._restoring = Restoring(
+            table, sessions, handed_over, results, blobs, given, inputs, pauses, dag_runs, admission
+        )
+        self.pending: Final = *admission.pending, blobs.written, notices, waiting.near, executors.ahead
+        """While all of these are empty and no call waits, there is nothing to decide."""
+
+    def _pass_on(self, now: float) -> None:
+        """Give each notice to its part. Every method that may cause one ends with this."""
+        if self.blobs.written:
+            self._storing.end_writes(now)
+        while self._notices:
+            match self._notices.popleft():
+                case StepEnded(step):
+                    self._step_ends.on_ended(step, now)
+                case ToPlace(call, first, has_begun) if isinstance(call.state, Queued):
+                    self._admission.place(call, now, first=first, has_begun=has_begun)
+                case ToAdmit(step) if isinstance(step.state, Queued):
+                    self._admission.admit(step, now)
+                case ToPause(call, until) if isinstance(call.state, Queued):
+                    self.pauses.pause(call, until, now)
+                case Unsendable(call, error) if isinstance(call.state, Queued):
+                    self.attempts.on_unsendable(call, error, now)
+
+    def _passing_on(self, work: Work[None], now: float) -> Work[None]:
+        for cost in work:
+            self._pass_on(now)
+            yield cost
+
+    def find(self, name: str) -> Call | None:
+        """Return the call with this id, or the latest one with this idempotency key.
+
+        For an item of a map, this may be the block that has it. `Ledger.find` also reads rows.
+        """
+        table = self.table
+        return table.calls.get(name) or self.results.keys.latest.get(name) or table.blocks.with_item(name)
+
+    def alone(self, call: Call, name: str, now: float) -> Call:
+        """Return the call that `find` gave for `name`. An item of an open block becomes a call of its own."""
+        return call if call.count == 1 or call.has_ended else self._splitting.take_item(call, name, now)
+
+    def new_id(self) -> str:
+        """Return a random UUID (version 4).
+
+        It also depends on the process, because `policy.seed` makes the random numbers repeat after a restart.
+        """
+        digits = (self._rng.getrandbits(128) ^ (self._nonce << 64)).to_bytes(16, "big").hex()
+        return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-a{digits[17:20]}-{digits[20:]}"
+
+    # --- from clients ---
+
+    def submit(
+        self,
+        header: Header,
+        ids: list[str],
+        arguments: list[bytes],
+        now: float,
+        turn: CallerId = b"",
+        inputs: Sequence[Sequence[str]] = (),
+    ) -> Refusals:
+        """Accept calls with different ids, and send those for which there is room.
+
+        Calls that are in the table are not accepted again. `inputs` is empty, or has for each call the ids of
+        the calls whose results it needs.
+        """
+        if self.deployed_options:
+            header = with_release(header, self.deployed_options)
+        if not header.is_of_map:
+            return self._submit(header, ids, arguments, now, turn, inputs)
+        refusals: Refusals = []
+        for id, own, needed in zip(ids, arguments, inputs or [()] * len(ids), strict=True):
+            if blocks.is_block(own):
+                refusals += self._submit_block(header, id, own, now, turn)
+            elif self.find(id) is None:
+                refusals += self._submit(header, [id], [own], now, turn, [needed] if needed else ())
+        return refusals
+
+    def _submit_block(self, header: Header, root: str, block: bytes, now: float, turn: CallerId) -> Refusals:
+        """Accept all items of a block or none, because a client takes one item's answer to mean all."""
+        try:
+            items = blocks.items_in(block)
+        except BadMessageError as error:
+            return [(root, error)]
+        if not 1 < len(items) <= blocks.MAX_ITEMS or blocks.is_nested(block, items):
+            return [(root, BadMessageError(f"a block needs 2 to {blocks.MAX_ITEMS} items, and no blocks"))]
+        if root in self.table.blocks:
+            return []
+        if (full := self._accepting.why_no_room(header, items, now)) is not None:
+            return [(root, full)]
+        first = blocks.item_id(root, 0)
+        if may_be_one_record(header):
+            refusals = self._submit(header, [first], [block], now, turn, ())
+        else:
+            refusals = self._submit(header, blocks.ids_from(first, len(items)), items, now, turn, ())
+        return [(root, error) for _, error in refusals[:1]]
+
+    def _submit(
+        self, header: Header, ids: list[str], arguments: list[bytes], now: float, turn: CallerId,
+        inputs: Sequence[Sequence[str]],
+    ) -> Refusals:  # fmt: skip
+        while True:
+            refusals = self._accepting.submit(header, ids, arguments, now, turn, inputs)
+            self._pass_on(now)
+            if inputs:  # later calls of this message may need them, and decide where they should run
+                return refusals
+            if self.dispatcher.waiting.count:
+                self.send_waiting(now)
+            if not (header.max_waiting and 0 < len(refusals) < len(ids)):
+                return refusals
+            # Calls that were sent at once do not wait, so further ones may fit now.
+            by_id = dict(zip(ids, arguments, strict=True))
+            ids, arguments = [id for id, _ in refusals], [by_id[id] for id, _ in refusals]
+
+    def replace_arguments(self, header: Header, id: str, arguments: bytes, now: float) -> None:
+        """Give a call arguments that need no files of its program. Raises BadMessageError.
+
+        If the call does not need the arguments, they are parsed with this `header`, and freed.
+        """
+        self._accepting.replace_arguments(header, id, arguments, now)
+        self._pass_on(now)
+
+    def stop_awaiting_arguments(self, call: Call, now: float) -> None:
+        """Fail a call that waits for its large arguments, or whose step does, if its client has departed."""
+        for each in self.dag_runs.steps_of(call) or [call]:
+            if isinstance(each.state, NeedsArguments):
+                self.attempts.ask_for_arguments(each, now)
+                self._pass_on(now)
+
+    def cancel(self, name: str, scope: pb.Cancellation.Scope, now: float) -> bool:
+        """Cancel a call by its id or idempotency key. Returns whether it was waiting."""
+        call = self.find(name)
+        if call is None or call.header.is_step:
+            return False
+        return self.cancel_record(self.alone(call, name, now), scope, now)
+
+    def cancel_record(self, call: Call, scope: pb.Cancellation.Scope, now: float) -> bool:
+        """Cancel a call, or all items of a block. Returns whether it was waiting."""
+        was_waiting = self._cancellations.cancel(call, scope, now)
+        self._pass_on(now)
+        return was_waiting
+
+    def credit(self, id: str, read: int, now: float) -> None:
+        """Note that the caller of a generator has read `read` items."""
+        if (call := self.table.calls.get(id)) is None:
+            return
+        self.table.drop_items(call, read, now)
+        if (session := self.sessions.of(call)) is not None:
+            self.sessions.send_credit(session, call.run, read)
+
+    # --- from executors ---
+
+    def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
+        """Process a status of one of our executors. `ExecutorTable` must get it first."""
+        self.dispatcher.routes.learn_stateless(status.functions, status.stateless)
+        self._reports.on_status(address, status, now)
+        self._pass_on(now)
+        if status.blobs or status.kept:  # only now does the table have the blobs of steps that have ended
+            self.blobs.on_listed(address[0], status.blobs, status.kept, now)
+            self._pass_on(now)
+
+    def on_runs(
+        self, session: ExecutorSession, executor: Executor, status: internal.ThreadStatus, now: float
+    ) -> None:
+        """Process a status whose state is known, and so has news only about runs."""
+        self._reports.on_runs(session, executor, status, now)
+        self._pass_on(now)
+
+    def continue_dag(self, continuation: cb.Continuation, now: float) -> None:
+        """Queue the continuation of a DAG that has ended on an original executor.
+
+        Raises BadMessageError.
+        """
+        self._accepting.continue_dag(continuation, self.new_id, now)
+        self._pass_on(now)
+
+    # --- from the ledger of jobs ---
+
+    def admit(self, call: Call, now: float) -> None:
+        """Let a call wait for its inputs, lock, limit and executor. See `Admission.admit`."""
+        self._admission.admit(call, now)
+        self._pass_on(now)
+
+    def interrupt(self, call: Call, kind: int, error: str, answer: bytes, now: float) -> None:
+        """End an open call's attempt with an error. See `Cancellations.interrupt`."""
+        self._cancellations.interrupt(call, kind, error, answer, now)
+        self._pass_on(now)
+
+    def take_back(self, call: Call, until: float, now: float) -> None:
+        """Pause a call whose run was never sent. See `Cancellations.take_back`."""
+        self._cancellations.take_back(call, until, now)
+        self._pass_on(now)
+
+    # --- time ---
+
+    def due_at(self) -> float:
+        """Return when `decide` has something to do, even if no event comes."""
+        if self._has_more:
+            return -math.inf
+        due_at = self._admission.due_at if any(self._admission.pending) else math.inf
+        if not (waiting := self.dispatcher.waiting).count:
+            return due_at
+        if ahead := self._executors.ahead:
+            due_at = min(due_at, ahead[0][0])
+        return min(due_at, self.dispatcher.functions.due_at) if waiting.by_function else due_at
+
+    def decide(self, now: float) -> None:
+        """Let a slice of the held calls go on, and send the calls for which there is room."""
+        self._has_more = False
+        if self.dispatcher.waiting.count or any(self.pending):
+            self.release_due(now)
+            self._has_more = self.send_waiting(now)
+
+    def release_due(self, now: float) -> None:
+        """Go on with a slice of the held calls that have what they wait for."""
+        if any(self._admission.pending) and self._admission.due_at <= now:
+            self._admission.release_due(now)
+            self._pass_on(now)
+
+    def send_waiting(self, now: float) -> bool:
+        """Send waiting calls to the executors that have room. Returns whether there may be more to send."""
+        if self.mode.is_turning_away:
+            return False
+        has_more = self.dispatcher.send_waiting(now) or bool(self._notices)
+        self._pass_on(now)
+        return has_more
+
+    def tick(self, now: float) -> None:
+        """Do what is due at each heartbeat."""
+        self.books.update()
+        self._reports.tick(now)
+        self._pass_on(now)
+        for call, error in self.dispatcher.take_expired(now):
+            self.attempts.on_unsendable(call, error, now)
+            self._pass_on(now)
+        self.pauses.drop_outdated()
+        self.results.expire(now)
+        self.pacing.tick(now)
+        self._storing.tick(now)
+        self._pass_on(now)
+
+    # --- the start and the end ---
+
+    def restore(self, now: float) -> Work[None]:
+        """Go on with the calls that `table` has from an earlier process, once the DAGs are known.
+
+        No event of calls may happen before the end of this work.
+        """
+        return self._passing_on(self._restoring.restore(now), now)
+
+    def restore_rules(self, starts: Iterable[Start], now: float) -> None:
+        """Restore the locks and limits.
+
+        This is the last step of a restart, when the table has all open calls.
+        """
+        calls, due_at = self.table.calls.values(), self._accepting.due_at
+        self.rules.restore(calls, starts, lambda call: due_at(call.header, call.came_at), now)
+
+    def begin_drain(self, now: float) -> Work[None]:
+        """Start no further calls, except for those that running ones need."""
+        return self._passing_on(self._stopping.begin_drain(now), now)
+
+    def drain(self, now: float) -> int:
+        """Begin to drain, if that has not begun. Return how many calls still run."""
+        finish(self.begin_drain(now))
+        return self._stopping.running()
+
+    def stop(self, now: float) -> None:
+        """Drain, and then end the remaining calls. See `Stopping.end_calls`."""
+        self.drain(now)
+        finish(self._passing_on(self._stopping.end_calls(now), now))

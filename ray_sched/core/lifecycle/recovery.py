@@ -1,0 +1,138 @@
+"""After a restart, the table has the calls of the journal. All other parts rebuild their state from it."""
+
+from __future__ import annotations
+
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.calls.states import (
+    CANCEL,
+    END,
+    FORGET,
+    GONE,
+    Ended,
+    HandedOver,
+    NeedsArguments,
+    NeedsInputs,
+    NeedsRules,
+    Paused,
+    Queued,
+    RunsSteps,
+    Sent,
+)
+from ray_sched.core.calls.steps import has_blob_for_next, position_of
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
+from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.lifecycle.admission import Admission
+from ray_sched.core.lifecycle.pauses import Pauses
+from ray_sched.core.slices import Work, in_slices
+from ray_sched.core.values.arguments import GivenValues
+from ray_sched.core.values.blobs import Blobs
+from ray_sched.core.values.inputs import Inputs
+from ray_sched.core.values.results import Results
+from ray_sched.wire import answer_forms
+from ray_sched.wire.calls_pb2 import Outcome
+
+
+class Restoring:
+    def __init__(
+        self,
+        table: CallTable,
+        sessions: Sessions,
+        handed_over: HandedOverCalls,
+        results: Results,
+        blobs: Blobs,
+        given: GivenValues,
+        inputs: Inputs,
+        pauses: Pauses,
+        dag_runs: DagRuns,
+        admission: Admission,
+    ) -> None:
+        self._table = table
+        self._sessions = sessions
+        self._handed_over = handed_over
+        self._results = results
+        self._blobs = blobs
+        self._given = given
+        self._inputs = inputs
+        self._pauses = pauses
+        self._dag_runs = dag_runs
+        self._admission = admission
+
+    def restore(self, now: float) -> Work[None]:
+        """Rebuild the state of all parts from the table, in slices. See `CallOwner.restore`."""
+        calls = [*self._table.calls.values()]
+        for restore in self._indexes, self._steps, self._executors, self._inputs_and_blobs, self._answers:
+            yield from restore(calls, now)
+        for call in calls:
+            self._wait_again(call, now)
+            yield 1
+
+    def _indexes(self, calls: list[Call], now: float) -> Work[None]:
+        for call in calls:
+            call.came_at = min(call.came_at, now)  # the machine may have restarted, and its clock with it
+            if isinstance(call.state, RunsSteps):
+                self._dag_runs.restore(call, call.state)
+            if call.header.key and not call.header.is_step and CANCEL not in call.marks:
+                self._results.keys.restore(call)
+            yield 1
+
+    def _steps(self, calls: list[Call], now: float) -> Work[None]:
+        """Give the DAGs their steps, in the order in which the steps have ended."""
+        steps = [call for call in calls if call.header.is_step]
+        for step in sorted(steps, key=lambda step: step.changed_at if step.has_ended else now):
+            run = self._dag_runs.by_name.get(position_of(step).run)
+            if run is None:
+                self._forget_step(step, now)
+            else:
+                run.add(step)
+                if step.has_ended:
+                    run.on_ended(step)
+                elif not step.inputs:  # earlier versions gave steps none
+                    self._dag_runs.set_inputs(run, step, now)
+            yield 1
+
+    def _forget_step(self, step: Call, now: float) -> None:
+        """Remove a step whose DAG has ended."""
+        if not step.has_ended:
+            self._table.transition([step], END, now, Ended(Outcome.CANCELLED))
+        self._table.transition([step], FORGET, now, GONE)
+
+    def _executors(self, calls: list[Call], now: float) -> Work[None]:
+        self._sessions.restore([call for call in calls if isinstance(call.state, Sent)], now)
+        self._handed_over.restore([call for call in calls if isinstance(call.state, HandedOver)], now)
+        yield len(calls)
+
+    def _inputs_and_blobs(self, calls: list[Call], now: float) -> Work[None]:
+        known = self._table.calls
+        for call in calls:
+            self._given.follow(call, now)
+            if not call.has_ended:
+                if call.inputs and call.id in known:
+                    self._inputs.take(call)
+            elif has_blob_for_next(call):
+                self._blobs.add(call, (), now)
+            elif not call.header.is_step and answer_forms.is_blob(call.answer):
+                self._blobs.add(call, [known[id] for id in call.inputs if id in known], now)
+            yield 1
+
+    def _answers(self, calls: list[Call], now: float) -> Work[None]:
+        self._results.repeat_items(now)
+        for some in in_slices(calls):
+            self._results.restore([call for call in some if call.has_ended and not call.header.is_step], now)
+            yield len(some)
+
+    def _wait_again(self, call: Call, now: float) -> None:
+        match call.state:
+            case Queued() if call.queue is None:
+                self._admission.admit(call, now)
+            case NeedsRules():
+                self._admission.admit(call, now)
+            case NeedsInputs():
+                self._inputs.due.append(call)
+            case NeedsArguments():  # after its next run, the client is asked again
+                self._pauses.pause(call, now, now)
+            case Paused(until) if call.header.is_job:
+                self._pauses.pause(call, until, now)
+            case Paused(until):  # the clock may have begun anew with the machine
+                self._pauses.pause(call, until - max(0.0, call.changed_at - now), now)

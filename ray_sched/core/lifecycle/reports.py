@@ -1,0 +1,231 @@
+"""What our executors report about their runs, and what it means if one of them is gone."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable
+
+from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result
+from ray_sched.core.calls.sessions import ENDED, ExecutorSession, Sessions
+from ray_sched.core.calls.states import STREAM, Ended
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.dispatch.blocks import Splitting
+from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.lifecycle.attempts import Attempts
+from ray_sched.core.placement.executor import Address, Executor
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.limits import Rules
+from ray_sched.core.runs.retry_rule import outcome_after
+from ray_sched.core.stats.books import Books
+from ray_sched.core.values.blobs import Blobs
+from ray_sched.core.values.callers import Callers
+from ray_sched.core.values.inputs import Inputs
+from ray_sched.errors import BadMessageError, TimeLimitError
+from ray_sched.serialization.values import failure
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import internal_pb2 as internal
+from ray_sched.wire.codec import parse
+
+
+class RunReports:
+    def __init__(
+        self,
+        table: CallTable,
+        executors: ExecutorTable,
+        sessions: Sessions,
+        callers: Callers,
+        blobs: Blobs,
+        inputs: Inputs,
+        rules: Rules,
+        books: Books,
+        dag_runs: DagRuns,
+        attempts: Attempts,
+        splitting: Splitting,
+        leave_to_originals: Callable[[Call], bool],
+    ) -> None:
+        self._leave_to_originals = leave_to_originals
+        self._table = table
+        self._executors = executors
+        self._sessions = sessions
+        self._callers = callers
+        self._blobs = blobs
+        self._inputs = inputs
+        self._rules = rules
+        self._books = books
+        self._dag_runs = dag_runs
+        self._attempts = attempts
+        self._splitting = splitting
+
+    # --- executors ---
+
+    def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
+        """Process a status of one of our executors, with the reports in it."""
+        session, replaced, ignored = self._sessions.on_status(address, status, now)
+        self._executors.on_load(address, status, max(0, session.sent - status.last_run), now)
+        if replaced is not None:
+            self._on_gone(replaced, ENDED, now)
+        if ignored:
+            self._on_lost(ignored, ENDED, now)
+        self._follow_process(session, status, now)
+        self._take_reports(session, status, now)
+
+    def on_runs(
+        self, session: ExecutorSession, executor: Executor, status: internal.ThreadStatus, now: float
+    ) -> None:
+        """Process a status whose state is known: see `ExecutorSession.has_state_of`."""
+        session.on_status(status, now)
+        self._executors.on_runs(executor, status, session.sent - status.last_run, now)
+        self._take_reports(session, status, now)
+
+    def _take_reports(self, session: ExecutorSession, status: internal.ThreadStatus, now: float) -> None:
+        for report in status.reports:
+            if session.reports.take(report.number, status.oldest_report):
+                if report.progress:
+                    self._take_progress(session, report, now)
+                self._on_answers(session, report, now)
+                if report.outcomes or report.missed:
+                    self._on_outcomes(session, report, now)
+        if status.wants_receipt or session.reports.received < session.reports.seen:
+            self._sessions.send_heartbeat(session)
+
+    def tick(self, now: float) -> None:
+        """End the calls of executors that are gone."""
+        for session, reason in self._sessions.tick(now):
+            self._executors.died(session.address)
+            self._on_gone(session, reason, now)
+
+    def _follow_process(self, session: ExecutorSession, status: internal.ThreadStatus, now: float) -> None:
+        """Note whether an executor's process is new, is leaving, or is ending in order to stop a function."""
+        if status.origin != session.origin or status.is_departing != session.is_departing:
+            session.origin, session.is_departing = status.origin, status.is_departing
+            self._blobs.on_executor(session, not session.is_departing, now)
+        if status.is_ending:
+            self._executors.died(session.address)
+        if session.lingering and not status.is_ending:
+            self._on_process_ended(session, now)
+        elif status.is_ending and not session.lingering:
+            session.lingering = [self._dag_runs.whole(call) for call in session.calls.values()]
+            for call in session.lingering:
+                self._rules.linger(call)
+
+    def _on_process_ended(self, session: ExecutorSession, now: float) -> None:
+        while session.lingering:
+            self._rules.stop_lingering(session.lingering.pop(), now)
+
+    def _on_gone(self, session: ExecutorSession, reason: str, now: float) -> None:
+        self._on_process_ended(session, now)
+        self._blobs.on_executor_gone(session, now)
+        self._on_lost([*session.calls.values()], reason, now)
+
+    def _on_lost(self, calls: list[Call], reason: str, now: float) -> None:
+        error = failure(reason, cause=cb.RemoteError.EXECUTOR_DIED)
+        for call in [item for each in calls for item in self._splitting.into_items(each, now)]:
+            self._books.on_failed(call.header.name)
+            self._attempts.fail(call, pb.Outcome.MAY_RETRY, reason, error, now)
+
+    # --- runs ---
+
+    def _take_progress(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
+        for progress in report.progress:
+            if (call := self._splitting.of_run(session, progress.run, now)) is not None:
+                self._on_progress(call, progress.progress, now)
+
+    def _on_outcomes(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
+        returned = []
+        for outcome in report.outcomes:
+            if (call := self._splitting.of_run(session, outcome.run, now)) is None:
+                continue
+            del session.calls[outcome.run]
+            if outcome.kind == pb.Outcome.RETURNED:
+                returned.append(call)
+            else:
+                self._on_outcome(call, outcome, now)
+        if report.missed:
+            returned += self._take_missed(session, report, now)
+        for call in reversed(returned):  # each goes to the front of its queue
+            self._attempts.give_back(call, now)
+
+    def _on_answers(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
+        """End the runs that have succeeded with nothing but an answer. Most runs do."""
+        answers: Iterable[tuple[int, bytes]] = zip(report.runs, report.values, strict=False)
+        if self._table.blocks:
+            answers = self._splitting.answers_by_block(session, report.runs[:], report.values[:], now)
+        calls: list[Call] = []
+        results: list[Result] = []
+        for run, answer in answers:
+            if (call := session.calls.pop(run, None)) is None:
+                continue
+            if calls and call.header is not calls[0].header:
+                self._attempts.succeed(calls, results, now)
+                calls, results = [], []
+            calls.append(call)
+            results.append(Result(answer))
+        if calls:
+            self._attempts.succeed(calls, results, now)
+
+    def _take_missed(self, session: ExecutorSession, report: pb.Report, now: float) -> list[Call]:
+        """Remove from a session the calls whose runs never started, and return them."""
+        missed = []
+        for first, last in zip(report.missed[::2], report.missed[1::2], strict=False):
+            self._splitting.cut_before(session, first, now)
+            self._splitting.cut_before(session, last + 1, now)
+            missed += [session.calls.pop(run) for run in sorted(session.calls) if first <= run <= last]
+        return missed
+
+    def _on_progress(self, call: Call, progress: cb.Progress, now: float) -> None:
+        header, whole = call.header, self._dag_runs.whole(call)
+        if progress.is_start:
+            self._rules.on_started(whole, now)
+            return
+        is_item, is_line = progress.HasField("item"), bool(progress.lines)
+        if is_item:
+            if STREAM not in call.marks:
+                self._table.mark(call, STREAM, now)
+            self._table.add_item(call, progress.number, progress.SerializeToString(), now)
+        elif (header.options.detached or not is_line) and not whole.has_ended:
+            whole.notes = whole.notes or AttemptNotes()
+            whole.notes.add(progress)
+        if header.reply_to and (is_item or (is_line and header.fields.prints)):
+            self._callers.progress((header.caller, header.reply_to), whole.id, progress, now)
+
+    def _on_outcome(self, call: Call, outcome: pb.Outcome, now: float) -> None:
+        kind = outcome.kind
+        if kind in (pb.Outcome.NOT_SHARED, pb.Outcome.NO_INPUT):
+            self._on_not_started(call, outcome, now)
+        elif kind in (pb.Outcome.DONE, pb.Outcome.INVALID):
+            self._attempts.end(call, Ended(kind), _result_in(outcome), now)
+        elif outcome.cannot_load and self._leave_to_originals(call):
+            self._attempts.give_back(call, now)
+        else:
+            if kind != pb.Outcome.CANCELLED:
+                self._books.on_failed(outcome.function or call.header.name)
+            self._attempts.fail(call, _judged(outcome, call.header), outcome.error, outcome.value, now)
+
+    def _on_not_started(self, call: Call, outcome: pb.Outcome, now: float) -> None:
+        """Handle a run whose executor could not read an argument or an input."""
+        if self._attempts.is_unwanted(call):
+            self._attempts.give_back(call, now)
+        elif outcome.kind == pb.Outcome.NOT_SHARED:
+            self._attempts.ask_for_arguments(call, now)
+        elif (error := self._inputs.on_missed(call, outcome.error, outcome.value, now)) is not None:
+            self._attempts.fail(call, error.kind, error.text, error.value, now)
+
+
+def _judged(outcome: pb.Outcome, header: Header) -> pb.Outcome.Kind:
+    """Return the kind of a failure.
+
+    A function that holds the GIL past its time limit ends with its process. The executor's next process
+    reports that. It does not know `retry_on`, so the option is applied here.
+    """
+    if outcome.kind == pb.Outcome.MAY_RETRY and (retry_on := header.fields.options.retry_on):
+        with contextlib.suppress(BadMessageError):
+            if parse(cb.Value, outcome.value).error.cause == cb.RemoteError.TIME_LIMIT:
+                return outcome_after(TimeLimitError, retry_on)
+    return outcome.kind
+
+
+def _result_in(outcome: pb.Outcome) -> Result:
+    if outcome.HasField("stored"):
+        return Result(outcome.value, True, outcome.lattice_type, outcome.stored)
+    return Result(outcome.value, is_written=outcome.is_stored)

@@ -1,0 +1,1 @@
+"""What one executor decides about its runs. The rest of the core is what schedulers decide."""

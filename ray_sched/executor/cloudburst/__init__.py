@@ -1,0 +1,1 @@
+"""The parts of an executor that serve only the functions and the protocol of Cloudburst."""

@@ -1,0 +1,292 @@
+"""Deploy, roll back and remove apps.
+
+A request only changes the table of releases in the store (`core/catalog/releases.py`). A thread does the
+rest, so a deployment goes on if its client dies, and after a restart of any actor:
+
+1. It sends the Policy the releases that need executors, and reads the state of these executors.
+2. It moves the releases to their next states, and writes the table.
+3. It has the Catalog send the calls of each function to the release that serves it.
+
+The Policy learns only after step 3 that an old release may end. The same thread removes unused files, and
+takes the nameless releases of `setups.py` through the same steps.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import threading
+import time
+from collections.abc import Mapping
+from typing import Final
+
+from ray_sched.cluster import local_mode, names
+from ray_sched.cluster.actor_client import ActorClient
+from ray_sched.cluster.messages import ReleaseSupply, WantedRelease
+from ray_sched.config import Config
+from ray_sched.core.catalog import releases
+from ray_sched.core.catalog.releases import DRAINING, SERVING, STARTING, ReleaseTable, kind_of
+from ray_sched.errors import BadMessageError, LatticeMismatchError, NoResourcesError, RaySchedError
+from ray_sched.kvs.client import KvsClient
+from ray_sched.observe.logs import RateLimitedWarnings
+from ray_sched.scheduler.catalog import Catalog
+from ray_sched.scheduler.release_store import ReleaseStore
+from ray_sched.wire import kinds
+from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, DeployedFunction
+
+log = logging.getLogger(__name__)
+
+STARTING_PERIOD_S: Final = 0.03
+"""Time between two questions to the Policy while a release starts."""
+
+
+class Apps:
+    """The releases of all apps. Thread-safe. Methods wait for the key-value store, except for `shown`."""
+
+    def __init__(self, config: Config, kvs: KvsClient, catalog: Catalog) -> None:
+        self._config = config
+        self._kvs = kvs
+        self._catalog = catalog
+        self._key = releases.table_key(config.kvs.host, config.group_name)
+        self._store = ReleaseStore(kvs, self._key)
+        self._policy = ActorClient(config.group_name, names.POLICY)
+        self._lock = threading.Lock()
+        self._table = ReleaseTable()
+        """The table as it is in the store. The object is replaced, and never changed."""
+        self._published = self._table
+        """The latest table that the Catalog knows."""
+        self._told: Mapping[str, WantedRelease] = {}
+        self._supply: Mapping[str, ReleaseSupply] = {}
+        self._deadlines: dict[str, float] = {}
+        """The deadlines of the starting releases, by kind."""
+        self._left_to_lender: dict[str, int] = {}
+        """For each starting release without room: how many executors the serving one keeps meanwhile."""
+        self._changed = threading.Event()
+        self._setups = catalog.setups
+        self._setups.on_change = self._changed.set
+        self._warnings = RateLimitedWarnings(log)
+
+    def load(self) -> None:
+        """Read the releases from before a restart. Raises KvsError, TimedOutError."""
+        with self._lock:
+            try:
+                self._table = ReleaseTable(self._kvs.get_bytes(self._key))
+            except (BadMessageError, LatticeMismatchError) as error:
+                log.error("key=%s holds no releases: deploy the apps again (%s)", self._key, error)
+            self._publish()
+
+    # --- requests ---
+
+    def carry_out(self, request: AppRequest) -> AppReleases:
+        """Carry out a request, and return the releases of its app, or of all apps. Raises RaySchedError."""
+        if not self._catalog.is_loaded.is_set():
+            raise NoResourcesError("the scheduler still waits for the key-value store: try again")
+        if request.action == AppRequest.OFFER:
+            return self._offer(request.id)
+        if request.action in (AppRequest.DEPLOY, AppRequest.ROLLBACK):
+            self._add_release(request)
+        elif request.action == AppRequest.WITHDRAW:
+            self._withdraw(request.id)
+        elif request.action == AppRequest.REMOVE:
+            self._remove(request.name)
+        elif request.action != AppRequest.LIST:
+            raise BadMessageError("this group does not know that request for apps: upgrade it")
+        return AppReleases(releases=self.shown(request.name))
+
+    def _offer(self, id: str) -> AppReleases:
+        """Keep the pieces of a list for a while, and say which of them the store has."""
+        _check_request(id)
+        with self._lock:
+            table = ReleaseTable(self._table.serialized())
+            if not table.has_offer(id):
+                self._store.take_upload(id, releases.LISTS + id)
+            table.offer(id, time.time())
+            self._save(table)
+            self._kvs.remove_future(releases.UPLOADS + id)
+            return AppReleases(
+                pieces=self._store.prefix, stored=self._store.stored(table, releases.LISTS + id)
+            )
+
+    def _withdraw(self, id: str) -> None:
+        with self._lock:
+            table = ReleaseTable(self._table.serialized())
+            if table.has_offer(id):
+                table.withdraw(id)
+                self._save(table)
+
+    def _add_release(self, request: AppRequest) -> None:
+        releases.check_app(request.name)
+        _check_request(request.id)
+        with self._lock:
+            table = ReleaseTable(self._table.serialized())
+            if table.has_request(request.id):
+                return
+            if request.action == AppRequest.ROLLBACK:
+                table.roll_back(request, time.time())
+            else:
+                self._take_files(request, table.deploy(request, time.time()))
+            self._save(table)
+            self._kvs.remove_future(releases.UPLOADS + request.id)
+            self._publish()
+
+    def _take_files(self, request: AppRequest, release: AppRelease) -> None:
+        releases.check_settings(request.settings)
+        if request.settings.kind not in self._config.kinds:
+            raise BadMessageError(kinds.unknown(request.settings.kind, self._config.kinds))
+        if release.files.startswith(releases.ARCHIVES):
+            self._store.take_upload(request.id, release.files)
+
+    def _remove(self, name: str) -> None:
+        with self._lock:
+            table = ReleaseTable(self._table.serialized())
+            if not table.has_app(name):
+                self._catalog.remove_function(name)
+                return
+            table.remove(name)
+            self._save(table)
+            self._publish()
+
+    def shown(self, app: str = "") -> list[AppRelease]:
+        """Return the releases of an app, or of all apps, without the values of their variables."""
+        table = ReleaseTable(self._published.serialized())
+        shown = table.of(app) if app else table.all
+        for release in shown:
+            supply = self._supply.get(kind_of(release), ReleaseSupply())
+            release.settings.env.update(dict.fromkeys(release.settings.env, ""))
+            release.executors = supply.ready
+            release.error = release.error or supply.error
+            if release.state == STARTING:
+                release.note = self._note(release, supply)
+        return shown
+
+    def _note(self, release: AppRelease, supply: ReleaseSupply) -> str:
+        left = self._left_to_lender.get(kind_of(release))
+        if left is None:
+            return "it waits for room in the cluster" if supply.lacks_room else ""
+        if left:
+            return "the cluster is full, so it takes the place of one executor of the old release"
+        return "the cluster is full, so it takes the place of the old release's only executor; calls wait"
+
+    # --- the thread ---
+
+    def run(self, stopping: threading.Event) -> None:
+        while not stopping.is_set():
+            self._changed.clear()
+            try:
+                self._step()
+                self._remove_unused_files()
+            except RaySchedError as error:
+                self._warnings.add("the releases of apps are checked again", error)
+            is_starting = self._table.in_state(STARTING) or self._setups.is_loading(self._supply)
+            self._changed.wait(STARTING_PERIOD_S if is_starting else self._config.constants.heartbeat_s)
+
+    def _step(self) -> None:
+        with self._lock:
+            self._publish()
+            asked_for, wanted = self._table, self._wanted() | self._setups.wanted()
+        self._catalog.publish_if_behind()
+        if not wanted and not self._told and not asked_for.in_state(DRAINING) and self._setups.is_empty:
+            return
+        supply = self._policy.get("run_releases", wanted, timeout_s=self._config.constants.answer_timeout_s)
+        self._told = wanted
+        if supply is not None:
+            self._setups.advance(supply, self._catalog.lasting_callees())
+        with self._lock:
+            if supply is None or self._table is not asked_for:
+                return
+            self._supply = supply
+            table = ReleaseTable(asked_for.serialized())
+            for release in table.in_state(DRAINING):
+                if kind_of(release) not in supply:
+                    table.retire(release)
+            for release in table.in_state(STARTING):
+                self._advance(table, release, supply.get(kind_of(release), ReleaseSupply()))
+            if table.all != asked_for.all:
+                self._save(table)
+                self._publish()
+
+    def _remove_unused_files(self) -> None:
+        if not self._table.offers:
+            return
+        with self._lock:
+            table = ReleaseTable(self._table.serialized())
+            if not (ended := table.end_offers(time.time())):
+                return
+            if table.offers != self._table.offers:  # a late client must not deploy what is half removed
+                self._save(table)
+                table = ReleaseTable(table.serialized())
+            for files in ended:
+                del table.offers[files]
+            self._store.remove(ended, table)
+            self._save(table)
+
+    def _wanted(self) -> dict[str, WantedRelease]:
+        wanted = {}
+        for release in self._table.in_state(SERVING):
+            settings = release.settings
+            # Requests are refused while the latest executor has failed, so they cannot ask for the next one.
+            has_failed = bool(self._supply.get(kind_of(release), ReleaseSupply()).error)
+            least = max(releases.least_executors(release), int(has_failed))
+            most = settings.max_executors or None
+            for starting in self._table.of(release.app, STARTING):
+                most = self._left_to_lender.get(kind_of(starting), most)
+            wanted[kind_of(release)] = WantedRelease(settings.kind, least, most, settings.timeout_s)
+        for release in self._table.in_state(STARTING):
+            wanted[kind_of(release)] = WantedRelease(release.settings.kind, 1, 1, release.settings.timeout_s)
+        return wanted
+
+    def _advance(self, table: ReleaseTable, release: AppRelease, supply: ReleaseSupply) -> None:
+        """Let a starting release serve or fail, or make room for it, as its executor's state requires."""
+        kind, timeout_s = kind_of(release), release.settings.timeout_s
+        deadline = self._deadlines.setdefault(kind, time.monotonic() + timeout_s)
+        if supply.ready:
+            self._switch(table, release, [DeployedFunction.FromString(each) for each in supply.functions])
+        elif supply.error:
+            table.fail(release, supply.error)
+        elif time.monotonic() >= deadline:
+            reason = (
+                "the cluster has no room for it" if supply.lacks_room else "give it more with --timeout-s"
+            )
+            table.fail(release, f"its executor was not ready within {timeout_s:g} s: {reason}")
+        elif supply.lacks_room and (lender := table.serving(release.app)) is not None:
+            executors = self._supply.get(kind_of(lender), ReleaseSupply()).ready
+            self._left_to_lender.setdefault(kind, max(0, executors - 1))
+
+    def _switch(self, table: ReleaseTable, release: AppRelease, functions: list[DeployedFunction]) -> None:
+        try:
+            for function in functions:
+                self._catalog.check_deployable(function.name)
+        except BadMessageError as error:
+            table.fail(release, str(error))
+        else:
+            table.switch(release, functions)
+
+    def _save(self, table: ReleaseTable) -> None:
+        table.forget_old()
+        self._kvs.put_bytes(self._key, table.serialized())
+        before = {kind_of(each): each.state for each in self._table.all}
+        self._table = table
+        for release in table.all:
+            if release.state != before.get(kind_of(release)):
+                change = kind_of(release), AppRelease.State.Name(release.state).lower()
+                log.info("release=%s is %s", *change, extra={"cause": change})
+        starting = {kind_of(each) for each in table.in_state(STARTING)}
+        self._deadlines = {kind: at for kind, at in self._deadlines.items() if kind in starting}
+        self._left_to_lender = {kind: n for kind, n in self._left_to_lender.items() if kind in starting}
+        self._changed.set()
+
+    def _publish(self) -> None:
+        table = self._table
+        if table is not self._published:
+            serving = {each.name: (kind_of(release), each) for release, each in table.functions(SERVING)}
+            dropped = {each.name for _, each in table.functions(DRAINING)} - serving.keys()
+            self._catalog.serve(serving, dropped)
+            self._published = table
+
+
+def _check_request(id: str) -> None:
+    """Raise BadMessageError if a request with this id cannot make a release."""
+    if not re.fullmatch("[0-9a-f]{32}", id):
+        raise BadMessageError("a request for a release needs an id of 32 hex digits")
+    if local_mode.is_on():
+        raise BadMessageError("an app needs processes of its own, which Ray's local mode does not have")

@@ -1,0 +1,544 @@
+"""How many bytes travel for one large value that only one call reads, on one machine.
+
+The whole group is in this process, so the kernel's counters of its TCP connections have all traffic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import gc
+import json
+import os
+import socket
+import struct
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pytest
+
+import ray_sched
+from ray_sched.blobs import shared_files
+from ray_sched.blobs.reader import Reader
+from ray_sched.blobs.result_folder import ResultFolder
+from ray_sched.blobs.shared_files import Content
+from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.client.values import large_arguments
+from ray_sched.client.values.argument_files import ArgumentFiles
+from ray_sched.cluster import names
+from ray_sched.config import Config
+from ray_sched.core.calls.destination import GIVEN, LONG_CALL_S, ONCE, RESULTS
+from ray_sched.executor.executor_server import ExecutorServer
+from ray_sched.kvs import store
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import MultiCausal, VectorClock
+from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.values import dumps, dumps_for_all
+from ray_sched.web.http_calls import HttpCalls, json_of_state, state_of
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import ports
+from tests.actors.in_process import group
+from tests.actors.neighbours import HOST
+from tests.waiting import WAIT_S, eventually
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it reads Linux's TCP_INFO")
+
+SIZE = 8_000_000
+OVERHEAD = 200_000
+"""Bytes of calls, functions and statuses."""
+BYTES_RECEIVED = struct.Struct("=128xQ")
+"""`tcpi_bytes_received` in `struct tcp_info`."""
+INGRESS_PORTS = {port.number for port in ports.SCHEDULER}
+
+
+class Moved(NamedTuple):
+    in_all: int
+    to_ingress: int
+
+
+def received() -> dict[tuple[Any, Any], int]:
+    """Return the bytes that each connection of this process has received, by both its addresses."""
+    counts = {}
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):
+            if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
+                with socket.fromfd(int(name), socket.AF_INET, socket.SOCK_STREAM) as each:
+                    info = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_RECEIVED.size)
+                    [counts[each.getsockname(), each.getpeername()]] = BYTES_RECEIVED.unpack(info)
+    return counts
+
+
+def moved_by(work: Callable[[], object]) -> Moved:
+    before = received()
+    work()
+    new = {ends: count - before.get(ends, 0) for ends, count in received().items()}
+    to_ingress = [count for ((_, port, *_), _), count in new.items() if port in INGRESS_PORTS]
+    moved = Moved(sum(new.values()), sum(to_ingress))
+    print(moved)
+    return moved
+
+
+class Machine:
+    def __init__(self, stack: ExitStack, folder: Path, *, is_durable: bool = False) -> None:
+        settings = {"executor.count": 0, "executor.runtime_dir": str(folder)}
+        settings["kvs.timeout_s"] = WAIT_S  # a request that is repeated would count twice
+        settings["kvs.path"] = str(folder / "store.db") if is_durable else ""
+        self.config = config = Config(host=HOST).replace(**settings)
+        actors = stack.enter_context(group(config))
+        policy, self.ingress = actors[names.POLICY], actors[names.INGRESS]._loop.calls
+        executor = ExecutorServer(config, 0)
+        executor.start()
+        stack.callback(executor.stop)
+        # Until then, the client would expect original executors, and send futures' values itself.
+        eventually(lambda: not policy.unknown([(HOST, 0)]), "the group knows its executor")
+        self.client = client = stack.enter_context(contextlib.closing(ray_sched.connect(HOST)))
+        self.kvs = stack.enter_context(KvsClient(HOST, HOST))
+        self.written: list[str] = []
+        """The keys of all large arguments that were ever stored."""
+        self.make = client.function(lambda pause_s=0.0: time.sleep(pause_s) or np.ones(SIZE // 8))
+        self.total = client.function(lambda values: int(values.sum()))
+        assert self.total(np.ones(1)).result(WAIT_S) == 1
+
+    def consume(self, future: Any, key: str = "") -> None:
+        """Let a call read a result, and wait until the store has that at a key."""
+        assert self.total(future).result(WAIT_S) == SIZE // 8
+        if key:
+            eventually(lambda: self.kvs.existing([key]), "the result is stored")
+
+    def blobs(self) -> list[str]:
+        """Return the names of the large results in the machine's folder."""
+        with contextlib.closing(ResultFolder.of(HOST)) as folder:
+            return folder.names()
+
+    def given_keys(self) -> list[str]:
+        """Return the keys of the large arguments in the store."""
+        return self.kvs.existing(self.written)
+
+    def has_plain_value(self, key: str) -> bool:
+        """Return whether the store has the result as original programs read it."""
+        stored = dumps if key.startswith(RESULTS) else dumps_for_all  # only our clients find a long call
+        return self.kvs.get_bytes(key) == stored(np.ones(SIZE // 8))
+
+
+@pytest.fixture
+def machine(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Machine]:
+    def noting(kvs: KvsClient, key: str, *rest: Any, put: Any = KvsClient.put_expiring) -> None:
+        machine.written += [key] * key.startswith(GIVEN)
+        put(kvs, key, *rest)
+
+    with ExitStack() as stack:
+        machine = Machine(stack, tmp_path, is_durable=getattr(request, "param", False))
+        monkeypatch.setattr(KvsClient, "put_expiring", noting)
+        yield machine
+
+
+def test_futures_move_nothing(machine: Machine) -> None:
+    assert moved_by(lambda: machine.consume(machine.make())).in_all < OVERHEAD
+
+
+def test_a_dag_with_two_readers_moves_nothing(machine: Machine) -> None:
+    client = machine.client
+    largest, add = client.function(lambda values: int(values.max())), client.function(lambda a, b: a + b)
+
+    @client.dag
+    def both(pause_s):
+        values = machine.make(pause_s)
+        return add(machine.total(values), largest(values))
+
+    results = [both(0.0).result(WAIT_S)]
+    assert moved_by(lambda: results.append(both(0.0).result(WAIT_S))).in_all < OVERHEAD
+    assert results == [SIZE // 8 + 1] * 2
+
+
+def register_branches(client: Any, source: Callable[..., Any], reader: Callable[..., Any]) -> None:
+    """Register the DAG "branches", in which two functions get the result of `source`."""
+    client.register(source, "source")
+    for name in "left", "right":
+        client.register(reader, name)
+    client.register(lambda library, *results: [*results], "sink")
+    links = [("source", "left"), ("source", "right"), ("left", "sink"), ("right", "sink")]
+    client.register_dag("branches", ["source", "left", "right", "sink"], links)
+
+
+@pytest.mark.parametrize(
+    ("source", "lengths"),
+    [
+        (lambda _: ("a", np.ones(SIZE // 8), b"bc"), [1, SIZE // 8, 2]),
+        (lambda _: ("a", bytes(SIZE)), [1, SIZE]),
+        (lambda _: (bytes(SIZE),), [SIZE]),
+        (lambda _: (("a", bytes(SIZE)), "bc"), [1, SIZE, 2]),
+        (lambda _: (("a", bytes(SIZE)),), [1, SIZE]),
+    ],
+    ids=["array", "bytes", "one item", "nested", "nested in one item"],
+)
+def test_a_tuple_that_is_spread_moves_nothing(machine: Machine, source: Any, lengths: list[int]) -> None:
+    def work() -> None:
+        future = machine.client.call_dag("branches", {"left": ["own"]})
+        assert future.result(WAIT_S) == [[3, *lengths], lengths]
+
+    register_branches(machine.client, source, lambda library, *items: [len(item) for item in items])
+    assert moved_by(work).in_all < OVERHEAD
+    eventually(lambda: not machine.blobs(), "the result is freed")
+
+
+def test_a_causal_step_moves_nothing_and_passes_on_what_it_has_read(machine: Machine) -> None:
+    def work() -> None:
+        arguments = {"source": [CloudburstReference("read")]}
+        future = machine.client.call_dag("branches", arguments, consistency="multi", output_key="written")
+        assert future.result(WAIT_S) == [SIZE, SIZE]
+
+    machine.kvs.put("read", MultiCausal(VectorClock({"writer": 3}), {}, frozenset([dumps(SIZE)])))
+    register_branches(machine.client, lambda library, size: bytes(size), lambda library, large: len(large))
+    assert moved_by(work).in_all < OVERHEAD
+    assert machine.kvs.get("written").dependencies == {"read": {"writer": 3}}
+
+
+def test_a_consumer_with_a_key_moves_nothing(machine: Machine) -> None:
+    def work() -> None:
+        assert machine.total.options(key="once")(machine.make()).result(WAIT_S) == SIZE // 8
+
+    assert moved_by(work).in_all < OVERHEAD
+
+
+PRODUCERS: dict[str, tuple[Callable[[Any], Any], str]] = {
+    "long call": (lambda make: make(1.1 * LONG_CALL_S), RESULTS),
+    "key": (lambda make: make.options(key="once")(), ONCE),
+    "detached": (lambda make: make.options(detached=True)(), ONCE),
+    "job": (lambda make: make.enqueue(), ONCE),
+}
+"""How a call is made, and the prefix of the key of its result."""
+
+
+@pytest.mark.parametrize("has_ended", [False, True], ids=["open", "ended"])
+@pytest.mark.parametrize("producer", PRODUCERS)
+def test_a_kept_result_moves_once_to_the_store(machine: Machine, producer: str, has_ended: bool) -> None:
+    produce, prefix = PRODUCERS[producer]
+    keys = []
+
+    def work() -> None:
+        future = produce(machine.make)
+        keys.append(prefix + future.id)
+        if has_ended:
+            eventually(lambda: machine.kvs.existing(keys), "the result is stored")
+            assert future.done(WAIT_S)
+        machine.consume(future, keys[0])
+
+    moved = moved_by(work)
+    assert SIZE < moved.in_all < SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    assert machine.has_plain_value(keys[0])
+
+
+def test_the_job_of_another_program_is_an_input_that_stays_out_of_the_ingress(machine: Machine) -> None:
+    job = machine.make.enqueue()
+    eventually(lambda: machine.kvs.existing([ONCE + job.id]), "the result is stored")
+    with contextlib.closing(ray_sched.connect(HOST)) as other:
+        found = other.future(job.id)
+        assert found.done(WAIT_S)
+        totals = other.function(lambda values: int(values.sum()))
+        assert totals(np.ones(1)).result(WAIT_S) == 1
+        moved = moved_by(lambda: [totals(found).result(WAIT_S) for _ in range(3)])
+    assert moved.in_all < SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+
+
+def test_a_result_key_is_written_and_read_past_the_ingress(machine: Machine) -> None:
+    moved = moved_by(lambda: machine.consume(machine.make.call(response_key="chosen")))
+    assert moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    assert machine.has_plain_value("chosen")
+
+
+def test_a_dag_with_branches_writes_its_result_key_past_the_ingress(machine: Machine) -> None:
+    client = machine.client
+    for name in "source", "left", "right":
+        client.register(lambda library, *_: 0, name)
+    client.register(lambda library, *_: np.ones(SIZE // 8), "sink")
+    links = [("source", "left"), ("source", "right"), ("left", "sink"), ("right", "sink")]
+    client.register_dag("diamond", ["source", "left", "right", "sink"], links)
+    moved = moved_by(lambda: client.call_dag("diamond", {}, output_key="chosen").done(WAIT_S))
+    assert SIZE < moved.in_all < SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    assert machine.has_plain_value("chosen")
+
+
+def test_other_programs_read_a_kept_result_from_the_store(machine: Machine) -> None:
+    def work() -> None:
+        job = machine.make.enqueue(0.2)
+        with contextlib.closing(ray_sched.connect(HOST)) as other:
+            assert other.future(job.id).result(WAIT_S).sum() == SIZE // 8
+
+    assert moved_by(work).to_ingress < OVERHEAD
+
+
+@pytest.mark.parametrize("producer", ["future", *PRODUCERS])
+def test_with_full_folders_results_go_straight_to_the_store(
+    machine: Machine, producer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_room(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def work() -> None:
+        future = produce(machine.make)
+        machine.consume(future, prefix and prefix + future.id)
+        assert future.result(WAIT_S).sum() == SIZE // 8
+
+    monkeypatch.setattr(ResultFolder, "add", no_room)
+    produce, prefix = PRODUCERS.get(producer, (lambda make: make(), ""))
+    assert moved_by(work).to_ingress < OVERHEAD
+
+
+def test_large_bytes_in_a_short_list_move_nothing(machine: Machine) -> None:
+    make, length = (
+        machine.client.function(lambda: [1, bytes(SIZE)]),
+        machine.client.function(lambda a: len(a[1])),
+    )
+    results = []
+    assert moved_by(lambda: results.append(length(make()).result(WAIT_S))).in_all < OVERHEAD
+    assert results == [SIZE]
+
+
+# --- HTTP ---
+
+PNG = b"\x89PNG\r\n\x1a\n"
+
+
+@pytest.fixture
+def web(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> Iterator[HttpCalls]:
+    """The calls of the Web actor. Nobody may unpickle a large result."""
+
+    class Image:
+        def _repr_png_(self) -> bytes:
+            return PNG + bytes(SIZE)
+
+    machine.client.register(lambda _: ["a" * SIZE], "json")
+    machine.client.register(lambda _: bytes(SIZE), "bytes")
+    machine.client.register(lambda _: Image(), "image")
+    monkeypatch.delattr(Content, "load")
+    with contextlib.closing(HttpCalls(machine.config)) as calls:
+        yield calls
+
+
+def requested(web: HttpCalls, name: str, options: Options = DEFAULTS) -> tuple[str, bytes]:
+    """Return the media type and the body of the answer to a request."""
+
+    async def request() -> Any:
+        with web.receiving():
+            return await web.respond(
+                cb.FunctionCall(name=name, as_json=True), WAIT_S, "", options, asyncio.Event().wait
+            )
+
+    response = asyncio.run(request())
+    return response.media_type, response.body
+
+
+ANSWERS = {
+    "json": ("application/json", json.dumps(["a" * SIZE]).encode()),
+    "bytes": ("application/octet-stream", bytes(SIZE)),
+    "image": ("image/png", PNG + bytes(SIZE)),
+}
+
+
+@pytest.mark.parametrize("name", ANSWERS)
+def test_the_result_of_an_http_call_moves_nothing(machine: Machine, web: HttpCalls, name: str) -> None:
+    answers = []
+    gc.disable()  # a server that is idle would not collect cycles
+    try:
+        assert moved_by(lambda: answers.append(requested(web, name))).in_all < OVERHEAD
+        assert answers == [ANSWERS[name]]
+        eventually(lambda: not machine.blobs(), "the result is freed")
+    finally:
+        gc.enable()
+
+
+def test_http_calls_with_a_key_share_a_result_past_the_ingress(web: HttpCalls) -> None:
+    answers = []
+    moved = moved_by(lambda: answers.extend(requested(web, "json", Options(key="once")) for _ in range(2)))
+    assert moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    assert answers == [ANSWERS["json"]] * 2
+
+
+def test_the_result_of_an_http_job_is_read_past_the_ingress(machine: Machine, web: HttpCalls) -> None:
+    async def run() -> None:
+        with web.receiving():
+            id = await web.start(cb.FunctionCall(name="json", as_json=True))
+            assert json.loads(json_of_state(state_of(id, await web.result(id))))["result"] == ["a" * SIZE]
+        assert (
+            machine.client.submit(lambda texts: len(texts[0]), machine.client.future(id)).result(WAIT_S)
+            == SIZE
+        )
+
+    assert moved_by(lambda: asyncio.run(run())).to_ingress < OVERHEAD
+
+
+# --- arguments ---
+
+durable = pytest.mark.parametrize("machine", [True], ids=["durable"], indirect=True)
+VALUES = np.ones(SIZE // 8)
+
+
+def check_through_store(machine: Machine, work: Callable[[], int]) -> None:
+    """The argument goes to the store and from there to the executor, and is freed."""
+    results = []
+    moved = moved_by(lambda: results.append(work()))
+    assert results == [SIZE // 8]
+    assert SIZE < moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    assert len(machine.written) == 1
+    eventually(lambda: not machine.given_keys(), "the argument is freed")
+
+
+def test_a_shared_value_goes_through_the_store_once(machine: Machine) -> None:
+    def work() -> None:
+        shared = machine.client.share(VALUES)
+        for _ in range(3):
+            machine.consume(shared)
+
+    moved = moved_by(work)
+    assert SIZE < moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+
+
+def test_a_large_variable_goes_through_the_store_once(machine: Machine) -> None:
+    def work() -> None:
+        for factor in range(3):
+            total = machine.client.function(lambda factor=factor: factor * int(values.sum()))
+            assert total().result(WAIT_S) == factor * SIZE // 8
+
+    values = np.ones(SIZE // 8)
+    moved = moved_by(work)
+    assert SIZE < moved.in_all < 2 * SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+
+
+def test_an_argument_moves_nothing(machine: Machine) -> None:
+    assert moved_by(lambda: machine.consume(VALUES)).in_all < OVERHEAD
+
+
+@durable
+def test_the_argument_of_a_job_goes_through_the_store(machine: Machine) -> None:
+    check_through_store(machine, lambda: machine.total.enqueue(VALUES).result(WAIT_S))
+
+
+@pytest.mark.parametrize("way", ["no files", "one connection"])
+def test_the_argument_of_a_program_without_files_goes_through_the_store(
+    machine: Machine, way: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = f"{HOST}:{ports.RELAY}" if way == "one connection" else HOST
+    if way == "no files":  # as with keys
+        monkeypatch.setattr(ArgumentFiles, "may_use_files", lambda *_: False)
+    with contextlib.closing(ray_sched.connect(host)) as client:
+        total = client.function(lambda values: int(values.sum()))
+        assert total(np.ones(1)).result(WAIT_S) == 1
+        results = []
+        assert moved_by(lambda: results.append(total(VALUES).result(WAIT_S))).to_ingress < OVERHEAD
+    assert results == [SIZE // 8] and len(machine.written) == 1
+    eventually(lambda: not machine.given_keys(), "the argument is freed")
+
+
+def test_an_argument_that_the_executor_cannot_fetch_goes_through_the_store(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Reader, "_here", lambda *_: None)
+    monkeypatch.setattr(Reader, "_from_origins", lambda *_: None)
+    check_through_store(machine, lambda: machine.total(VALUES).result(WAIT_S))
+
+
+def test_an_open_call_has_its_argument_from_the_store_after_close(machine: Machine, tmp_path: Path) -> None:
+    def wait_for(path: Path) -> None:
+        while not path.exists():
+            time.sleep(0.01)
+
+    def work() -> int:
+        with contextlib.closing(ray_sched.connect(HOST)) as client:
+            gate = client.submit(wait_for, tmp_path / "closed")
+            total = client.function(lambda _, values, path: path.write_text(str(int(values.sum()))))
+            total(gate, VALUES, answer)
+        monkeypatch.setattr(Reader, "_here", lambda *_: None)
+        (tmp_path / "closed").touch()
+        eventually(lambda: answer.exists() and answer.read_text(), "the call runs")
+        return int(answer.read_text())
+
+    answer = tmp_path / "answer"
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        check_through_store(machine, work)
+
+
+@durable
+def test_stored_arguments_are_as_they_were_given(machine: Machine) -> None:
+    text, items = "é" * SIZE, [bytes(SIZE)]
+    describe = machine.client.function(lambda a, b, c, *, d: (a == "é" * SIZE, b is c[0], len(b[0]), d))
+    assert describe.enqueue(text, items, [items], d=(1, 2)).result(WAIT_S) == (True, True, SIZE, (1, 2))
+    assert len(machine.written) == 2
+
+
+@durable
+def test_a_failed_job_holds_its_argument_for_a_retry(machine: Machine, tmp_path: Path) -> None:
+    total = machine.client.function(lambda values, path: path.read_text() or int(values.sum()))
+    job = total.enqueue(VALUES, tmp_path / "mended")
+    assert isinstance(job.exception(WAIT_S), FileNotFoundError)
+    eventually(lambda: not machine.ingress.owner.given.of, "the job is only a row")
+    (tmp_path / "mended").touch()
+    machine.client.retry(job.id)
+    assert machine.client.future(job.id).result(WAIT_S) == SIZE // 8
+    eventually(lambda: not machine.given_keys(), "the argument is freed")
+
+
+@durable
+@pytest.mark.parametrize(("size", "stored"), [(60_000, 0), (100_000, 1), (500_000, 1)])
+def test_a_waiting_job_has_each_large_argument_in_the_store(machine: Machine, size: int, stored: int) -> None:
+    length = machine.client.function(len)
+    job = length.options(delay_s=30).enqueue(bytes(size))
+    in_ingress = len(machine.ingress.owner.table.calls[job.id].arguments)
+    assert (len(machine.given_keys()), in_ingress < 1000) == (stored, stored)
+    assert job.cancel() and length.enqueue(bytes(size)).result(WAIT_S) == size
+    eventually(lambda: not machine.given_keys(), "the arguments are freed")
+
+
+@durable
+def test_an_argument_that_the_store_refuses_travels_in_the_message(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "MAX_WITH_GIVEN", 0.0)
+    monkeypatch.setattr(large_arguments, "AVOID_S", 3600.0)
+    assert [machine.total.enqueue(VALUES).result(WAIT_S) for _ in range(2)] == [SIZE // 8] * 2
+    assert len(machine.written) == 1 and not machine.given_keys(), "only the first one tries the store"
+
+
+def test_a_lost_result_is_made_again_from_the_files_of_its_program(machine: Machine) -> None:
+    def files() -> list[str]:
+        return [
+            name
+            for name in os.listdir(shared_files.folder())
+            if name.startswith(f"{os.getpid()}-") and "." not in name
+        ]
+
+    before = files()
+    doubled = machine.client.function(lambda values: 2 * values).options(retries=1)(VALUES)
+    last = machine.client.function(lambda values: values / 2).options(retries=1)(doubled)
+    assert last.done(WAIT_S)
+    del doubled
+    with contextlib.closing(ResultFolder.of(HOST)) as folder:
+        eventually(lambda: len(folder.names()) == 1, "the first result is freed")
+        folder.remove(*folder.names())
+    machine.consume(last)
+    assert not machine.written and len(files()) == len(before) + 1
+    del last
+    eventually(lambda: gc.collect() is None or files() == before, "the file is freed")
+
+
+def test_a_delayed_job_has_its_argument_after_a_new_start_of_the_group(tmp_path: Path) -> None:
+    def length(values: Any) -> int:
+        return len(values)
+
+    with ExitStack() as stack:
+        machine = Machine(stack, tmp_path, is_durable=True)
+        job = machine.client.function(length).options(delay_s=3600).enqueue(VALUES).id
+        eventually(lambda: job not in machine.ingress.owner.table.calls, "the job is only a row")
+    with ExitStack() as stack:
+        machine = Machine(stack, tmp_path, is_durable=True)
+        machine.written = [f"{GIVEN}{job}-0"]
+        assert machine.given_keys() == machine.written
+        assert machine.client.future(job).cancel()
+        eventually(lambda: not machine.given_keys(), "the argument is freed")

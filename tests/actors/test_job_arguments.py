@@ -1,0 +1,84 @@
+"""The large arguments of jobs are only on the disk, whoever makes the jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import ray_sched
+from ray_sched.web.http_calls import HttpCalls
+from ray_sched.wire import cloudburst_pb2 as cb
+from tests.actors import test_bytes_moved
+from tests.actors.neighbours import HOST
+from tests.actors.test_bytes_moved import OVERHEAD, SIZE, VALUES, Machine, durable, moved_by
+from tests.waiting import WAIT_S, eventually
+
+pytestmark, machine = test_bytes_moved.pytestmark, test_bytes_moved.machine
+
+
+def in_ingress(machine: Machine, id: str) -> int:
+    """Return the size of the arguments that the Ingress has of a call."""
+    return len(machine.ingress.owner.table.calls[id].arguments)
+
+
+@durable
+def test_jobs_from_an_event_loop_keep_their_order_and_have_their_arguments_in_the_store(
+    machine: Machine, tmp_path: Path
+) -> None:
+    def note(value: bytes) -> None:
+        while not (tmp_path / "go").exists():
+            time.sleep(0.01)
+        with open(tmp_path / "sizes", "a") as file:
+            file.write(f"{len(value)} ")
+
+    async def make() -> list[Any]:
+        job = machine.client.function(note).options(detached=True, lock="order")
+        return [job(b""), job(bytes(100_000)), job(b"1"), job.enqueue(bytes(200_000))]
+
+    jobs = asyncio.run(make())
+    try:
+        assert in_ingress(machine, jobs[3].id) < 1000
+        eventually(lambda: in_ingress(machine, jobs[1].id) < 1000, "the argument has left the Ingress")
+        assert len(machine.given_keys()) == 2
+    finally:
+        (tmp_path / "go").touch()
+    assert [job.result(WAIT_S) for job in jobs] == [None] * 4
+    assert (tmp_path / "sizes").read_text() == "0 100000 1 200000 "
+    eventually(lambda: not machine.given_keys(), "the arguments are freed")
+
+
+@durable
+@pytest.mark.parametrize("kind", [cb.JSON, cb.BYTES])
+def test_an_http_job_has_its_argument_in_the_store(machine: Machine, kind: Any) -> None:
+    def describe(given: tuple[str, int] | bytes) -> str:
+        return f"{type(given).__name__} {len(given)}"
+
+    async def run() -> bytes:
+        call = cb.FunctionCall(name="describe", as_json=True)
+        call.arguments.values.add(body=json.dumps(["a" * SIZE, 1]).encode(), type=kind, whole=True)
+        with contextlib.closing(HttpCalls(machine.config)) as web, web.receiving():
+            return (await web.result(await web.start(call))).body
+
+    machine.client.function(describe, name="describe")
+    answers = []
+    assert moved_by(lambda: answers.append(asyncio.run(run()))).to_ingress < OVERHEAD
+    assert json.loads(answers[0]) == ("tuple 2" if kind == cb.JSON else f"bytes {SIZE + 7}")
+    assert len(machine.written) == 1
+    eventually(lambda: not machine.given_keys(), "the argument is freed")
+
+
+@durable
+def test_the_jobs_of_a_schedule_share_its_argument_in_the_store(machine: Machine) -> None:
+    def work() -> None:
+        with contextlib.closing(ray_sched.connect(HOST)) as client:
+            client.schedule("sum", lambda values: int(values.sum()), "* * * * * *", args=(VALUES,))
+        eventually(lambda: len(machine.client.jobs(state="done")) >= 2, "two jobs have run")
+
+    assert moved_by(work).to_ingress < OVERHEAD
+    assert {machine.client.future(job.id).result(WAIT_S) for job in machine.client.jobs()} == {SIZE // 8}

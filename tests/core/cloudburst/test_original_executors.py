@@ -1,0 +1,247 @@
+"""Which calls go to original executors, and where functions with state run."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_CLASS, OUR_FUNCTION
+from ray_sched.core.dispatch.dispatcher import NO_EXECUTOR_S
+from ray_sched.core.runs.requests import RunRequest
+from ray_sched.errors import BadMessageError, NoSuchDagError
+from ray_sched.reference import CloudburstReference
+from ray_sched.serialization.values import failure
+from ray_sched.wire import calls_pb2 as pb
+from tests.dags import dag
+from tests.world.group import Group
+from tests.world.messages import CHAIN, functions, ids
+
+OF_ORIGINAL_CLIENT = {"caller": "", "reply_to": ""}
+PROMISES = {
+    "time limit": {"time_limit_ms": 500},
+    "neither a limit nor a lock": {"lock": "stock"},
+    "cannot be a job": {"detached": True},
+    "no stream": {"stream": True},
+}
+
+
+def busy_and_mixed() -> Group:
+    group = Group(1)
+    group.dispatcher.traits.update(f=ORIGINAL_FUNCTION, ours=OUR_FUNCTION)
+    group.original(5)
+    assert group.call(id="long")
+    return group
+
+
+@pytest.mark.parametrize("options", [{}, {"retries": 3}, {"key": "k"}, {"caller": ""}, *PROMISES.values()])
+def test_a_call_of_our_client_waits_for_our_executors(options: dict[str, Any]) -> None:
+    group = busy_and_mixed()
+    assert group.call(id="waits", **options) == group.effects.to_originals == []
+    assert ids(group.finish(0)) == ["waits"]
+
+
+def test_an_original_client_reaches_an_original_executor_only_with_an_original_function() -> None:
+    group = busy_and_mixed()
+    group.call("ours", "waits", **OF_ORIGINAL_CLIENT)
+    assert group.effects.to_originals == []
+    group.call("f", "goes", **OF_ORIGINAL_CLIENT)
+    assert [executor.tid for executor, _, _ in group.effects.to_originals] == [5]
+    assert ids(group.finish(0)) == ["waits"]
+
+
+def test_calls_keep_waiting_for_ours_if_an_original_executor_joins() -> None:
+    group = Group(1)
+    for id in "long", "first", "second":
+        group.call(id=id)
+    group.original(5)
+    assert group.flush() == group.effects.to_originals == []
+    assert ids(group.finish(0) + group.finish(0)) == ["first", "second"]
+
+
+def test_calls_wait_for_our_executors_while_these_restart() -> None:
+    group = Group(1)
+    group.original(5)
+    group.table.remove(("10.0.0.1", 0))
+    assert group.call(id="waits", time_limit_ms=500) == group.effects.to_originals == []
+    assert ids(group.join(0)) == ["waits"]
+
+
+def test_a_kind_with_only_original_executors_gets_calls_beside_ours_of_another_kind() -> None:
+    group = Group(1)
+    group.original(5, kind="gpu")
+    group.call(kind="gpu")
+    assert [executor.tid for executor, _, _ in group.effects.to_originals] == [5]
+
+
+@pytest.mark.parametrize("name", ["f", CHAIN])
+@pytest.mark.parametrize("reason", PROMISES)
+def test_original_executors_alone_refuse_what_they_cannot_keep(name: str, reason: str) -> None:
+    group = Group()
+    group.original(0, "a", "b", "c")
+    with pytest.raises(BadMessageError, match=reason):
+        group.call(name, **PROMISES[reason])
+    assert not group.calls and not group.effects.to_originals
+    group.call(name, retries=3)
+    assert group.effects.to_originals
+
+
+def test_a_dag_of_our_functions_runs_on_ours_wherever_it_is_pinned() -> None:
+    group = Group(1)
+    group.dispatcher.traits.update(dict.fromkeys("abc", OUR_FUNCTION))
+    group.original(5, "a", "b", "c")
+    assert group.tids(group.call(CHAIN, time_limit_ms=500)) == [0]
+
+
+def test_a_dag_with_state_on_an_original_executor_runs_there_or_is_refused() -> None:
+    group = Group()
+    group.dispatcher.traits.update(a=OUR_FUNCTION, b=ORIGINAL_FUNCTION, c=OUR_FUNCTION)
+    group.join(0, "a", "c")
+    group.original(5, "b")
+    with pytest.raises(BadMessageError, match="is pinned on an original executor"):
+        group.call(CHAIN, lock="stock")
+    assert group.call(CHAIN) == []
+    assert {executor.tid for executor, _, _ in group.effects.to_originals} == {0, 5}
+
+
+def test_the_client_learns_that_its_unnamed_dag_has_lost_its_pins() -> None:
+    group = Group(0, dag("d~1", "f~1"))
+    group.original(0)
+    with pytest.raises(NoSuchDagError, match="lost its pins"):
+        group.call("d~1")
+
+
+# --- functions with state ---
+
+
+def with_counter(traits: Any = ORIGINAL_FUNCTION) -> Group:
+    group = Group(3, dag("count", "counter"), dag("two", "a->counter"))
+    group.dispatcher.traits["counter"] = traits
+    group.join(7, "counter")
+    return group
+
+
+@pytest.mark.parametrize("traits", [ORIGINAL_FUNCTION, OUR_CLASS])
+@pytest.mark.parametrize("name", ["count", "two"])
+def test_a_function_with_state_runs_only_where_it_is_pinned(name: str, traits: Any) -> None:
+    group = with_counter(traits)
+    runs = [run for _ in range(10) for run in group.call(name, **OF_ORIGINAL_CLIENT)]
+    while runs:
+        runs += group.finish(runs.pop(0))
+    assert group.tids([run for run in group.runs if run.function == "counter"]) == [7] * 10
+
+
+def test_its_calls_delay_no_others_and_return_to_the_same_executor() -> None:
+    group = with_counter()
+    (run,) = group.call("count")
+    assert group.call("count") == [] and functions(group.call()) == ["f"]
+    assert group.tids(group.end(run, pb.Outcome.RETURNED)) == [7]
+
+
+def test_its_replicas_share_the_calls_and_the_one_with_the_data_comes_first() -> None:
+    group = with_counter()
+    group.join(8, "counter", ip="10.0.0.2")
+    runs = group.call("count") + group.call("count")
+    assert sorted(group.tids(runs)) == [7, 8]
+    for run in runs:
+        group.finish(run)
+    for ip in "10.0.0.1", "10.0.0.2":
+        group.table.cached_keys.set(ip, [ip])
+    seen = []
+    for _ in range(50):
+        (run,) = group.call("count", "", CloudburstReference("10.0.0.2"))
+        seen.append(group.tid(run))
+        group.finish(run)
+    assert seen.count(8) > 35
+
+
+def test_its_calls_wait_for_a_new_pin_and_fail_if_none_comes() -> None:
+    group = with_counter()
+    group.join(7)
+    group.call("count", "waits")
+    assert functions(group.join(8, "counter")) == ["counter"]
+    group.finish(8)
+    group.join(8)
+    group.call("count", "fails")
+    group.later(NO_EXECUTOR_S + 1)
+    assert "it keeps state, and is pinned on none" in group.error("fails")
+
+
+def mixed_chain() -> Group:
+    group = Group()
+    group.dispatcher.traits.update(dict.fromkeys("abc", ORIGINAL_FUNCTION))
+    group.join(0, "a")
+    group.original(5, "b", "c")
+    return group
+
+
+def test_a_dag_waits_for_a_lost_pin_before_it_goes_to_original_executors() -> None:
+    group = mixed_chain()
+    group.join(0)
+    assert group.call(CHAIN, **OF_ORIGINAL_CLIENT) == group.effects.to_originals == []
+    group.original(5, "a", "b", "c")
+    assert group.later(1) == []
+    assert {executor.tid for executor, _, _ in group.effects.to_originals} == {5}
+
+
+def test_no_function_of_a_dag_runs_if_a_pin_does_not_come_back() -> None:
+    group = mixed_chain()
+    group.join(0)
+    group.call(CHAIN, "fails")
+    assert group.later(NO_EXECUTOR_S + 1) == [] and "it keeps state" in group.error("fails")
+
+
+def test_an_executor_that_is_ending_gets_no_dag() -> None:
+    group = mixed_chain()
+    group.report(0, is_ending=True)
+    assert group.call(CHAIN) == group.effects.to_originals == []
+
+
+def test_a_step_fails_at_once_if_its_pin_moves_to_an_original_executor() -> None:
+    group = with_counter()
+    [first] = group.call("two", "fails")
+    group.join(7)
+    group.original(5, "counter")
+    group.finish(first)
+    group.later(1)
+    assert "pinned on none of ours" in group.error("fails")
+
+
+# --- functions that our executors cannot load ---
+
+
+def cannot_load(group: Group, run: RunRequest) -> list[RunRequest]:
+    outcome = pb.Outcome(kind=pb.Outcome.FAILED, value=failure("it does not load"), cannot_load=True)
+    group.nodes[0].outcomes.end(run, outcome)
+    return group.report(0)
+
+
+def with_old_function() -> Group:
+    group = Group(1)
+    group.dispatcher.traits["old"] = ORIGINAL_FUNCTION
+    group.original(5)
+    [run] = group.call("old", "first", **OF_ORIGINAL_CLIENT)
+    assert cannot_load(group, run) == [] and len(group.effects.to_originals) == 1
+    return group
+
+
+def test_its_calls_wait_for_original_executors_and_delay_no_others() -> None:
+    group = with_old_function()
+    assert group.call("old", "second") == [] and functions(group.call()) == ["f"]
+    group.original(5)
+    assert group.flush() == [] and len(group.effects.to_originals) == 2
+
+
+def test_its_calls_get_the_error_if_no_original_executor_can_run_them() -> None:
+    group = with_old_function()
+    cannot_load(group, *group.call("old", "with a limit", time_limit_ms=500))
+    group.call("old", "waits")
+    group.table.remove(("10.0.0.1", 5))
+    cannot_load(group, *group.flush())
+    assert all("it does not load" in group.error(id) for id in ("with a limit", "waits"))
+
+
+def test_our_executors_try_it_again_after_a_new_registration() -> None:
+    group = with_old_function()
+    group.handler.on_registered("old")
+    assert functions(group.call("old", **OF_ORIGINAL_CLIENT)) == ["old"]

@@ -1,0 +1,211 @@
+"""Large results that are kept: their machines store them. And what happens while the store is away."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from ray_sched.core.calls.destination import ONCE, RESULTS
+from ray_sched.core.lifecycle.mode import STORE_PAUSE_S
+from ray_sched.core.runs.requests import RunRequest
+from ray_sched.core.values.blobs import COPY, LINGER_S, LOST, REPEAT_S, blob_name
+from ray_sched.core.values.results import NOT_IN_STORE, STORE_AWAY_S
+from ray_sched.errors import QueueFullError
+from ray_sched.wire import answer_forms
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from tests.world.messages import ADDRESS, error_of, ids
+from tests.world.pipelines import SIZE, Pipelines, inputs_of, ip
+
+either_journal = pytest.mark.parametrize("from_snapshot", [False, True])
+
+
+class Keeping(Pipelines):
+    def finish_kept(self, run: RunRequest) -> list[RunRequest]:
+        """End a run with a blob and its copy."""
+        tid = self.tid(run)
+        name = self.names[run.id] = blob_name("ingress", run.owner.session, run.number)
+        self.names[run.id + COPY] = name + COPY
+        blob, copy = (
+            answer_forms.of_blob(cb.BlobRef(name=each, size=SIZE, machines=[ip(tid)]))
+            for each in (name, name + COPY)
+        )
+        self.nodes[tid].outcomes.end(run, pb.Outcome(value=blob, stored=copy))
+        return self.report(tid)
+
+    def keep(self, id: str, **fields: Any) -> int:
+        """Let a call end like that. Return its executor."""
+        [run] = self.needs(id, **fields)
+        self.finish_kept(run)
+        return self.tid(run)
+
+    def keys_ordered(self, tid: int) -> list[str]:
+        return [write.key for orders in self.nodes[tid].orders for write in orders.writes]
+
+    def ask_for(self, id: str) -> list[bytes]:
+        """Let another program wait for a result. Return the list to which its answers are added."""
+        self.owner.results.watch(self.calls[id], ("other", ADDRESS), f"other's {id}", self.now)
+        self.flush()
+        return self.answers[f"other's {id}"]
+
+
+@pytest.mark.parametrize(("fields", "key"), [({"key": "k"}, ONCE + "a"), ({}, RESULTS + "a")])
+def test_the_caller_gets_the_blob_and_others_get_the_key_after_the_write(
+    fields: dict[str, Any], key: str
+) -> None:
+    group = Keeping()
+    group.keep("a", **fields)
+    others = group.ask_for("a")
+    assert others == [] and bool(group.answers["a"]) == (not fields), "only a long call cannot fail any more"
+    assert group.keys_ordered(0) == [key] and key not in group.store()
+    group.kept(0, "a" + COPY)
+    assert answer_forms.is_blob(*group.answers["a"])
+    assert others == [answer_forms.stored_at(key)] and group.ordered(0, "remove") == ["a" + COPY]
+
+
+def test_a_result_key_is_answered_after_the_write_and_leaves_nothing() -> None:
+    group = Keeping()
+    group.keep("a", result_key="out")
+    assert group.keys_ordered(0) == ["out"] and not group.answers["a"]
+    group.kept(0, "a" + COPY)
+    group.confirm()
+    assert group.answers["a"] == [answer_forms.stored_at("out")] and not group.calls
+    assert group.ordered(0, "remove") == ["a" + COPY, "a"]
+
+
+@either_journal
+def test_the_order_is_repeated_until_it_is_answered_also_after_a_restart(from_snapshot: bool) -> None:
+    group = Keeping()
+    group.keep("a", key="k")
+    group.later(REPEAT_S)
+    assert group.keys_ordered(0) == [ONCE + "a"] * 2
+    group.restart(from_snapshot=from_snapshot)
+    group.later(1)
+    assert group.keys_ordered(0) == [ONCE + "a"] * 3
+    group.kept(0, "a" + COPY)
+    group.restart(from_snapshot=from_snapshot)
+    group.later(2 * REPEAT_S)
+    assert len(group.keys_ordered(0)) == 3 and group.calls["a"].answer == answer_forms.stored_at(ONCE + "a")
+
+
+def test_the_blob_of_a_stored_result_goes_with_its_last_reader_and_not_with_its_key() -> None:
+    group = Keeping()
+    group.keep("a", key="k")
+    group.kept(0, "a" + COPY)
+    group.confirm()
+    group.later(2 * LINGER_S)
+    [b] = group.needs("b", "a")
+    assert answer_forms.is_blob(inputs_of(b)["a"])
+    group.release("a")
+    group.finish(b)
+    group.later(LINGER_S)
+    assert group.ordered(0, "remove") == ["a" + COPY, "a"]
+    [c] = group.needs("c", "a")
+    assert inputs_of(c)["a"] == answer_forms.stored_at(ONCE + "a")
+
+
+def test_a_job_whose_program_does_not_answer_keeps_no_blob() -> None:
+    group = Keeping()
+    group.keep("a", detached=True)
+    group.kept(0, "a" + COPY)
+    group.later(LINGER_S)
+    assert not group.owner.blobs.of
+
+
+def test_a_stored_result_outlives_its_machine_and_does_not_hold_it() -> None:
+    group = Keeping(2)
+    tid = group.keep("a", key="k")
+    assert not group.retire(tid) and group.owner.drain(group.now) == 1
+    group.kept(tid, "a" + COPY)
+    assert group.retire(tid) and group.owner.drain(group.now) == 0
+    group.lose(tid)
+    assert group.owner.inputs.locate("a", "", group.now) == answer_forms.stored_at(ONCE + "a")
+
+
+@pytest.mark.parametrize("fields", [{"key": "k"}, {"detached": True}, {"result_key": "out"}])
+def test_a_result_that_is_lost_before_the_write_is_made_again(fields: dict[str, Any]) -> None:
+    group = Keeping(2)
+    tid = group.keep("a", retries=1, **fields)
+    others = group.ask_for("a")
+    [again] = group.lose(tid)
+    group.finish_kept(again)
+    group.kept(1 - tid, "a" + COPY)
+    assert others == [answer_forms.stored_at(*group.keys_ordered(1 - tid))] and len(group.answers["a"]) == 1
+
+
+@pytest.mark.parametrize("fields", [{"key": "k"}, {"detached": True}, {"result_key": "out"}])
+def test_without_retries_its_call_fails_and_the_error_is_stored(fields: dict[str, Any]) -> None:
+    group = Keeping(2)
+    tid = group.keep("a", **fields)
+    others = group.ask_for("a")
+    assert group.lose(tid) == []
+    stored = group.store()[group.calls["a"].header.key_of("a")]
+    assert LOST in error_of(stored) and others == [stored] and not group.calls["a"].has_succeeded
+    assert group.answers["a"] == [stored]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_call_keeps_its_lock_until_its_result_cannot_be_lost(restarts: bool) -> None:
+    group = Keeping(2)
+    tid = group.keep("a", detached=True, retries=1, lock="l")
+    assert group.needs("b", lock="l") == []
+    if restarts:
+        group.restart()
+        group.later(1)
+    [again] = group.lose(tid)
+    assert again.id == "a" and ids(group.finish_kept(again)) == ["b"], "it has no retries left"
+
+
+def test_the_lock_is_free_when_the_store_has_the_result() -> None:
+    group = Keeping()
+    group.keep("a", detached=True, retries=1, lock="l")
+    assert group.needs("b", lock="l") == []
+    assert ids(group.kept(0, "a" + COPY)) == ["b"]
+
+
+def test_if_the_store_refuses_the_caller_keeps_its_blob_and_others_get_an_error() -> None:
+    group = Keeping()
+    group.keep("a", key="k")
+    others = group.ask_for("a")
+    group.kept(0, "a" + COPY, error="it is full")
+    assert others == [NOT_IN_STORE] and group.locate("a").blob.name == group.names["a"]
+
+
+def test_if_the_store_refuses_a_result_key_its_call_fails() -> None:
+    group = Keeping()
+    group.keep("a", result_key="out")
+    group.kept(0, "a" + COPY, error="it is full")
+    assert "it is full" in group.error("a") and not group.owner.blobs.of
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_results_do_not_pile_up_while_the_store_is_away(is_large: bool) -> None:
+    group = Keeping(**{"scheduler.max_waiting_bytes": 10_000})
+    [first] = group.needs("first", detached=True)
+    if is_large:
+        group.finish_kept(first)
+    else:
+        group.finish(first, bytes(10_000))
+    [plain] = group.needs("plain")
+    assert group.needs("queued", detached=True) == []
+    group.later(STORE_AWAY_S)
+    with pytest.raises(QueueFullError, match="the store does not answer"):
+        group.needs("new", detached=True)
+    assert group.finish(plain) + group.later(2 * STORE_PAUSE_S) == []
+    assert group.finish(*group.needs("another plain one")) == []
+    if is_large:
+        group.kept(0, "first" + COPY)
+    group.store()
+    assert ids(group.later(STORE_PAUSE_S + 1)) == ["queued"]
+
+
+def test_a_call_that_has_paused_for_the_store_is_in_the_queue_once() -> None:
+    group = Keeping(**{"scheduler.max_waiting_bytes": 10_000})
+    group.finish(*group.needs("first", detached=True), bytes(10_000))
+    group.needs("running")
+    assert group.needs("before") + group.needs("paused", detached=True) + group.needs("behind") == []
+    group.later(STORE_AWAY_S)
+    group.store()
+    group.later(STORE_PAUSE_S + 1)
+    assert [call.id for call in group.dispatcher.waiting] == ["before", "behind", "paused"]
