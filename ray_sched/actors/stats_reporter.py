@@ -23,7 +23,7 @@ MAX_LOGGED: Final = 50
 """Functions and DAGs in one log line. Those with the most calls come first."""
 
 
-class StatsActor:
+class StatsReporterActor:
     def __init__(self, config: Config) -> None:
         prepare_process(config, "stats")
         self._config = config

@@ -45,7 +45,7 @@ LATE: Final = "is_late"
 _EXECUTORS: Final = "executors"
 PARTS: Final = {
     names.KVS: "ray_sched.actors.kvs:KvsActor",
-    names.STATS: "ray_sched.actors.stats_reporter:StatsActor",
+    names.STATS: "ray_sched.actors.stats_reporter:StatsReporterActor",
     names.POLICY: "ray_sched.actors.policy:PolicyActor",
     names.SCHEDULER: "ray_sched.actors.scheduler:SchedulerActor",
     names.GOSSIP: "ray_sched.actors.gossip:GossipActor",

@@ -30,7 +30,7 @@ from ray_sched.executor.run.argument_reader import ArgumentReader
 from ray_sched.executor.run.async_calls import AsyncCalls
 from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.endings import Endings
-from ray_sched.executor.run.function_runner import Runner
+from ray_sched.executor.run.function_runner import FunctionRunner
 from ray_sched.executor.run.generators import Generators
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.state.machine_blobs import MachineBlobs
@@ -222,7 +222,7 @@ class Components:
             self.functions, self.reports, self.original_answers, self.blobs, self.prints, history,
             self.unlocked, constants.remembered,
         )  # fmt: skip
-        self.runner = Runner(
+        self.runner = FunctionRunner(
             functions=self.functions,
             arguments=self.argument_reader,
             endings=self.endings,

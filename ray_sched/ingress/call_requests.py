@@ -27,7 +27,7 @@ from ray_sched.core.slices import LongWork
 from ray_sched.core.stats.open_maps import OpenMaps
 from ray_sched.core.values.arguments import given_in
 from ray_sched.errors import BadMessageError, KvsError, NoSuchDagError, RaySchedError
-from ray_sched.ingress.cancellation import Cancelling, Reached
+from ray_sched.ingress.cancellation import CancelRequests, Reached
 from ray_sched.ingress.job_handler import JobHandler
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
 from ray_sched.serialization.values import dumps, failure
@@ -92,7 +92,7 @@ class CallRequests:
         self._jobs = jobs
         self._ledger = jobs.ledger
         self._work = work
-        self.cancelling = Cancelling(jobs.ledger, work)
+        self.cancelling = CancelRequests(jobs.ledger, work)
         self._max_name_bytes = max_name_bytes
         self._counts = counts
         self._reply = reply

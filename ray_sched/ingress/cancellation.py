@@ -21,7 +21,7 @@ class Reached(enum.Flag):
     RUNNING = enum.auto()
 
 
-class Cancelling:
+class CancelRequests:
     def __init__(self, ledger: Ledger, work: LongWork) -> None:
         self._ledger = ledger
         self._owner = ledger.owner

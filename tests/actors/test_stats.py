@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.actors.stats_reporter import StatsActor
+from ray_sched.actors.stats_reporter import StatsReporterActor
 from ray_sched.config import Config
 from ray_sched.core.stats.arrivals import ArrivalBatch
 from tests.waiting import eventually
@@ -25,7 +25,7 @@ def test_calls_of_each_period_are_logged_without_a_management_node(
     def periods() -> int:
         return int(stats.status()["counts"].get("reports", 0))
 
-    stats = StatsActor(Config(host="127.0.35.1").replace(**SHORT_PERIODS))
+    stats = StatsReporterActor(Config(host="127.0.35.1").replace(**SHORT_PERIODS))
     try:
         stats.record(ArrivalBatch({"f": 3, "g": 5}, {"d": [0.5]}))
         eventually(lambda: logged() == 1, "a line about the calls")

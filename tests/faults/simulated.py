@@ -21,7 +21,7 @@ from typing import Final
 from unittest import mock
 
 from ray_sched.client import streams
-from ray_sched.client.calls import answer_stream
+from ray_sched.client.calls import answer_stream, sender
 from ray_sched.client.options import Options
 from ray_sched.client.peers import in_program
 from ray_sched.client.values import stored_results
@@ -164,8 +164,8 @@ class Simulation:
         call_module._cached_header.cache_clear()  # batches depend on it, and so would a seed's course
         with contextlib.ExitStack() as patches:
             for module, name, stand_in in (
-                *((each, "time", self.world) for each in (handler, sending, answer_stream, stored_results)),
-                *((each, "random", self.rng) for each in (sending, in_program)),
+                *((each, "time", self.world) for each in (handler, sender, answer_stream, stored_results)),
+                *((each, "random", self.rng) for each in (sender, in_program)),
                 *simulated_arguments.STAND_INS,
                 *(STAND_INS if self.pipelines else ()),
                 *SMALL_BACKLOG,

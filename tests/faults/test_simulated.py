@@ -23,7 +23,7 @@ from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules
 from ray_sched.core.lifecycle import attempts
-from ray_sched.core.lifecycle.recovery import Restoring
+from ray_sched.core.lifecycle.recovery import Recovery
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.placement.limits import NamedLimit
 from ray_sched.core.runs.outcomes import Outcomes
@@ -169,7 +169,7 @@ BUGS = {
         attempts, "_has_attempts_left", "< call.header.retries", "<= call.header.retries", "runs more often"
     ),
     "a restart forgets keys": Bug(
-        Restoring, "_indexes", "if call.header.key and", "if False and", "runs more often|gets its answer"
+        Recovery, "_indexes", "if call.header.key and", "if False and", "runs more often|gets its answer"
     ),
     "an executor does not save a start": Bug(Outcomes, "start", "self._save(", "(", "runs more often"),
     "a lost run is not reported": Bug(Outcomes, "on_run", "self._miss(", "(", "every accepted call ends"),

@@ -20,7 +20,7 @@ from ray_sched.client.calls.open_block import BlockMaker, OpenBlock
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Register
 from ray_sched.client.calls.sender import Sender
-from ray_sched.client.calls.shutdown import Leaving
+from ray_sched.client.calls.shutdown import ClientShutdown
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.peers import in_program
@@ -55,7 +55,8 @@ class CallMaker:
 
     def __init__(
         self, program: str, peer: Peer, connection: Connection, table: OpenCalls, channel: Channel,
-        headers: Headers, sender: Sender, futures: Futures, finder: Finder, leaving: Leaving, needs: JobNeeds,
+        headers: Headers, sender: Sender, futures: Futures, finder: Finder, leaving: ClientShutdown,
+        needs: JobNeeds,
         files: ArgumentFiles, keyed: KeyedCalls,
     ) -> None:  # fmt: skip
         self._program = program

@@ -18,7 +18,7 @@ from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.calls.sender import Sender
-from ray_sched.client.calls.shutdown import Leaving
+from ray_sched.client.calls.shutdown import ClientShutdown
 from ray_sched.client.future import Future
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.in_program import retry
@@ -45,7 +45,7 @@ class Calls:
         program: The id of the program. Default: a new one.
         renewals: Those of the parent process, after a fork.
         keys_in_use: See `JobNeeds`.
-        before_exit: See `Leaving`.
+        before_exit: See `ClientShutdown`.
         submit: Calls a Python function. Only calls that have futures among their arguments need it.
     """
 
@@ -90,7 +90,7 @@ class Calls:
         self.finder = Finder(
             connection, table, channel, sender, receiver, futures, stored, self.large_results
         )
-        self.leaving = Leaving(connection, table, channel, self.large_arguments, before_exit)
+        self.leaving = ClientShutdown(connection, table, channel, self.large_arguments, before_exit)
         common = pb.CallHeader(
             caller=channel.caller,
             stay_bytes=peer.stay_bytes(is_near),

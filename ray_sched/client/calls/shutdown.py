@@ -22,7 +22,7 @@ PAUSE_S: Final = 0.05
 FOR_EVER_S: Final = 1e9
 
 
-class Leaving:
+class ClientShutdown:
     """Hands calls over to the scheduler. `before_exit` runs at a normal exit, and may still make calls."""
 
     def __init__(
@@ -112,9 +112,9 @@ class Leaving:
 
 
 @functools.cache
-def _of_process(pid: int) -> weakref.WeakSet[Leaving]:
+def _of_process(pid: int) -> weakref.WeakSet[ClientShutdown]:
     """Return the objects of a process. At its exit, those without calls leave after all others."""
-    found = weakref.WeakSet[Leaving]()
+    found = weakref.WeakSet[ClientShutdown]()
 
     def leave_all() -> None:
         for each in [*found]:

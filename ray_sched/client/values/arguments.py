@@ -42,7 +42,7 @@ class ArgumentDependencies:
         self.futures: dict[str, Future[Any]] = {}
         """The futures among the arguments, by their names in the message."""
         self.stand_ins: dict[str, Future[Any]] = {}
-        """The futures that the scheduler gets in place of some `futures`: see `client/calls/idempotency_keys.py`."""
+        """The futures that the scheduler gets in place of some `futures`: see `KeyedCalls`."""
         self.takes_aliases = False
         """Whether the scheduler finds inputs whose names are not their ids."""
         self.must_wait = False

@@ -180,7 +180,7 @@ class LargeArguments:
     def _in_thread(self, function: Callable[[], None]) -> None:
         try:
             self._thread.submit(function)
-        except RuntimeError:  # the program ends, and `Leaving` moves what is left
+        except RuntimeError:  # the program ends, and `ClientShutdown` moves what is left
             self._connection.call_later(0.0, partial(self._unless_moving, function))
 
     def _unless_moving(self, function: Callable[[], None]) -> None:

@@ -112,7 +112,7 @@ class NeedsRules(Held):
 
 @dataclass(slots=True)
 class RunsSteps(Held):
-    """The functions of a DAG run as calls of their own: see `steps.py`."""
+    """The functions of a DAG run as calls of their own: see `core/dispatch/dag_runs.py`."""
 
     reason: ClassVar[str] = "steps"
     serial: int

@@ -373,7 +373,7 @@ class CallTable:
                 self._repeat_other(record)
             self.records.clear()
             self.log.clear()  # the earlier process has counted them
-        self.with_files.clear()  # `Restoring` goes through the calls that are left
+        self.with_files.clear()  # `Recovery` goes through the calls that are left
 
     def _repeat_transition(self, record: Record) -> None:
         event, ids, at, detail, values = record

@@ -29,7 +29,7 @@ from ray_sched.core.cloudburst.original_messages import DagMessages
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.references import may_refer, references_of
-from ray_sched.core.policies import Policy, Request, Rng
+from ray_sched.core.policies import CallPolicy, Request, Rng
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.errors import NoResourcesError, NoSuchDagError
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -43,7 +43,7 @@ _address_of: Final = attrgetter("address")
 _sizes_of: Final = attrgetter("sizes")
 
 
-class HandingOver:
+class Handover:
     def __init__(
         self,
         table: CallTable,
@@ -53,7 +53,7 @@ class HandingOver:
         handed_over: HandedOverCalls,
         inputs: Inputs,
         effects: Effects,
-        policy: Policy,
+        policy: CallPolicy,
         rng: Rng,
     ) -> None:
         self._table = table

@@ -26,7 +26,7 @@ from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.function_settings import OUR_FUNCTION, Traits, traits_of
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.policies import Policy, Request, Rng, any_reachable
+from ray_sched.core.policies import CallPolicy, Request, Rng, any_reachable
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -180,7 +180,7 @@ class OriginalExecutors:
 
 
 def pick_holders(
-    table: ExecutorTable, policy: Policy, rng: Rng, plan: Plan, requests: Mapping[str, Request]
+    table: ExecutorTable, policy: CallPolicy, rng: Rng, plan: Plan, requests: Mapping[str, Request]
 ) -> list[Executor]:
     """Return an executor for each function, up to the first one for which there is none."""
     picked, prefers_code = [], getattr(policy, "prefers_code", False)

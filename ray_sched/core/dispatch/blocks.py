@@ -19,7 +19,7 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.wire import blocks
 
 
-class Splitting:
+class BlockSplitter:
     def __init__(self, table: CallTable, waiting: WaitingCalls, sessions: Sessions) -> None:
         self._table = table
         self._waiting = waiting

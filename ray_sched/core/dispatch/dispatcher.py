@@ -26,11 +26,11 @@ from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.function_settings import Traits
 from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
-from ray_sched.core.cloudburst.handover import HandingOver, given_to_functions
+from ray_sched.core.cloudburst.handover import Handover, given_to_functions
 from ray_sched.core.cloudburst.original_executors import (
     OriginalExecutors,
 )
-from ray_sched.core.dispatch.blocks import Splitting
+from ray_sched.core.dispatch.blocks import BlockSplitter
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.dispatch.pacing import Pacing
 from ray_sched.core.dispatch.routes import Route, Routes
@@ -46,7 +46,7 @@ from ray_sched.core.placement.near_data import NearData
 from ray_sched.core.placement.references import may_refer, references_of
 from ray_sched.core.placement.reserve import Reserves
 from ray_sched.core.placement.scaling import ToAdd
-from ray_sched.core.policies import Policy, Request, Rng
+from ray_sched.core.policies import CallPolicy, Request, Rng
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
@@ -87,11 +87,11 @@ class Dispatcher:
         dag_runs: DagRuns,
         notices: Notices,
         effects: Effects,
-        policy: Policy,
+        policy: CallPolicy,
         rng: Rng,
     ) -> None:
         self.waiting = WaitingCalls()
-        self.splitting = Splitting(table, self.waiting, sessions)
+        self.splitter = BlockSplitter(table, self.waiting, sessions)
         self.plans: dict[str, Plan] = {}
         self.codes: dict[str, int] = {}
         """When each function was registered, in Unix microseconds. Calls from then on run that code."""
@@ -122,7 +122,7 @@ class Dispatcher:
         self._originals = OriginalExecutors(
             executors, self.traits, self._may_come, self.functions.has_settings
         )
-        self._handing_over = HandingOver(
+        self._handover = Handover(
             table, executors, self._originals, sessions, handed_over, inputs, effects, policy, rng
         )
         self._known_kinds = tuple(config.kinds)
@@ -215,7 +215,7 @@ class Dispatcher:
         if call.inputs and not header.depth and type(queue) is not FunctionQueue:
             queue = self._near_data.queue_for(call, queue)
         if header.is_of_map and type(queue) is FunctionQueue:
-            calls = [item for each in calls for item in self.splitting.into_items(each, now)]
+            calls = [item for each in calls for item in self.splitter.into_items(each, now)]
         self.waiting.add(queue, calls, first)
 
     def _has_room_at_once(self, header: Header, queue: CallQueue) -> object:
@@ -244,7 +244,7 @@ class Dispatcher:
             _check_functions(plan, call.arguments)
         originals = self._originals
         is_for_originals = not route.has_settings and originals.get_dag(call, plan, again, now)
-        if is_for_originals and self._handing_over.send_dag(plan, call, now):
+        if is_for_originals and self._handover.send_dag(plan, call, now):
             self.handed_over += 1
             return False
         restarting = originals.in_restart(plan) if is_for_originals or not self._executors.ours else ""
@@ -302,7 +302,7 @@ class Dispatcher:
             self._reserves.pop(kind, None)
         for reserve in self._reserves.values():
             reserve.age(now)
-        self._handing_over.forget_ways()
+        self._handover.forget_ways()
         queues = self.waiting.queues
         self._no_executor_since = {q: since for q, since in self._no_executor_since.items() if q in queues}
         for queue in queues:
@@ -455,7 +455,7 @@ class Dispatcher:
         if executor is None:
             return False
         if not executor.reports:
-            self.splitting.shorten(call, 1, now)
+            self.splitter.shorten(call, 1, now)
             self._hand_over_call(queue, call, executor, now)
             return True
         if is_producer:  # a producer fills the executor, or a slow round trip would let many pass unchecked
@@ -488,7 +488,7 @@ class Dispatcher:
         if not call.header.is_of_map:
             return self._choice.share_of(executor, run_us, self.waiting.count)
         most = self._choice.items_for(executor, call.header, run_us, self.waiting.count)
-        self.splitting.shorten(call, most, now)
+        self.splitter.shorten(call, most, now)
         return most
 
     def _executor_of_lock(self, call: Call, kind: str) -> Executor | None:
@@ -503,7 +503,7 @@ class Dispatcher:
             return False
         if not taken.executor.takes_runs:
             try:
-                self._handing_over.send_call(taken.calls[0], taken.executor, now)
+                self._handover.send_call(taken.calls[0], taken.executor, now)
                 self.handed_over += 1
             except RaySchedError as error:
                 self._notices.append(Unsendable(taken.calls[0], error))
@@ -561,7 +561,7 @@ class Dispatcher:
             self.place(self.waiting.take(queue, call, 1), now)
             return
         self.waiting.take(queue, call, 1)
-        self._handing_over.send_call(call, executor, now)
+        self._handover.send_call(call, executor, now)
         self.handed_over += 1
 
 

@@ -20,8 +20,7 @@ from ray_sched.core.calls.programs import ID_LENGTH, detached, is_program
 from ray_sched.core.jobs.cron import Cron
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.rows import ScheduleRow
-from ray_sched.core.lifecycle.options import check_options, limits_in
-from ray_sched.core.lifecycle.release_options import with_release
+from ray_sched.core.lifecycle.options import check_options, limits_in, with_release
 from ray_sched.core.values.arguments import given_in
 from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.wire import calls_pb2 as pb

@@ -97,7 +97,7 @@ class QueueLimits:
         return calls, queued.bytes + inputs.bytes + rules.bytes
 
 
-class Accepting:
+class Acceptance:
     def __init__(
         self,
         config: Config,

@@ -6,10 +6,9 @@ from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.states import CANCEL, DONE, HOLD, SENT, HandedOver, Paused, Queued, Sent
-from ray_sched.core.calls.steps import DagRun
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.dispatch.blocks import Splitting
-from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.dispatch.blocks import BlockSplitter
+from ray_sched.core.dispatch.dag_runs import DagRun, DagRuns
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.mode import STOPS
 from ray_sched.core.lifecycle.pauses import Pauses
@@ -29,7 +28,7 @@ class Cancellations:
         pauses: Pauses,
         dag_runs: DagRuns,
         attempts: Attempts,
-        splitting: Splitting,
+        splitter: BlockSplitter,
     ) -> None:
         self._table = table
         self._waiting = waiting
@@ -38,7 +37,7 @@ class Cancellations:
         self._pauses = pauses
         self._dag_runs = dag_runs
         self._attempts = attempts
-        self._splitting = splitting
+        self._splitter = splitter
 
     def cancel(self, call: Call, scope: Cancellation.Scope, now: float) -> bool:
         """Cancel a call as far as `scope` allows. Return whether it was still waiting."""
@@ -47,7 +46,7 @@ class Cancellations:
         if phase == DONE or (has_begun and scope == Cancellation.WAITING):
             return False
         if isinstance(call.state, (Sent, HandedOver)):
-            for item in self._splitting.into_items(call, now):
+            for item in self._splitter.into_items(call, now):
                 self._stop_run(item, scope, now)
             return False
         run = self._dag_runs.of_call(call)

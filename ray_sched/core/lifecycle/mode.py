@@ -14,7 +14,7 @@ STORE_PAUSE_S: Final = 5.0
 
 @dataclass
 class GroupMode:
-    """The state of the group as a whole. Only `Stopping` and `Storing` change it."""
+    """The state of the group as a whole. Only `Shutdown` and `StoreFailures` change it."""
 
     is_durable: bool
     """True if jobs outlive the group."""

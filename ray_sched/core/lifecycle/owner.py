@@ -23,23 +23,23 @@ from ray_sched.core.dispatch.blocks import may_be_one_record
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.dispatch.dispatcher import Dispatcher
 from ray_sched.core.dispatch.pacing import Pacing
-from ray_sched.core.lifecycle.acceptance import Accepting, Refusals
+from ray_sched.core.lifecycle.acceptance import Acceptance, Refusals
 from ray_sched.core.lifecycle.admission import Admission
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
 from ray_sched.core.lifecycle.mode import GroupMode
+from ray_sched.core.lifecycle.options import with_release
 from ray_sched.core.lifecycle.pauses import Pauses
-from ray_sched.core.lifecycle.recovery import Restoring
-from ray_sched.core.lifecycle.release_options import with_release
+from ray_sched.core.lifecycle.recovery import Recovery
 from ray_sched.core.lifecycle.reports import RunReports
-from ray_sched.core.lifecycle.shutdown import Stopping
+from ray_sched.core.lifecycle.shutdown import Shutdown
 from ray_sched.core.lifecycle.step_ends import StepEnds
-from ray_sched.core.lifecycle.store_failures import Storing
+from ray_sched.core.lifecycle.store_failures import StoreFailures
 from ray_sched.core.placement.depths import Depths
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.limits import Rules, Start
-from ray_sched.core.policies import Policy, Rng
+from ray_sched.core.policies import CallPolicy, Rng
 from ray_sched.core.slices import Work, finish
 from ray_sched.core.stats.books import Books
 from ray_sched.core.values.arguments import GivenValues
@@ -66,7 +66,7 @@ class CallOwner:
         self,
         config: Config,
         executors: ExecutorTable,
-        policy: Policy,
+        policy: CallPolicy,
         rng: Rng,
         nonce: int,
         unix_offset_s: float,
@@ -102,29 +102,29 @@ class CallOwner:
         plans, waiting = dispatcher.plans, dispatcher.waiting
         self.books = books = Books(table.log, plans)
         self._executors = executors
-        self._splitting = splitting = dispatcher.splitting
+        self._splitter = splitter = dispatcher.splitter
         self.attempts = attempts = Attempts(
             mode, table, results, given, inputs, pauses, dag_runs, plans, books, notices, rng
         )
         self._cancellations = cancellations = Cancellations(
-            table, waiting, sessions, results.keys, pauses, dag_runs, attempts, splitting
+            table, waiting, sessions, results.keys, pauses, dag_runs, attempts, splitter
         )
         self._admission = admission = Admission(
             config, mode, table, pauses, inputs, pacing, rules, depths, dag_runs, dispatcher, attempts,
             cancellations,
         )  # fmt: skip
         self._step_ends = StepEnds(blobs, dag_runs, attempts, cancellations, results)
-        self._accepting = Accepting(
+        self._acceptance = Acceptance(
             config, mode, table, sessions, results, handed_over, pauses, inputs, rules, dag_runs, dispatcher,
             attempts, admission, given, depths,
         )  # fmt: skip
         self._reports = RunReports(
             table, executors, sessions, results.callers, blobs, inputs, rules, books, dag_runs, attempts,
-            splitting, dispatcher.leave_to_originals,
+            splitter, dispatcher.leave_to_originals,
         )  # fmt: skip
-        self._storing = Storing(mode, blobs, results, inputs, waiting, pauses, attempts)
-        self._stopping = Stopping(mode, table, waiting, sessions, blobs, dag_runs, cancellations)
-        self._restoring = Restoring(
+        self._store_failures = StoreFailures(mode, blobs, results, inputs, waiting, pauses, attempts)
+        self._shutdown = Shutdown(mode, table, waiting, sessions, blobs, dag_runs, cancellations)
+        self._recovery = Recovery(
             table, sessions, handed_over, results, blobs, given, inputs, pauses, dag_runs, admission
         )
         self.pending: Final = *admission.pending, blobs.written, notices, waiting.near, executors.ahead
@@ -133,7 +133,7 @@ class CallOwner:
     def _pass_on(self, now: float) -> None:
         """Give each notice to its part. Every method that may cause one ends with this."""
         if self.blobs.written:
-            self._storing.end_writes(now)
+            self._store_failures.end_writes(now)
         while self._notices:
             match self._notices.popleft():
                 case StepEnded(step):
@@ -162,7 +162,7 @@ class CallOwner:
 
     def alone(self, call: Call, name: str, now: float) -> Call:
         """Return the call that `find` gave for `name`. An item of an open block becomes a call of its own."""
-        return call if call.count == 1 or call.has_ended else self._splitting.take_item(call, name, now)
+        return call if call.count == 1 or call.has_ended else self._splitter.take_item(call, name, now)
 
     def new_id(self) -> str:
         """Return a random UUID (version 4).
@@ -210,7 +210,7 @@ class CallOwner:
             return [(root, BadMessageError(f"a block needs 2 to {blocks.MAX_ITEMS} items, and no blocks"))]
         if root in self.table.blocks:
             return []
-        if (full := self._accepting.why_no_room(header, items, now)) is not None:
+        if (full := self._acceptance.why_no_room(header, items, now)) is not None:
             return [(root, full)]
         first = blocks.item_id(root, 0)
         if may_be_one_record(header):
@@ -224,7 +224,7 @@ class CallOwner:
         inputs: Sequence[Sequence[str]],
     ) -> Refusals:  # fmt: skip
         while True:
-            refusals = self._accepting.submit(header, ids, arguments, now, turn, inputs)
+            refusals = self._acceptance.submit(header, ids, arguments, now, turn, inputs)
             self._pass_on(now)
             if inputs:  # later calls of this message may need them, and decide where they should run
                 return refusals
@@ -241,7 +241,7 @@ class CallOwner:
 
         If the call does not need the arguments, they are parsed with this `header`, and freed.
         """
-        self._accepting.replace_arguments(header, id, arguments, now)
+        self._acceptance.replace_arguments(header, id, arguments, now)
         self._pass_on(now)
 
     def stop_awaiting_arguments(self, call: Call, now: float) -> None:
@@ -295,7 +295,7 @@ class CallOwner:
 
         Raises BadMessageError.
         """
-        self._accepting.continue_dag(continuation, self.new_id, now)
+        self._acceptance.continue_dag(continuation, self.new_id, now)
         self._pass_on(now)
 
     # --- from the ledger of jobs ---
@@ -360,7 +360,7 @@ class CallOwner:
         self.pauses.drop_outdated()
         self.results.expire(now)
         self.pacing.tick(now)
-        self._storing.tick(now)
+        self._store_failures.tick(now)
         self._pass_on(now)
 
     # --- the start and the end ---
@@ -370,26 +370,26 @@ class CallOwner:
 
         No event of calls may happen before the end of this work.
         """
-        return self._passing_on(self._restoring.restore(now), now)
+        return self._passing_on(self._recovery.restore(now), now)
 
     def restore_rules(self, starts: Iterable[Start], now: float) -> None:
         """Restore the locks and limits.
 
         This is the last step of a restart, when the table has all open calls.
         """
-        calls, due_at = self.table.calls.values(), self._accepting.due_at
+        calls, due_at = self.table.calls.values(), self._acceptance.due_at
         self.rules.restore(calls, starts, lambda call: due_at(call.header, call.came_at), now)
 
     def begin_drain(self, now: float) -> Work[None]:
         """Start no further calls, except for those that running ones need."""
-        return self._passing_on(self._stopping.begin_drain(now), now)
+        return self._passing_on(self._shutdown.begin_drain(now), now)
 
     def drain(self, now: float) -> int:
         """Begin to drain, if that has not begun. Return how many calls still run."""
         finish(self.begin_drain(now))
-        return self._stopping.running()
+        return self._shutdown.running()
 
     def stop(self, now: float) -> None:
-        """Drain, and then end the remaining calls. See `Stopping.end_calls`."""
+        """Drain, and then end the remaining calls. See `Shutdown.end_calls`."""
         self.drain(now)
-        finish(self._passing_on(self._stopping.end_calls(now), now))
+        finish(self._passing_on(self._shutdown.end_calls(now), now))

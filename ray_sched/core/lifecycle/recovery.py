@@ -19,10 +19,9 @@ from ray_sched.core.calls.states import (
     RunsSteps,
     Sent,
 )
-from ray_sched.core.calls.steps import has_blob_for_next, position_of
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
-from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.dispatch.dag_runs import DagRuns, has_blob_for_next, position_of
 from ray_sched.core.lifecycle.admission import Admission
 from ray_sched.core.lifecycle.pauses import Pauses
 from ray_sched.core.slices import Work, in_slices
@@ -34,7 +33,7 @@ from ray_sched.wire import answer_forms
 from ray_sched.wire.calls_pb2 import Outcome
 
 
-class Restoring:
+class Recovery:
     def __init__(
         self,
         table: CallTable,

@@ -9,7 +9,7 @@ from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result
 from ray_sched.core.calls.sessions import ENDED, ExecutorSession, Sessions
 from ray_sched.core.calls.states import STREAM, Ended
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.dispatch.blocks import Splitting
+from ray_sched.core.dispatch.blocks import BlockSplitter
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.placement.executor import Address, Executor
@@ -41,7 +41,7 @@ class RunReports:
         books: Books,
         dag_runs: DagRuns,
         attempts: Attempts,
-        splitting: Splitting,
+        splitter: BlockSplitter,
         leave_to_originals: Callable[[Call], bool],
     ) -> None:
         self._leave_to_originals = leave_to_originals
@@ -55,7 +55,7 @@ class RunReports:
         self._books = books
         self._dag_runs = dag_runs
         self._attempts = attempts
-        self._splitting = splitting
+        self._splitter = splitter
 
     # --- executors ---
 
@@ -120,7 +120,7 @@ class RunReports:
 
     def _on_lost(self, calls: list[Call], reason: str, now: float) -> None:
         error = failure(reason, cause=cb.RemoteError.EXECUTOR_DIED)
-        for call in [item for each in calls for item in self._splitting.into_items(each, now)]:
+        for call in [item for each in calls for item in self._splitter.into_items(each, now)]:
             self._books.on_failed(call.header.name)
             self._attempts.fail(call, pb.Outcome.MAY_RETRY, reason, error, now)
 
@@ -128,13 +128,13 @@ class RunReports:
 
     def _take_progress(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         for progress in report.progress:
-            if (call := self._splitting.of_run(session, progress.run, now)) is not None:
+            if (call := self._splitter.of_run(session, progress.run, now)) is not None:
                 self._on_progress(call, progress.progress, now)
 
     def _on_outcomes(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         returned = []
         for outcome in report.outcomes:
-            if (call := self._splitting.of_run(session, outcome.run, now)) is None:
+            if (call := self._splitter.of_run(session, outcome.run, now)) is None:
                 continue
             del session.calls[outcome.run]
             if outcome.kind == pb.Outcome.RETURNED:
@@ -150,7 +150,7 @@ class RunReports:
         """End the runs that have succeeded with nothing but an answer. Most runs do."""
         answers: Iterable[tuple[int, bytes]] = zip(report.runs, report.values, strict=False)
         if self._table.blocks:
-            answers = self._splitting.answers_by_block(session, report.runs[:], report.values[:], now)
+            answers = self._splitter.answers_by_block(session, report.runs[:], report.values[:], now)
         calls: list[Call] = []
         results: list[Result] = []
         for run, answer in answers:
@@ -168,8 +168,8 @@ class RunReports:
         """Remove from a session the calls whose runs never started, and return them."""
         missed = []
         for first, last in zip(report.missed[::2], report.missed[1::2], strict=False):
-            self._splitting.cut_before(session, first, now)
-            self._splitting.cut_before(session, last + 1, now)
+            self._splitter.cut_before(session, first, now)
+            self._splitter.cut_before(session, last + 1, now)
             missed += [session.calls.pop(run) for run in sorted(session.calls) if first <= run <= last]
         return missed
 

@@ -22,7 +22,7 @@ from ray_sched.wire.calls_pb2 import Outcome
 STOPPED: Final = "the group was stopped before this call was done"
 
 
-class Stopping:
+class Shutdown:
     def __init__(
         self,
         mode: GroupMode,

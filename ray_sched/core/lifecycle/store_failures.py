@@ -21,7 +21,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.calls_pb2 import Outcome
 
 
-class Storing:
+class StoreFailures:
     def __init__(
         self,
         mode: GroupMode,

@@ -17,7 +17,7 @@ from ray_sched.core.calls.call import Header
 from ray_sched.core.placement.availability import RESERVED_ROOM_US
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorPool, ExecutorTable
-from ray_sched.core.policies import Policy, Request, Rng, any_reachable
+from ray_sched.core.policies import CallPolicy, Request, Rng, any_reachable
 from ray_sched.wire.blocks import MAX_ITEMS
 from ray_sched.wire.codec import BATCH_CALLS
 
@@ -31,7 +31,7 @@ BLOCK_US: Final = 20_000
 
 
 class Choice:
-    def __init__(self, table: ExecutorTable, policy: Policy, rng: Rng) -> None:
+    def __init__(self, table: ExecutorTable, policy: CallPolicy, rng: Rng) -> None:
         self._table = table
         self._policy = policy
         self._prefers_code = getattr(policy, "prefers_code", False)

@@ -1,6 +1,6 @@
 """Policies, which pick an executor for a call.
 
-To add a policy, install a class like `Policy` under the entry point group `ray_sched.policies`. Its
+To add a policy, install a class like `CallPolicy` under the entry point group `ray_sched.policies`. Its
 constructor gets the `PolicyConfig`.
 """
 
@@ -35,7 +35,7 @@ class Request(NamedTuple):
     """The keys that its arguments refer to. May be empty if all executors are on one machine."""
 
 
-class Policy(Protocol):
+class CallPolicy(Protocol):
     """Picks executors for one scheduler, and may have state.
 
     With an attribute `prefers_code` that is true, idle executors that ran the function before are used
@@ -48,6 +48,10 @@ class Policy(Protocol):
         """Return one of the candidates, or None if none of them may be used now. Must not change the
         table."""
         ...
+
+
+Policy = CallPolicy
+"""The former name, which policies of other packages import."""
 
 
 def usable(candidates: ExecutorPool, config: PolicyConfig) -> int:
@@ -73,11 +77,11 @@ def policy_names() -> list[str]:
     return sorted({point.name for point in entry_points(group=ENTRY_POINTS)})
 
 
-def load_policy(config: PolicyConfig) -> Policy:
+def load_policy(config: PolicyConfig) -> CallPolicy:
     """Return the policy `config.name`. Raises ConfigError if it is not installed."""
     for point in entry_points(group=ENTRY_POINTS):
         if point.name == config.name:
-            policy: Policy = point.load()(config)
+            policy: CallPolicy = point.load()(config)
             return policy
     raise ConfigError(
         f"policy.name: {config.name!r} is not installed; there are: {', '.join(policy_names())}"

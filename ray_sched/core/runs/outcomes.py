@@ -35,7 +35,7 @@ SESSION, RECEIVED, STARTED, REPORTED, RESULT = range(5)
 Record = tuple[Any, ...]
 
 
-class Scheduler:
+class IngressSession:
     """The session with one scheduler. An original scheduler never sends a run."""
 
     def __init__(self, address: str, session: int, last_report: int, now: float) -> None:
@@ -81,7 +81,7 @@ class Outcomes:
         first_report: int,
         now: float,
     ) -> None:
-        self.schedulers = [Scheduler(address, new_session(), first_report, now) for address in addresses]
+        self.schedulers = [IngressSession(address, new_session(), first_report, now) for address in addresses]
         self.has_news = False
         """True if a status should be sent before the executor waits, or starts a function that may be long.
         """
@@ -93,7 +93,7 @@ class Outcomes:
 
     def recover(self, records: Iterable[Record], died: pb.Outcome) -> int:
         """Continue the sessions of the previous process. Return how many runs get the outcome `died`."""
-        schedulers: dict[int, Scheduler] = {}
+        schedulers: dict[int, IngressSession] = {}
         outcomes: dict[tuple[int, int], pb.Outcome | None] = {}
         for kind, session, number, *rest in records:
             if kind == SESSION:
@@ -196,7 +196,7 @@ class Outcomes:
         scheduler.blocks.add(block)
         return [block] * len(numbers)
 
-    def _on_receipt(self, scheduler: Scheduler, run: pb.Run) -> None:
+    def _on_receipt(self, scheduler: IngressSession, run: pb.Run) -> None:
         scheduler.reports.confirm(run.receipt.received)
         scheduler.has_to_repeat |= scheduler.reports.has_to_repeat(run.receipt)
         self.has_news |= scheduler.has_to_repeat
@@ -221,7 +221,7 @@ class Outcomes:
         if request is not None and request.on_credit is not None:
             request.on_credit(credit.read)
 
-    def _scheduler(self, session: int) -> Scheduler | None:
+    def _scheduler(self, session: int) -> IngressSession | None:
         for scheduler in self.schedulers:
             if scheduler.session == session:
                 return scheduler
@@ -320,13 +320,13 @@ class Outcomes:
             if scheduler.received:
                 self._miss(scheduler, 0, LAST_NUMBER)
 
-    def _add(self, scheduler: Scheduler, part: pb.Report) -> None:
+    def _add(self, scheduler: IngressSession, part: pb.Report) -> None:
         scheduler.next.MergeFrom(part)
         self.has_news = scheduler.has_news = True
         if part.ByteSize() <= MAX_SAVED_BYTES:
             self._save((REPORTED, scheduler.session, 0, part.SerializeToString()))
 
-    def _miss(self, scheduler: Scheduler, first: int, last: int) -> None:
+    def _miss(self, scheduler: IngressSession, first: int, last: int) -> None:
         scheduler.next.missed.extend((first, last))
         self.has_news = scheduler.has_news = True
 

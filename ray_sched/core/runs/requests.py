@@ -120,7 +120,7 @@ class RunRequest:
         self.function = header.functions[0]
         self._arguments = arguments
         self.owner = owner
-        """The `Scheduler` of `outcomes.py` that has sent the request; None for the original protocol."""
+        """The `IngressSession` of `outcomes.py` that has sent the request; None for the original protocol."""
         self.number = number
         self.names: tuple[str, ...] = id, self.function, header.dag, header.to.key
         """The names under which `ray-sched why` finds the request."""

@@ -1,6 +1,6 @@
 """Runs functions: reads their arguments, calls them, and gives their results to `endings.py`.
 
-No exception of user code leaves `Runner.run`, not even SystemExit. Pickles run user code, too.
+No exception of user code leaves `FunctionRunner.run`, not even SystemExit. Pickles run user code, too.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ STARTED: Final = object()
 """Stands for the result of a call that goes on in the event loop."""
 
 
-class Runner:
+class FunctionRunner:
     """Runs requests. Only the thread that holds the executor's lock may use it.
 
     Args:

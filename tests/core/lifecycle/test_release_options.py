@@ -6,7 +6,7 @@ import pytest
 
 from ray_sched.client.options import DEFAULTS, Options, by_name
 from ray_sched.core.calls.call import header_of
-from ray_sched.core.lifecycle.release_options import with_release
+from ray_sched.core.lifecycle.options import with_release
 
 OLD: Any = {"retries": 5, "retry_on": OSError, "priority": 2}
 NEW: Any = {"retries": 1, "retry_on": KeyError, "time_limit_s": 9}
