@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import gc
 import logging
 import sys
 import time
@@ -470,16 +471,26 @@ def simulate(
     return simulation
 
 
-def main(first: int, count: int) -> None:
+def main(first: int, count: int) -> int:
+    """Run the seeds, print each complaint, and return the exit status."""
     seen: Counter[str] = Counter()
-    for seed in range(first, first + count):
-        seen += simulate(seed).world.seen
-        if (seed + 1 - first) % 500 == 0:
-            print(f"seeds {first} to {seed} pass", flush=True)
-    print(f"{count} seeds pass in {time.process_time():.0f} s of CPU")
+    complaints = 0
+    gc.freeze()
+    gc.disable()  # a run is one large cycle, so one collection after it is enough
+    for done, seed in enumerate(range(first, first + count), 1):
+        try:
+            seen.update(simulate(seed).world.seen)
+        except AssertionError as error:
+            complaints += 1
+            print(f"seed {seed} {error}", flush=True)
+        gc.collect()
+        if done % 250 == 0 or done == count:
+            cost_ms = 1000 * time.process_time() / done
+            print(f"seeds {first} to {seed}: {complaints} complaints, {cost_ms:.0f} ms of CPU each", flush=True)
     for what, number in seen.most_common():
         print(f"{number:9} {what}")
+    return min(complaints, 1)
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:]))
+    sys.exit(main(*map(int, sys.argv[1:])))
