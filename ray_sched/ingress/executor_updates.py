@@ -336,6 +336,8 @@ class ExecutorUpdates:
     def died(self, address: Address, will_restart: bool, pid: int, now: float) -> None:
         """Handle the end of an executor's process. `will_restart` says if Ray restarts it. `pid` may be 0."""
         executor, session = self._table.executors.get(address), self._owner.sessions.by_address.get(address)
+        if not will_restart:
+            self._owner.blobs.on_no_restart(address)
         # Only the successor knows why the process has ended, and which of several runs had started. On a busy
         # machine the successor may be slow. If another machine has failed, no successor comes.
         if will_restart and address[0] == self._config.host:
@@ -355,6 +357,12 @@ class ExecutorUpdates:
             (self._table.died if will_restart else self._table.remove)(address)
             self._out.give_up(address)
             self._on_ended(address, now)
+
+    def on_probed(self, address: Address, now: float, *, has_greeted: bool) -> None:
+        """Handle the answer to a probe: the executor's greeting, or else its machine's refusal."""
+        self._owner.blobs.on_machine_alive(address[0], now)
+        if has_greeted:
+            self._owner.sessions.on_alive(address, now)
 
     def retire(self, address: Address, now: float) -> bool:
         """Send an executor no further calls before it leaves.

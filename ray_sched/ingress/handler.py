@@ -88,7 +88,7 @@ class Outside(JobOutside, Protocol):
         """Remove a store key."""
 
     def probe(self, address: Address) -> None:
-        """Connect to a silent executor. If it greets, call `Sessions.on_alive`."""
+        """Connect to a silent executor. If it greets or its machine refuses, call `executors.on_probed`."""
 
     def check_programs(self, missing: Sequence[Program]) -> None:
         """Call `programs.refused` for each of these programs whose address refuses connections."""

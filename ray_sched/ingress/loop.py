@@ -500,8 +500,9 @@ class IngressLoop:
     def probe(self, address: Address) -> None:
         def probe() -> None:
             layout = self._config.ports
-            if greets(address[0], layout.port(layout.call, address[1])):
-                self.mailbox.put(partial(self.calls.owner.sessions.on_alive, address))
+            ip, port = address[0], layout.port(layout.call, address[1])
+            if (has_greeted := greets(ip, port)) or refuses(f"tcp://{ip}:{port}"):
+                self.mailbox.put(partial(self.executors.on_probed, address, has_greeted=has_greeted))
 
         threading.Thread(target=probe, name="probe", daemon=True).start()
 

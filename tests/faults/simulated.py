@@ -486,7 +486,9 @@ def main(first: int, count: int) -> int:
         gc.collect()
         if done % 250 == 0 or done == count:
             cost_ms = 1000 * time.process_time() / done
-            print(f"seeds {first} to {seed}: {complaints} complaints, {cost_ms:.0f} ms of CPU each", flush=True)
+            print(
+                f"seeds {first} to {seed}: {complaints} complaints, {cost_ms:.0f} ms of CPU each", flush=True
+            )
     for what, number in seen.most_common():
         print(f"{number:9} {what}")
     return min(complaints, 1)

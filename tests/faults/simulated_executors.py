@@ -146,7 +146,7 @@ class Executor(_AnyExecutor):
                 self._file = []
                 world.seen["an executor dies without its file"] += 1
             world.after(world.rng.random(), world.ingress.on_verdict, self, self.pid)
-            world.after(world.rng.choice([0.3, 0.3, 1.0, 6.0]), self.start)
+            world.after(world.rng.choice([0.3, 0.3, 0.3, 0.3, 1.0, 1.0, 6.0, 12.0]), self.start)
 
     def kill(self) -> None:
         super().kill()

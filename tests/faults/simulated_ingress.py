@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from ray_sched.config import Config
@@ -12,7 +13,7 @@ from ray_sched.core.calls.effects import Sends, Write
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.placement.executor import Address
-from ray_sched.core.values.blobs import AWAY_S
+from ray_sched.core.values.machines import AWAY_S
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.request_ports import Peer
 from ray_sched.ingress.startup import EXECUTORS
@@ -133,7 +134,9 @@ class Ingress(Process, ingress.Ingress):
             heard_at = max(
                 self._restored_at, *[self._heard_at.get(e.address, 0.0) for e in machine.executors]
             )
-            machine.was_away |= now - heard_at >= min(timeout_s, AWAY_S) and not machine.has_left
+            is_silent = now - heard_at >= min(timeout_s, AWAY_S) and not machine.has_left
+            # A machine keeps its results while its executors restart.
+            machine.was_away |= is_silent and any(e.has_vanished or e.cut_until for e in machine.executors)
         self.handler.read_clock(now)
         self.handler.tick(now)
 
@@ -204,10 +207,15 @@ class Ingress(Process, ingress.Ingress):
 
     def probe(self, address: Address) -> None:
         executor, now = self.world.executors[address], self.world.now
-        if executor.is_up and (executor.cut_until <= now or executor.cut_until == executor.frozen_until):
-            self.world.seen["a silent executor greets"] += 1
+        is_cut_off = now < executor.cut_until != executor.frozen_until
+        if is_cut_off or executor.has_vanished:
+            return
+        self.world.seen["a silent executor greets" if executor.is_up else "a machine refuses a probe"] += 1
+        if executor.is_up:
             self._heard_at[address] = now
-            self.after(DELAY_S, self.handler.owner.sessions.on_alive, address, now)
+        self.after(
+            DELAY_S, partial(self.handler.executors.on_probed, address, now, has_greeted=executor.is_up)
+        )
 
     def check_programs(self, missing: Sequence[Program]) -> None:
         for program in missing:

@@ -34,7 +34,8 @@ from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.states import NeedsInputs, NeedsRules, Queued, Sent
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.values.blobs import Blob, Blobs
+from ray_sched.core.values.blob_states import Blob
+from ray_sched.core.values.blobs import Blobs
 from ray_sched.core.values.inputs import Inputs
 
 RESULTS_PER_EXECUTOR: Final = 1

@@ -92,7 +92,7 @@ class KeptInputs:
 
     def _copy(self, job: Call, source: Call, now: float) -> None:
         """Hold an input if it is large, and begin its copy if that is due."""
-        if (blob := self._owner.blobs.of.get(source)) is None or blob.is_stored:
+        if (blob := self._owner.blobs.of.get(source)) is None or blob.is_cached:
             return
         if source not in self._large.setdefault(job, {}):
             self._large[job][source] = None

@@ -2,7 +2,7 @@
 
 A large result is a *blob*: it stays in the folder of the machine that has made it, and the call's answer only
 says where it is. Machines that run calls with it get copies. The key-value store gets a copy if the last
-machine leaves, or if somebody cannot fetch it.
+machine leaves, or if somebody cannot fetch it. `blob_states.py` has the states of a blob.
 
 A blob is removed when nothing holds its call: no future of its caller, and no open call. A call with
 `retries` keeps its arguments, and its inputs stay in the table without their blobs. So a lost blob can be
@@ -32,6 +32,29 @@ from ray_sched.core.calls.sessions import ExecutorSession, Sessions
 from ray_sched.core.calls.states import STORE
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.executor_table import MAX_PAUSE_S
+from ray_sched.core.values.blob_states import (
+    CACHE,
+    CONFIRM,
+    MISS,
+    REFUSE,
+    REMOVE,
+    REPORT,
+    TRANSITIONS,
+    UPLOAD,
+    WRITE,
+    Blob,
+    BlobState,
+    Cached,
+    Order,
+    Removed,
+    Uploaded,
+    UploadFailed,
+    Uploading,
+    Writing,
+)
+from ray_sched.core.values.machines import Machine
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -47,8 +70,6 @@ MAX_ORIGINS: Final = 3
 MAX_MAKERS: Final = 10_000
 MAKERS_S: Final = 60.0
 """After this time without any blob, the Ingress forgets which functions make blobs."""
-AWAY_S: Final = 5.0
-"""A machine counts as gone after this time without executors. Its only executor may be restarting."""
 REPEAT_S: Final = 2.0
 """Time after which the order to copy a blob to the store is sent again."""
 REFUSED_S: Final = 10.0
@@ -56,10 +77,6 @@ REFUSED_S: Final = 10.0
 LINGER_S: Final = 10.0
 """Time for which the blob of a stored result stays without a holder. A call that reads it often comes soon.
 """
-CLAIM_S: Final = 60.0
-"""Time that a client has to look up its futures, from its first message to a restarted Ingress."""
-FUTURES_S: Final = 86_400.0
-"""Time for which a silent client keeps its futures. It is long, because the client's computer may sleep."""
 LOST: Final = "its result was lost with its machine"
 
 
@@ -97,6 +114,11 @@ def _has_reader(call: Call) -> bool:
     return Holder.CALL in holders or (Holder.FUTURE in holders and not is_doubtful)
 
 
+def _was_just_refused(blob: Blob, now: float) -> bool:
+    state = blob.state
+    return isinstance(state, UploadFailed) and bool(state.error) and now - state.at < REFUSED_S
+
+
 class Written(NamedTuple):
     """How the write of a copy has ended."""
 
@@ -106,64 +128,14 @@ class Written(NamedTuple):
     """True if the copy is gone, and the store does not have the result."""
 
 
-class Blob:
-    __slots__ = (
-        "asked",
-        "asked_at",
-        "call",
-        "error",
-        "is_stored",
-        "key",
-        "machines",
-        "name",
-        "size",
-        "write",
-    )
-
-    def __init__(self, call: Call, ref: cb.BlobRef) -> None:
-        self.call, self.name, self.size, self.key = call, ref.name, ref.size, ref.key
-        self.machines: dict[str, None] = {}
-        """The machines that have the blob, or that were sent a call for which they fetch it."""
-        self.write: Write | None = None
-        """The write to the store, if this blob is the copy of a kept result."""
-        self.is_stored = False
-        """True if the call's answer names a store key, and no longer this blob."""
-        self.asked: ExecutorSession | None = None
-        """The executor that got the latest order to copy the blob to the store."""
-        self.asked_at = -math.inf
-        self.error = ""
-        """The error with which the store last refused the blob."""
-
-    def take_error(self) -> str:
-        """Return `error` and clear it, so that the next request tries again."""
-        error, self.error = self.error, ""
-        return error
-
-    @property
-    def is_lost(self) -> bool:
-        return not (self.machines or self.key)
-
-
-class Machine:
-    def __init__(self, until: float) -> None:
-        self.blobs: dict[Blob, None] = {}
-        self.sessions: dict[ExecutorSession, bool] = {}
-        """The machine's executors. The value is False for an executor that is leaving."""
-        self.until = until
-        """The time at which the machine counts as gone, if it has no executors."""
-
-    @property
-    def stays(self) -> bool:
-        return any(self.sessions.values())
-
-
 class Blobs:
     def __init__(self, config: Config, table: CallTable, sessions: Sessions, effects: Effects) -> None:
         self.of: dict[Call, Blob] = {}
         self.machines: dict[str, Machine] = {}
         self.settled: Final[list[Blob]] = []
-        """The blobs whose `keep` has ended, with or without success. `Inputs` empties the list."""
+        """The blobs whose upload has ended, with or without success. `Inputs` empties the list."""
         self.copies: dict[Call, Blob] = {}
+        """The blobs in the state `Writing`."""
         self.written: Final[deque[Written]] = deque()
         """The writes of copies that have ended. The owner passes them on to `Results`."""
         self._table = table
@@ -173,7 +145,8 @@ class Blobs:
         """The time that executors have to report after a restart."""
         self._result_ttl_s = config.kvs.result_ttl_s
         self._by_name: dict[str, Blob] = {}
-        self._keeping: dict[Blob, None] = {}
+        self._orders: dict[Blob, Order] = {}
+        """The blobs in the states `Uploading` and `Writing`."""
         self._lingering: deque[tuple[float, Blob]] = deque()
         """The blobs of stored results, each with the time at which to check its holders."""
         self.to_remove: Final = defaultdict[str, list[str]](list)
@@ -182,6 +155,7 @@ class Blobs:
         self._makers: set[str] = set()
         """The functions that have made blobs lately, whatever their code was."""
         self._had_blobs_at = -math.inf
+        self._checked_at = math.inf
 
     # --- the life of a blob ---
 
@@ -217,13 +191,27 @@ class Blobs:
 
     def _remove(self, blob: Blob) -> None:
         self._by_name.pop(blob.name, None)
-        self._settle(blob)
         for ip in blob.machines:
             del self.machines[ip].blobs[blob]
             self.to_remove[ip].append(blob.name)
-        if blob.key or (blob.asked and not blob.write):  # the answer to `keep` may be lost
+        blob.machines = {}
+        if blob.may_be_in_store:
             self._effects.removals.append(BLOBS + blob.name)
-        blob.machines, blob.key = {}, ""
+        self._transition(blob, REMOVE, Removed())
+
+    def _transition(self, blob: Blob, event: str, state: BlobState) -> None:
+        """Change a blob's state, and with it the collections that find blobs by their states."""
+        assert blob.allows(event) and isinstance(state, TRANSITIONS[event].after), (blob.state, event, state)
+        before, blob.state = blob.state, state
+        self._orders.pop(blob, None)
+        if isinstance(before, Uploading):
+            self.settled.append(blob)
+        elif isinstance(before, Writing):
+            del self.copies[blob.call]
+        if isinstance(state, (Uploading, Writing)):
+            self._orders[blob] = state.order
+        if isinstance(state, Writing):
+            self.copies[blob.call] = blob
 
     def free(self, calls: list[Call]) -> list[Call]:
         """Remove the blobs of ended calls that nothing holds. Return the calls that may leave the table."""
@@ -258,25 +246,22 @@ class Blobs:
         """Let a machine carry out a write whose content names a copy. The outcome will be in `written`."""
         assert write.call is not None
         ref = answer_forms.blob_in(write.content)
-        copy = self.copies[write.call] = self._by_name[ref.name] = Blob(write.call, ref)
-        copy.write = write
+        copy = self._by_name[ref.name] = Blob(write.call, ref)
         for ip in ref.machines:
             self.copy_to(copy, ip, now)
-        self._keeping[copy] = None
+        self._transition(copy, WRITE, Writing(Order(), write, ref.key))
         self._ask(copy, now)
 
     def _end_write(self, copy: Blob, error: str, *, is_lost: bool = False) -> None:
-        assert copy.write is not None
-        del self.copies[copy.call]
+        assert isinstance(copy.state, Writing)
+        self.written.append(Written(copy.state.write, error, is_lost))
         self._remove(copy)
-        self.written.append(Written(copy.write, error, is_lost))
 
     def on_stored(self, call: Call, now: float) -> None:
         """Note that a call's answer is now a store key. Its blob stays for `LINGER_S`."""
         if (blob := self.of.get(call)) is None:
             return
-        blob.is_stored = True
-        self._settle(blob)
+        self._transition(blob, CACHE, Cached(blob.key, blob.may_be_in_store))
         self._lingering.append((now + LINGER_S, blob))
         if blob.is_lost:
             self.remove(call)
@@ -299,8 +284,8 @@ class Blobs:
 
         The blob is added to `settled` when the copying has ended.
         """
-        if blob.machines and blob not in self._keeping and not blob.is_stored:
-            self._keeping[blob] = None
+        if blob.machines and blob.allows(UPLOAD):
+            self._transition(blob, UPLOAD, Uploading(Order(), blob.error))
             self._ask(blob, now)
 
     def lasting_answer(self, call: Call) -> bytes:
@@ -318,55 +303,61 @@ class Blobs:
 
         `key` is the store key that the reader tried, if any.
         """
-        if blob.is_stored:
+        if blob.is_cached:
             self.remove(blob.call)
             return
-        if key == blob.key:
-            blob.key = ""
-        if not blob.key:
-            self.keep(blob, now)
+        if key and key == blob.key:
+            self._transition(blob, MISS, UploadFailed())
+        self.keep(blob, now)
 
-    def is_keeping(self, blob: Blob) -> bool:
-        return blob in self._keeping
+    def take_refusal(self, blob: Blob) -> str:
+        """Return why a blob's upload has failed, or "". The next request then tries again."""
+        if not blob.allows(REPORT):
+            return ""
+        error = blob.error
+        self._transition(blob, REPORT, UploadFailed())
+        return error
 
     def _ask(self, blob: Blob, now: float) -> None:
         """Order an executor to write a blob to the store.
 
         A repeated order goes to the same executor if possible, because only that one knows what it has begun.
         """
-        # every machine can read it from the store
-        ips = self.machines if blob.write and blob.key else blob.machines
+        ips = self.machines if blob.key else blob.machines  # every machine can read it from the store
         sessions = next(filter(None, (self.machines[ip].sessions for ip in ips)), None)
         if sessions is None:
             return
-        if blob.asked is None or blob.asked not in sessions:
-            blob.asked = min(sessions, key=lambda each: (each.is_departing, len(each.calls)))
-        blob.asked_at = now
-        if blob.write is None:
-            self._order(blob.asked, pb.BlobOrders(keep=[blob.name]))
+        order = self._orders[blob]
+        if order.executor is None or order.executor not in sessions:
+            order.executor = min(sessions, key=lambda each: (each.is_departing, len(each.calls)))
+        order.sent_at = now
+        if not isinstance(blob.state, Writing):
+            self._order(order.executor, pb.BlobOrders(keep=[blob.name]))
             return
-        write, ref = blob.write, cb.BlobRef(name=blob.name, size=blob.size, key=blob.key)
+        write, ref = blob.state.write, cb.BlobRef(name=blob.name, size=blob.size, key=blob.key)
         ttl_s = write.ttl_s(self._result_ttl_s)
-        order = pb.BlobWrite(blob=ref, key=write.key, lattice_type=write.lattice_type, ttl_s=ttl_s)
-        self._order(blob.asked, pb.BlobOrders(writes=[order]))
+        message = pb.BlobWrite(blob=ref, key=write.key, lattice_type=write.lattice_type, ttl_s=ttl_s)
+        self._order(order.executor, pb.BlobOrders(writes=[message]))
 
     def _on_kept(self, ip: str, kept: pb.KeptBlob, now: float) -> None:
         blob = self._by_name.get(kept.name)
         if blob is None:
             if not (kept.is_missing or kept.error or kept.name.endswith(COPY)):
                 self._effects.removals.append(BLOBS + kept.name)
-        elif blob.write is not None:
+        elif isinstance(blob.state, Writing):
             self._end_write(blob, LOST if kept.is_missing else kept.error, is_lost=kept.is_missing)
         elif kept.is_missing:
             self._lose(blob, ip)
-            if blob in self._keeping:
+            if blob.is_uploading:
                 self._ask(blob, now)
-        else:
-            blob.error, blob.asked_at = kept.error, now
-            if not kept.error and not blob.key and blob.call.has_ended:
-                blob.key = BLOBS + blob.name
-                self._record_key(blob, now)
-            self._settle(blob)
+        elif kept.error:
+            if blob.allows(REFUSE):
+                self._transition(blob, REFUSE, UploadFailed(kept.error, now))
+        elif blob.is_cached:
+            self._transition(blob, CACHE, Cached(BLOBS + blob.name, may_be_in_store=True))
+        elif blob.allows(CONFIRM):
+            self._transition(blob, CONFIRM, Uploaded(BLOBS + blob.name))
+            self._record_key(blob, now)
 
     def _record_key(self, blob: Blob, now: float) -> None:
         """Record a blob's store key in the table, with a STORE event.
@@ -375,7 +366,7 @@ class Blobs:
         record.
         """
         call = blob.call
-        if Holder.WRITE not in call.holders and not blob.is_stored:
+        if call.has_ended and Holder.WRITE not in call.holders:
             result = replace(call.result, answer=self.lasting_answer(call))
             self._table.transition([call], STORE, now, call.state, results=[result])
 
@@ -384,18 +375,13 @@ class Blobs:
             del blob.machines[ip], self.machines[ip].blobs[blob]
         if blob.machines:
             return
-        if blob.write is None:
-            self._settle(blob)
-            if blob.is_stored:
+        match blob.state:
+            case Uploading(order, error):
+                self._transition(blob, MISS, UploadFailed(error, order.sent_at))
+            case Cached():
                 self.remove(blob.call)
-        elif not blob.key:
-            self._end_write(blob, LOST, is_lost=True)
-
-    def _settle(self, blob: Blob) -> None:
-        if blob in self._keeping:
-            del self._keeping[blob]
-            if blob.write is None:
-                self.settled.append(blob)
+            case Writing(key=""):
+                self._end_write(blob, LOST, is_lost=True)
 
     # --- machines ---
 
@@ -405,15 +391,23 @@ class Blobs:
         If no executor stays on the machine, the blobs that only this machine has are copied to the store.
         """
         machine = self._machine(session.address[0], now)
-        machine.sessions[session] = stays
+        machine.on_executor(session, stays=stays)
         for blob in [] if machine.stays else self._only_on(machine):
             self.keep(blob, now)
 
     def on_executor_gone(self, session: ExecutorSession, now: float) -> None:
-        machine = self.machines.get(session.address[0])
-        if machine is not None:
-            has_reported = machine.sessions.pop(session, None) is not None
-            machine.until = now + AWAY_S if has_reported else max(machine.until, now + AWAY_S)
+        if (machine := self.machines.get(session.address[0])) is not None:
+            machine.on_executor_gone(session, now)
+
+    def on_no_restart(self, address: Address) -> None:
+        """Note that an executor has ended, and that Ray does not restart it on its machine."""
+        if (machine := self.machines.get(address[0])) is not None:
+            machine.expected.discard(address)
+
+    def on_machine_alive(self, ip: str, now: float) -> None:
+        """Note that a machine has answered a probe."""
+        if (machine := self.machines.get(ip)) is not None:
+            machine.on_alive(now)
 
     def on_listed(self, ip: str, names: Sequence[str], kept: Iterable[pb.KeptBlob], now: float) -> None:
         """Process an executor's list of the blobs on its machine."""
@@ -434,19 +428,19 @@ class Blobs:
         also stays until the store has the machine's other blobs. This method starts to copy them.
         """
         machine = self._machine(session.address[0], now)
-        if any(copy.asked is session for copy in self.copies.values()):
+        if any(self._orders[copy].executor is session for copy in self.copies.values()):
             return False
         if not any(stays for other, stays in machine.sessions.items() if other is not session):
             blobs = self._only_on(machine)
             if blobs and not {blob.call for blob in blobs}.isdisjoint(needed):
                 return False
             for blob in blobs:
-                if not blob.error or now - blob.asked_at >= REFUSED_S:
+                if not _was_just_refused(blob, now):
                     self.keep(blob, now)
             if blobs:
                 return False
         if session in machine.sessions:
-            machine.sessions[session] = False
+            machine.on_executor(session, stays=False)
         return True
 
     def would_lose(self, ip: str) -> bool:
@@ -462,12 +456,14 @@ class Blobs:
         return [
             blob
             for blob in machine.blobs
-            if not (blob.key or blob.is_stored)
+            if not (blob.key or blob.is_cached)
             and ((first := self.machines[next(iter(blob.machines))]) is machine or not first.stays)
         ]
 
     def _machine(self, ip: str, now: float) -> Machine:
-        return self.machines.get(ip) or self.machines.setdefault(ip, Machine(now + self._executor_timeout_s))
+        if ip not in self.machines:
+            self.machines[ip] = Machine(ip, self._executor_timeout_s, now)
+        return self.machines[ip]
 
     def _sessions_on(self, ip: str) -> list[ExecutorSession]:
         """Return a machine's executors, including those that have not reported since a restart."""
@@ -479,13 +475,24 @@ class Blobs:
             self._had_blobs_at = now
         elif now - self._had_blobs_at >= MAKERS_S:
             self._makers.clear()
+        self._check_machines(now)
+        for blob in [blob for blob, order in self._orders.items() if now - order.sent_at >= REPEAT_S]:
+            self._ask(blob, now)
+
+    def _check_machines(self, now: float) -> None:
+        """Probe the machines without executors, and give up those that are gone."""
+        pause_s, self._checked_at = now - self._checked_at, now
         for ip, machine in [*self.machines.items()]:
-            if not machine.sessions and now >= machine.until and not self._sessions_on(ip):
+            if machine.sessions or self._sessions_on(ip):
+                continue
+            if pause_s > MAX_PAUSE_S:  # this process was suspended or busy, and has sent no probes
+                machine.on_alive(now)
+            if now >= machine.gone_at:
                 for blob in [*machine.blobs]:
                     self._lose(blob, ip)
                 del self.machines[ip]
-        for blob in [each for each in self._keeping if now - each.asked_at >= REPEAT_S]:
-            self._ask(blob, now)
+            elif (address := machine.take_probe(now)) is not None:
+                self._effects.probes.append(address)
 
     def flush(self) -> None:
         """Send each machine the names of the blobs to remove."""
@@ -506,68 +513,3 @@ class Blobs:
         for place, blobs in (*((ip, each.blobs) for ip, each in self.machines.items()), ("", stored)):
             if blobs:
                 yield place, len(blobs), sum(blob.size for blob in blobs)
-
-
-class HeldFutures:
-    """For each client, the calls with blobs whose futures it has. These calls have the holder `FUTURE`.
-
-    This is not in the journal: a client that sees a restart looks these calls up again. Until the time for
-    that is over, the client counts as having the futures of all its calls with blobs.
-    """
-
-    def __init__(self) -> None:
-        self._calls: dict[str, dict[str, Call]] = {}
-        self._heard_at: dict[str, float] = {}
-        self._after_goodbye: set[str] = set()
-        self._unclaimed: dict[str, tuple[float, set[str]]] = {}
-        """After a restart: the calls that each client has not looked up, and until when they stay."""
-
-    def restore(self, calls: Iterable[Call], until: float, now: float) -> None:
-        for call in calls:
-            self.add(call.header.caller, call, now)
-            self._unclaimed.setdefault(call.header.caller, (until, set()))[1].add(call.id)
-
-    def add(self, caller: str, call: Call, now: float) -> None:
-        calls = self._calls.setdefault(caller, {})
-        self._heard_at.setdefault(caller, now)
-        if caller in self._unclaimed:
-            self._unclaimed[caller][1].discard(call.id)
-        if call.id not in calls:
-            calls[call.id] = call
-            call.add_holder(Holder.FUTURE)
-
-    def on_heard(self, caller: str, now: float) -> None:
-        if caller in self._calls:
-            self._heard_at[caller] = now
-        if caller in self._unclaimed:
-            until, ids = self._unclaimed[caller]
-            self._unclaimed[caller] = min(until, now + CLAIM_S), ids
-
-    def release(self, release: pb.Release) -> list[Call]:
-        """Return the calls that must lose the holder `FUTURE`. `depart` and `expire` return the same."""
-        caller = release.caller
-        calls = self._calls.get(caller, {})
-        ids = calls.keys() - {*release.ids} if release.all_others else release.ids
-        released = [calls.pop(id) for id in ids if id in calls]
-        if not calls:
-            self._forget(caller)
-        elif release.all_others:
-            self._after_goodbye.add(caller)
-            self._unclaimed.pop(caller, None)
-        return released
-
-    def depart(self, caller: str) -> list[Call]:
-        return [] if caller in self._after_goodbye else self._forget(caller)
-
-    def expire(self, now: float) -> list[Call]:
-        silent = [caller for caller, at in self._heard_at.items() if now - at >= FUTURES_S]
-        released = [call for caller in silent for call in self._forget(caller)]
-        for caller in [caller for caller, (until, _) in self._unclaimed.items() if now >= until]:
-            released += self.release(pb.Release(caller=caller, ids=sorted(self._unclaimed.pop(caller)[1])))
-        return released
-
-    def _forget(self, caller: str) -> list[Call]:
-        self._heard_at.pop(caller, None)
-        self._after_goodbye.discard(caller)
-        self._unclaimed.pop(caller, None)
-        return [*self._calls.pop(caller, {}).values()]

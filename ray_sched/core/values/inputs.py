@@ -19,7 +19,8 @@ from typing import Final, NamedTuple
 from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.states import HOLD, REMAKE, Ended, Forgotten, NeedsInputs
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.values.blobs import LOST, Blob, Blobs, why_not_again
+from ray_sched.core.values.blob_states import Blob
+from ray_sched.core.values.blobs import LOST, Blobs, why_not_again
 from ray_sched.core.values.holds import Holds
 from ray_sched.errors import NoResourcesError
 from ray_sched.serialization.values import failure
@@ -176,8 +177,8 @@ class Inputs:
         blob = self._blobs.of[call]
         if unreachable != (blob.key or blob.name):  # the client has not tried the last place
             return self._blobs.answer(blob)
-        if blob.error and not self._blobs.is_keeping(blob):
-            raise NoResourcesError(f"{NOT_STORED}: {blob.take_error()}")
+        if refusal := self._blobs.take_refusal(blob):
+            raise NoResourcesError(f"{NOT_STORED}: {refusal}")
         self._blobs.on_unreachable(blob, unreachable, now)
         return b""
 
@@ -205,15 +206,17 @@ class Inputs:
         source = self._table.calls.get(id)
         blob = None if source is None else self._blobs.of.get(source)
         if blob is not None:
-            if blob.error and not blob.key:
+            if blob.error:
                 self._missed[call] = self._missed.get(call, 0) + 1
             if self._missed.get(call, 0) > 1:
                 return _lost(id, blob.call.header.name, f"{NOT_STORED}: {blob.error}")
             key = answer_forms.blob_in(answer).key if answer_forms.is_blob(answer) else ""
             self._blobs.on_unreachable(blob, key, now)
-        is_keeping = blob is not None and self._blobs.is_keeping(blob)
-        self._wait(call, [blob] if blob and is_keeping else [], now)
-        self.due.extend([call] * (not is_keeping))
+        if blob is not None and blob.is_uploading:
+            self._wait(call, [blob], now)
+        else:
+            self.hold(call, now)
+            self.due.append(call)
         return None
 
     def hold(self, call: Call, now: float) -> None:

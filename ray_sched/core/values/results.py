@@ -33,8 +33,9 @@ from ray_sched.core.calls.destination import ONCE, RESULTS, SENT_WHOLE_BYTES
 from ray_sched.core.calls.effects import Effects, Write
 from ray_sched.core.calls.states import STORE, Ended, Forgotten, HandedOver
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.values.blobs import LINGER_S, Blobs, HeldFutures
+from ray_sched.core.values.blobs import LINGER_S, Blobs
 from ray_sched.core.values.callers import Callers, Recipient
+from ray_sched.core.values.held_futures import HeldFutures
 from ray_sched.core.values.holds import Holds
 from ray_sched.core.values.idempotency_keys import CallKeys
 from ray_sched.serialization.values import failure
@@ -194,7 +195,7 @@ class Results:
         is_pending = call in self._unwritten or (not is_own and call in self._blobs.copies)
         if blob is not None and not is_pending:
             self.futures.add(to[0], call, now)
-            answer = self._blobs.answer(blob) if blob.is_stored else call.answer
+            answer = self._blobs.answer(blob) if blob.is_cached else call.answer
             self.callers.answer(to, [name], [answer], now, [call])
         elif call.has_ended and not is_pending:
             self.callers.answer(to, [name], [call.answer if is_own else _for_others(call)], now, [call])

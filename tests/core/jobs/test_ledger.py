@@ -364,7 +364,7 @@ def test_a_large_input_of_a_job_goes_to_the_store(head: Head) -> None:
     head.node.outcomes.end(head.node.open[0], pb.Outcome(value=answer_forms.of_blob(reference)))
     head.later(1)
     blobs = head.owner.blobs
-    assert blobs.is_keeping(blobs.of[head.calls["plain"]])
+    assert blobs.of[head.calls["plain"]].is_uploading
     blobs.on_listed("10.0.0.1", [], [pb.KeptBlob(name="large")], head.now)
     head.later(1)
     head.lose_power(HOUR)

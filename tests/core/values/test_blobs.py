@@ -2,8 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.values.blobs import AWAY_S, BLOBS, CLAIM_S, FUTURES_S, REFUSED_S, REPEAT_S, blob_name
+from ray_sched.core.values.blobs import BLOBS, REFUSED_S, REPEAT_S, blob_name
+from ray_sched.core.values.held_futures import CLAIM_S, FUTURES_S
 from ray_sched.core.values.inputs import LOST, UNKNOWN
+from ray_sched.core.values.machines import AWAY_S, RESTART_S
 from ray_sched.core.values.results import RESTORED_S
 from ray_sched.errors import NoResourcesError
 from ray_sched.wire import answer_forms
@@ -242,6 +244,47 @@ def test_a_result_outlives_the_only_executor_of_its_machine() -> None:
     group.join(1, ip=ip(0))
     group.later(AWAY_S)
     assert group.locate("a").blob.origins == [f"{ip(0)}:1"]
+
+
+def without_its_executor() -> Pipelines:
+    group = Pipelines()
+    group.make("a")
+    group.handler.executors.died(group.nodes.pop(0).status.address, True, 1, group.now)
+    return group
+
+
+def refuse_probes(group: Pipelines, seconds: float) -> None:
+    for _ in range(int(seconds)):
+        group.later(1)
+        while group.effects.probes:
+            group.handler.executors.on_probed(group.effects.probes.pop(), group.now, has_greeted=False)
+
+
+@pytest.mark.parametrize("ingress", ["runs", "restarts", "stalls"])
+def test_a_result_outlives_a_slow_restart_while_its_machine_answers(ingress: str) -> None:
+    group = without_its_executor()
+    refuse_probes(group, 2 * AWAY_S)
+    if ingress == "restarts":
+        group.restart()
+    elif ingress == "stalls":
+        group.now += 2 * AWAY_S
+    refuse_probes(group, RESTART_S / 2)
+    assert group.needs("b", "a") == []
+    assert ids(group.join(0, ip=ip(0))) == ["b"]
+
+
+@pytest.mark.parametrize("reason", ["is silent", "gets no successor", "takes too long"])
+def test_a_machine_without_executors_is_given_up(reason: str) -> None:
+    group = without_its_executor()
+    refuse_probes(group, 2 * AWAY_S)
+    if reason == "is silent":
+        group.later(AWAY_S)
+    elif reason == "gets no successor":
+        group.handler.executors.died((ip(0), 0), False, 0, group.now)
+        refuse_probes(group, AWAY_S)
+    else:
+        refuse_probes(group, RESTART_S)
+    assert LOST in error_of(group.locate("a").SerializeToString())
 
 
 def test_a_lost_result_comes_back_with_its_machine() -> None:
