@@ -507,6 +507,7 @@ def test_a_batching_function_gets_many_requests_at_once(bench: Bench, tmp_path: 
     go = tmp_path / "go"
     bench.register("add", add)
     bench.register("hold", lambda library: eventually(go.exists))
+    bench.let_functions_be_late()
     executor = bench.start(config=bench.config.replace(**{"executor.batch_size": 4}))
     bench.pin("add", batching=True)
     bench.call("hold")

@@ -72,11 +72,13 @@ def test_a_call_that_is_cancelled_before_it_starts_does_not_run(
     go, ran, ended = tmp_path / "go", tmp_path / "ran", threading.Event()
     bench.register("hold", lambda library: eventually(go.exists))
     bench.register("run", lambda library: ran.touch())
+    bench.let_functions_be_late()  # or later messages do not reach the queue while a function runs
     executor, ingress = bench.start(on_stuck=ended.set), bench.ingress
     ingress.run("hold")
+    eventually(lambda: executor.status()["doing"])
     ingress.cancel(cancelled := ingress.run("run"))
     last = ingress.run("hold")
-    eventually(lambda: executor.status()["doing"] and executor.status()["queued"] == 2)
+    eventually(lambda: executor.status()["queued"] == 2)
     go.touch()
     assert failure(ingress.result(cancelled)) == (
         "ERROR: was cancelled before it started",
