@@ -30,6 +30,9 @@ WITHOUT_UV: Final = {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
 That fails in a subfolder of the project, and in a large folder.
 """
 
+SYSTEM_RESOLVER: Final = {"GRPC_DNS_RESOLVER": "native"}
+"""gRPC's own resolver asks the name server for `LOCALHOST`. If that server is silent, Ray never connects."""
+
 HASH_SEED: Final = "PYTHONHASHSEED"
 """Python reads it when a process starts. All processes of a group get the same value."""
 

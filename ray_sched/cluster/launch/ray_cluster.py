@@ -160,6 +160,8 @@ def connect(address: str, timeout_s: float = RAY_TIMEOUT_S) -> None:
             entry.folder and entry.ray_address == address for entry in running_groups.find_all()
         ):
             token.callback(ray_environment.set_variables(ray_environment.TOKEN | _token_variables()))
+        if address.startswith(_LOOPBACK):
+            token.callback(ray_environment.set_variables(ray_environment.SYSTEM_RESOLVER))
         uv = {name: os.environ.get(name, value) for name, value in ray_environment.WITHOUT_UV.items()}
         with ray_environment.variables(uv):
             _join(address)
