@@ -3,7 +3,7 @@
 - Executors of ray_sched report their load. They have room while their unfinished runs take less than
   `ROOM_US` and a round trip to them: an idle executor always does, a busy one if its runs are known to be
   short. While more calls wait than there are executors, one also has room when a longer run should end within
-  that time.
+  that time, or within a tenth of its usual time.
 - Executors of the original Cloudburst report no load. They are free for a one-shot call while they hold no
   function (without a management node always). After the call they are free again with their next status.
   They restart after an unpin, and are not free until then.
@@ -33,6 +33,10 @@ PERIODS: Final = 10
 ROOM_US: Final = 1000
 """Run time, in microseconds, that may be in flight to one executor. With more, calls would wait at one
 executor while others are idle; with less, executors would wait for the next report to arrive here."""
+
+AHEAD_DIVISOR: Final = 10
+"""The next call is sent in the last tenth of a long run. Run times are not known exactly, and many executors
+may need a call at the same moment."""
 
 RESERVED_ROOM_US: Final = 5000
 """Replaces `ROOM_US` for the executor that is reserved for short calls.
@@ -169,7 +173,8 @@ class Availability:
         executor.is_ahead, executor.ahead_at = False, math.inf
         may_be_full = ROOM_US <= executor.left_us < LONG_US
         if may_be_full and began < math.inf and (missing_us := -self.room_us(executor)) >= 0:
-            executor.ahead_at = began + missing_us / 1e6
+            earlier_us = max(0, executor.runs[-1] // AHEAD_DIVISOR - ROOM_US)
+            executor.ahead_at = began + (missing_us - earlier_us) / 1e6
             heapq.heappush(self.ahead, (executor.ahead_at, next(self._order), executor))
         self._update_room(executor)
 

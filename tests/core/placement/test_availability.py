@@ -234,6 +234,16 @@ def test_the_next_run_is_sent_so_that_it_arrives_just_before_the_end(
     assert with_room(t) == ({A} if is_sent_ahead else set())
 
 
+def test_the_next_run_is_sent_in_the_last_tenth_of_a_long_one() -> None:
+    t = reporting()
+    measure(t, 0.002)
+    t.add_runs(t.executors[A], 100_000, 1, 1.0)
+    t.look_ahead(1.089, 2)
+    assert with_room(t) == set()
+    t.look_ahead(1.091, 2)
+    assert with_room(t) == {A}
+
+
 def test_only_one_long_run_is_sent_ahead_and_the_next_one_after_a_status() -> None:
     t = reporting()
     measure(t, 0.002)
