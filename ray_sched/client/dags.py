@@ -311,7 +311,7 @@ class RemoteDag(Generic[P, R]):
 
     def _arguments(self, values: Sequence[Any]) -> dict[str, list[Any]]:
         return {
-            function: [values[position] for position in positions]
+            function: [*map(values.__getitem__, positions)]
             for function, positions in self._registration.inputs.items()
         }
 

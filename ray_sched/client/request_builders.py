@@ -17,6 +17,7 @@ from ray_sched.wire.codec import check_name, delimited
 
 CONSISTENCIES: Final = {"normal": cb.NORMAL, "single": cb.SINGLE, "multi": cb.MULTI}
 _VALUES: Final = cb.Arguments.VALUES_FIELD_NUMBER
+_FUNCTION_ARGS: Final = cb.DagCall.FUNCTION_ARGS_FIELD_NUMBER
 
 
 @dataclass(frozen=True)
@@ -116,6 +117,19 @@ def small_arguments(args: Sequence[Any]) -> bytes | None:
             return None
         values += delimited(_VALUES, value)
     return values
+
+
+def small_dag_arguments(args: Mapping[str, Sequence[Any]]) -> bytes | None:
+    """Return a serialized `DagCall` with only the arguments; None unless all are `small_arguments`."""
+    if type(args) is not dict:
+        return None
+    entries = b""
+    for function, given in args.items():
+        is_valid = type(function) is str and function and function.isascii() and type(given) in (list, tuple)
+        if not is_valid or (values := small_arguments(given)) is None:
+            return None
+        entries += delimited(_FUNCTION_ARGS, delimited(1, function.encode()) + delimited(2, values))
+    return entries
 
 
 def build_arguments(

@@ -305,26 +305,21 @@ def _made_check(assumption: tuple[Any, ...]) -> Any:
 
 
 def _made_step(content: tuple[Any, ...]) -> Any:
-    steps, inputs, used_again, returned = content
+    calls, positions, used_again, returned = content
+    inputs, first_upstream = tuple(f"argument {position}" for position in positions), len(positions)
+    steps = tuple((*call, _keys_of(call[3], used_again)) for call in calls)
 
     def ray_sched_step(library: object, *given: Any) -> Any:
-        known = dict(zip(inputs, given, strict=False))
-        results = {}
-        for upstream in given[len(inputs) :]:
+        results: dict[Any, Any] = dict(zip(inputs, given, strict=False)) if inputs else {}
+        for upstream in given[first_upstream:]:
             results.update(upstream)
-
-        containers: list[Any] = []
-        copies: dict[int, Any] = {}
 
         def make(template: Any) -> Any:
             kind, content = template
             if kind == "value":
                 return content
             if kind in ("step", "input"):
-                if kind == "step":
-                    found = results[content]
-                else:
-                    found = known[content] if content in known else results[f"argument {content}"]
+                found = results[content if kind == "step" else f"argument {content}"]
                 # A function may change its arguments.
                 return copy.deepcopy(found, copies) if template in used_again else found
             if kind == "again":
@@ -339,23 +334,34 @@ def _made_step(content: tuple[Any, ...]) -> Any:
                 container += [make(item) for item in content]
             return container
 
-        for number, function, needs_library, args, keywords in steps:
-            containers.clear()
-            copies.clear()
-            arguments = [make(argument) for argument in args]
+        for number, function, needs_library, args, keywords, keys in steps:
+            containers: list[Any] = []
+            copies: dict[int, Any] = {}
+            arguments = [*map(results.__getitem__, keys)] if keys else [*map(make, args)]
             if function is None:
                 results[number] = arguments[0]
                 continue
-            first = [library] if needs_library else []
-            named = {word: make(item) for word, item in keywords}
-            results[number] = function(*first, *arguments, **named)
-            if type(results[number]).__name__ in ("generator", "coroutine", "async_generator"):
+            if needs_library:
+                arguments.insert(0, library)
+            named = {word: make(item) for word, item in keywords} if keywords else {}
+            result = function(*arguments, **named)
+            if type(result).__name__ in {"generator", "coroutine", "async_generator"}:
                 if not hasattr(library, "completed"):
                     raise RuntimeError("an original executor runs neither generators nor async functions")
-                results[number] = library.completed(results[number])
+                result = library.completed(result)
+            results[number] = result
+        # `make` refers to itself. That cycle would keep all results until the next garbage collection.
+        make = None  # type: ignore[assignment]
         return {number: results[number] for number in returned} if returned else results[number]
 
     return by_value(ray_sched_step, _made_step, content)
+
+
+def _keys_of(args: Sequence[Template], used_again: Collection[Template]) -> tuple[Any, ...]:
+    """Return the keys of a call's arguments among the results; none if an argument has to be made."""
+    if any(kind not in ("step", "input") or (kind, number) in used_again for kind, number in args):
+        return ()
+    return tuple(number if kind == "step" else f"argument {number}" for kind, number in args)
 
 
 def inputs_of(calls: Iterable[TracedCall]) -> list[int]:

@@ -387,10 +387,13 @@ class CallRequests:
         Raises RaySchedError.
         """
         owner, id = self._owner, call.id
-        check_names(self._max_name_bytes, id)
-        id = id or owner.new_id()
+        if id:
+            check_names(self._max_name_bytes, id)
+        else:
+            id = owner.new_id()
         header, arguments = split(call, body)
-        self._checked(header)
+        if not header.is_checked:
+            self._checked(header)
         if header.reply_to and header.name.endswith(MAP_SUFFIX):
             owner.results.callers.answer(("", header.reply_to), [id], [ONE_BY_ONE], now)
             return id, None

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -60,3 +61,14 @@ def test_a_call_does_not_change_what_another_one_in_its_function_gets() -> None:
     assert run(None, []) == {0: [0], 1: [0, 1], 2: [0]}
     from_source = step_function(calls, [0, 1, 2], gets_inputs=False)
     assert from_source(None, {"argument 0": []}) == {0: [0], 1: [0, 1], 2: [0]}
+
+
+@pytest.mark.parametrize("more", [[], [("value", "constant")]], ids=["only results", "also a constant"])
+def test_a_step_gets_its_arguments_in_order_and_keeps_none(more) -> None:
+    args = [("step", 0), ("input", 2), ("input", 0), *more]
+    call = TracedCall(Remote(lambda *given: given[:3]), "all", args, {}, inputs=[2, 0], steps=[0])
+    run, upstream = step_function({1: call}, []), {"large"}
+    assert run(None, "two", "zero", {0: upstream}) == ({"large"}, "two", "zero")
+    kept = weakref.ref(upstream)
+    del upstream
+    assert kept() is None

@@ -1,4 +1,4 @@
-"""The short ways for the items of a map give what the long ways give."""
+"""The short ways for small arguments and results give what the long ways give."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Any
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
-from ray_sched.client.request_builders import small_arguments
+from ray_sched.client.request_builders import build_dag_call, small_arguments, small_dag_arguments
+from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.serialization.small_values import dumps_items, loads_arguments, loads_result
 from ray_sched.serialization.values import dumps, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -36,3 +37,13 @@ def test_bytes_that_are_no_pickle_stay_bytes() -> None:
     value = cb.Value(body=b"\xff")
     assert loads_result(value.SerializeToString()) == b"\xff"
     assert loads_arguments(cb.Arguments(values=[value]).SerializeToString()) is None
+
+
+@seed(77)
+@settings(deadline=None, database=None)
+@given(st.dictionaries(st.text("fg/é", max_size=3), st.lists(NUMBERS | VALUES, max_size=3), max_size=3))
+def test_the_small_arguments_of_a_dag_are_written_as_all_others_are(args: dict[str, list[Any]]) -> None:
+    assert small_dag_arguments({"f": [1]})
+    if (short := small_dag_arguments(args)) is not None:
+        long = build_dag_call("dag", args, ArgumentDependencies(), None, cb.DagCall(), False)
+        assert cb.DagCall.FromString(short) == long

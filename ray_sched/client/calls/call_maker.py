@@ -31,6 +31,7 @@ from ray_sched.client.request_builders import (
     build_dag_call,
     check_consistency,
     small_arguments,
+    small_dag_arguments,
 )
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
@@ -202,12 +203,14 @@ class CallMaker:
         enqueues: bool = False,
     ) -> Future[Any]:
         """Call a DAG. For `register` and `enqueues` see `call_function`, which raises the same."""
-        future = self._future(f"DAG {title(check_name('a DAG', name))!r}", output_key, options)
+        future = self._future(_dag_named(check_name("a DAG", name)), output_key, options)
         header = self._headers.of(name, True, options, consistency, b"")
         call = OpenCall(future, header, b"", timeout_s, register)
-        call.dependencies = ArgumentDependencies()
         if output_key or client_id:
             call.change_header(result_key=output_key, client_id=client_id)
+        if continuation is None and options.key is None and (small := small_dag_arguments(args)) is not None:
+            return self._enqueue(call, small, options) if enqueues else self._start(call, small, options)
+        call.dependencies = ArgumentDependencies()
         following = cb.DagCall()
         if continuation is not None:
             following = cb.DagCall(
@@ -388,3 +391,8 @@ class CallMaker:
 @lru_cache(maxsize=1024)
 def _function_named(name: str) -> str:
     return f"function {title(check_name('a function', name))!r}"
+
+
+@lru_cache(maxsize=1024)
+def _dag_named(name: str) -> str:
+    return f"DAG {title(name)!r}"

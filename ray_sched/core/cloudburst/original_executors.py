@@ -229,7 +229,7 @@ def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) 
 
 def has_our_fields(given: Mapping[str, cb.Arguments]) -> bool:
     """Return False if the arguments of a DAG call certainly pass `check_arguments`."""
-    for arguments in given.values():
+    for arguments in map(given.__getitem__, given):  # the map's `values` is Python code
         if arguments.keywords:
             return True
         for value in arguments.values:

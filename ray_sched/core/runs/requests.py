@@ -147,6 +147,11 @@ class RunRequest:
         self._dag_call = self._dag_call or parse(cb.DagCall, self._arguments)
         return self._dag_call.function_args[self.function]
 
+    def has_own_arguments(self) -> bool:
+        """Return whether the call has arguments for a later function of its chain."""
+        assert self._dag_call is not None
+        return self.function in self._dag_call.function_args
+
     def dag_inputs(self) -> Mapping[str, bytes]:
         """Return `DagCall.inputs` of a chain. Call `arguments` first."""
         assert self._dag_call is not None

@@ -6,6 +6,7 @@ after each report.
 
 from __future__ import annotations
 
+import operator
 from dataclasses import dataclass, field
 
 from ray_sched.wire import internal_pb2
@@ -43,18 +44,19 @@ class Arrivals:
         if name in functions or (len(functions) < MAX_NAMES and len(name) <= MAX_NAME):
             functions[name] = functions.get(name, 0) + calls
 
-    def on_dag(self, name: str, functions: tuple[str, ...], now: float) -> None:
-        self._dag_calls[functions] = self._dag_calls.get(functions, 0) + 1
+    def on_dag(self, name: str, functions: tuple[str, ...], *times: float) -> None:
+        """Count calls of a DAG, which came at these ascending times."""
+        self._dag_calls[functions] = self._dag_calls.get(functions, 0) + len(times)
         dags = self._batch.dags
         gaps = dags.get(name)
         if gaps is None:
             if len(dags) >= MAX_NAMES:
                 return
             gaps = dags[name] = []
-        last = self._last_call.get(name)
-        self._last_call[name] = now
-        if last is not None and len(gaps) < MAX_GAPS:
-            gaps.append(now - last)
+        if name in self._last_call:
+            times = self._last_call[name], *times
+        self._last_call[name] = times[-1]
+        gaps += map(operator.sub, times[1 : 1 + MAX_GAPS - len(gaps)], times)
 
     def forget_dag(self, name: str) -> None:
         """Forget when a deleted DAG was last called."""

@@ -73,8 +73,7 @@ class Books:
         self._log.clear()
         for name, times in dag_calls.items():
             functions = self._plans[name].names if name in self._plans else ()
-            for at in sorted(times):
-                self._arrivals.on_dag(name, functions, at)
+            self._arrivals.on_dag(name, functions, *sorted(times))
 
     def on_returned(self, target: Target, count: int) -> None:
         """Count runs in which a function, or each function of a chain, has returned."""

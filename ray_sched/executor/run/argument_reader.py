@@ -113,6 +113,8 @@ class ArgumentReader:
         try:
             if request.is_cancelled or request.is_unread:
                 raise StoppedError(f"{CANCELLED} before it started", cb.RemoteError.CANCELLED)
+            if request.given and not request.has_own_arguments():
+                return [*arguments_for_next(request.given[0], spreads)], ()
             message = request.arguments()
             header, values = request.header, message.values[:]
             if header.is_causal and request.dependencies is None:

@@ -103,9 +103,8 @@ class FunctionRunner:
             self._load.ran(request.function, now - running.began, now)
             self._endings.log_run(request, now - running.began)
             request.follow(result)
-            self._history.note(
-                now, request.names, "{} is done, and {} follows", running.function, request.function
-            )
+            facts = running.function, request.function
+            self._history.add((now, request.names, "{} is done, and {} follows", facts))
             running.function, running.began = request.function, now
 
     def _run_batch(self, run: Run, running: RunningFunction) -> list[bool]:
@@ -146,7 +145,17 @@ class FunctionRunner:
         if header.has_limit and not request.position:
             self._on_start(request)
         self._prints.set_level(header.prints)
-        return self._result_of_call(request, function, library, prepared[0])
+        if isinstance(prepared[0], Failed):
+            return prepared[0]
+        arguments, keywords = prepared[0]
+        with self._unlocked:
+            if not request.position and self._shows_arguments:  # those of the call, for a whole chain
+                self._prints.note_arguments(request, in_short(arguments, keywords))
+            if header.traceparent and not _runs_in_loop(request, function):
+                result = self._call_in_span(request, function, library, arguments, keywords)
+            else:
+                result = self._call(request, function, library, arguments, keywords)
+        return self._started(request, result) if type(result) is CoroutineType else result
 
     def _results_of_batch(self, run: Run, running: RunningFunction) -> list[Any]:
         """Return what `_result` does for each request."""
@@ -186,21 +195,6 @@ class FunctionRunner:
     def _waits_for_async_calls(self, request: RunRequest, function: Callable[..., Any]) -> bool:
         may_wait = not _runs_in_loop(request, function) and _may_wait(request)
         return may_wait and not self._async_calls.admits(request)
-
-    def _result_of_call(
-        self, request: RunRequest, function: Callable[..., Any], library: object, prepared: Prepared
-    ) -> Any:
-        if isinstance(prepared, Failed):
-            return prepared
-        arguments, keywords = prepared
-        with self._unlocked:
-            if self._shows_arguments:
-                self._prints.note_arguments(request, in_short(arguments, keywords))
-            if request.header.traceparent and not _runs_in_loop(request, function):
-                result = self._call_in_span(request, function, library, arguments, keywords)
-            else:
-                result = self._call(request, function, library, arguments, keywords)
-        return self._started(request, result) if type(result) is CoroutineType else result
 
     def settled(self, request: RunRequest, unfinished: Any) -> Any:
         """Return what a generator or a coroutine gives, a `Failed`, or `STARTED`."""

@@ -49,3 +49,11 @@ def test_the_number_of_names_is_bounded() -> None:
     for number in range(2 * MAX_NAMES):
         arrivals.on_function(f"f{number}")
     assert len(taken(arrivals).functions) == MAX_NAMES
+
+
+def test_calls_that_are_counted_together_have_their_gaps() -> None:
+    arrivals = Arrivals()
+    arrivals.on_dag("d", ("f",), 1.0, 2.0)
+    arrivals.on_dag("d", ("f",), 4.0, 7.0)
+    batch = arrivals.take()
+    assert batch and (batch.functions, batch.dags) == ({"f": 4}, {"d": [1.0, 2.0, 3.0]})
