@@ -52,6 +52,8 @@ class Sharing(NamedTuple):
     """Whether they may name the parts of other calls."""
     for_store: bool = False
     """Whether executors cannot read this program's files. The contents are then in its own memory."""
+    least_bytes: int = LARGE_BYTES
+    """A smaller argument stays in the message."""
 
 
 class OwnFile:
@@ -193,7 +195,7 @@ def write(obj: Any, sharing: Sharing, *, by_name: bool) -> WrittenValue | None:
     if not sharing.for_store and shared_files.folder() is None:
         return None
     parts = shared_files.parts_of(obj, by_name=by_name)
-    if sum(map(len, parts)) < (STORED_BYTES if sharing.for_store else LARGE_BYTES):
+    if sum(map(len, parts)) < (STORED_BYTES if sharing.for_store else sharing.least_bytes):
         return None
     try:
         written = _write_with_earlier(parts, sharing) if sharing.reuses else _write_whole(parts, sharing)

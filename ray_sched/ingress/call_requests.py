@@ -297,6 +297,8 @@ class CallRequests:
                 states[name] = owner.dag_runs.phase_of(call)
                 if lookup.depth:
                     owner.depths.require(owner.alone(call, name, now), lookup.depth)
+                if lookup.lacks_arguments:
+                    owner.stop_awaiting_arguments(call, now)
                 if call.work is not None:
                     work[name] = call.work
                 if lookup.caller:

@@ -96,6 +96,9 @@ class Outside(JobOutside, Protocol):
     def remove_shared(self, program: str) -> None:
         """Remove the values that a program has shared."""
 
+    def remove_abandoned_files(self) -> None:
+        """Remove the large arguments that dead programs have left in this machine's shared memory."""
+
 
 class Files(NamedTuple):
     journal: StoreJournal
@@ -318,22 +321,20 @@ class CallHandler:
             log.info("the calls of a program that has died are cancelled", extra=fields(program=program))
             self.owner.results.depart(program, now)
             self.work.start(self._end_program(program), now)
+        for call in self.owner.given.take_abandoned(self.programs.is_running, now):
+            self.owner.stop_awaiting_arguments(call, now)
         self._journal.tick(now)
 
     def _end_program(self, program: str) -> Work[None]:
         yield from self.requests.cancelling.of_program(program, pb.Cancellation.RUNNING)
-        yield from self._stop_awaiting_arguments(program)
+        if not self.owner.given.kept_calls_need_files():
+            self._outside.remove_abandoned_files()
         others = detached(program)
         for calls in in_slices([*self.owner.table.calls.values()]):
             if any(program_of(call.id) == others and call.arguments for call in calls):
                 return  # jobs may use the shared values, so they stay
             yield len(calls)
         self._outside.remove_shared(program)
-
-    def _stop_awaiting_arguments(self, program: str) -> Work[None]:
-        for call in [each for each in self.owner.given.of if each.header.caller == program]:
-            self.owner.stop_awaiting_arguments(call, self.work.now)
-            yield 1
 
     def sweep(self, now: float) -> None:
         """Do what is due several times between two heartbeats."""
@@ -389,8 +390,6 @@ class CallHandler:
         """Note that a program ends normally."""
         self.programs.said_goodbye(id)
         self.owner.results.depart(id[: self._config.constants.max_name_bytes], now)
-        if self.startup.is_restored:  # else the restored calls find out at their next run
-            self.work.start(self._stop_awaiting_arguments(id), now)
 
     def answer(self, peer: Peer, reply: Reply) -> None:
         """Send a delayed reply."""

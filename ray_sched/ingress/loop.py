@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import zmq
 
+from ray_sched.blobs import shared_files
 from ray_sched.blobs.shared_memory import NearMark
 from ray_sched.client import options
 from ray_sched.cluster import names
@@ -523,6 +524,9 @@ class IngressLoop:
                 kvs.remove(f"{SHARED_VALUES}{program}/")  # otherwise they expire
 
         threading.Thread(target=remove, name="shared-values", daemon=True).start()
+
+    def remove_abandoned_files(self) -> None:
+        threading.Thread(target=shared_files.remove_abandoned, name="abandoned-files", daemon=True).start()
 
     def _flush_statistics(self) -> None:
         batch = self.calls.owner.books.arrivals.take()

@@ -357,18 +357,20 @@ class MapState(_message.Message):
     def __init__(self, function: _Optional[str] = ..., done: _Optional[int] = ..., total: _Optional[int] = ..., age_ms: _Optional[int] = ...) -> None: ...
 
 class Lookup(_message.Message):
-    __slots__ = ("names", "caller", "reply_to", "resumes", "depth")
+    __slots__ = ("names", "caller", "reply_to", "resumes", "depth", "lacks_arguments")
     NAMES_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
     REPLY_TO_FIELD_NUMBER: _ClassVar[int]
     RESUMES_FIELD_NUMBER: _ClassVar[int]
     DEPTH_FIELD_NUMBER: _ClassVar[int]
+    LACKS_ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedScalarFieldContainer[str]
     caller: str
     reply_to: str
     resumes: bool
     depth: int
-    def __init__(self, names: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., resumes: bool = ..., depth: _Optional[int] = ...) -> None: ...
+    lacks_arguments: bool
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., reply_to: _Optional[str] = ..., resumes: bool = ..., depth: _Optional[int] = ..., lacks_arguments: bool = ...) -> None: ...
 
 class CallStates(_message.Message):
     __slots__ = ("states", "work", "items")

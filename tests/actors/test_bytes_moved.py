@@ -416,6 +416,25 @@ def test_an_argument_moves_nothing(machine: Machine) -> None:
     assert moved_by(lambda: machine.consume(VALUES)).in_all < OVERHEAD
 
 
+def test_the_argument_of_a_call_with_a_key_is_stored_and_read_from_its_file(machine: Machine) -> None:
+    moved = moved_by(lambda: machine.total.options(key="once")(VALUES).result(WAIT_S))
+    assert SIZE < moved.in_all < SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
+    eventually(lambda: not machine.given_keys(), "the argument is freed")
+
+
+@pytest.mark.parametrize("fits", [True, False], ids=["message", "file"])
+def test_a_call_with_a_key_runs_although_the_store_is_full(
+    machine: Machine, fits: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "MAX_WITH_GIVEN", 0.0)
+    monkeypatch.setattr(large_arguments, "fits_in_message", lambda large: fits)
+    if fits:
+        monkeypatch.setattr(Reader, "open", None)
+    else:
+        monkeypatch.setattr(large_arguments, "without_files", None)
+    assert machine.total.options(key="once")(VALUES).result(WAIT_S) == SIZE // 8
+
+
 @durable
 def test_the_argument_of_a_job_goes_through_the_store(machine: Machine) -> None:
     check_through_store(machine, lambda: machine.total.enqueue(VALUES).result(WAIT_S))

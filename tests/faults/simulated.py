@@ -389,12 +389,9 @@ class Simulation:
         if not ingress.is_up or not ingress.handler.startup.serving.is_set() or ingress.unwritten:
             yield ingress
         yield from (link for link in self.world.links.values() if link.messages)
-        for id, may_lack_arguments, state in table.open_calls(ingress.handler.owner):
-            work = ingress.rules.works.get(id.partition("/")[0])
-            # It may wait for the arguments of a program that has ended, which takes ten minutes.
-            if not (may_lack_arguments and work is not None and work.has_files and work.are_files_gone):
-                yield id, state, work
-        in_table = {id for id, _, _ in table.open_calls(ingress.handler.owner)}
+        in_table = dict(table.open_calls(ingress.handler.owner))
+        for id, state in in_table.items():
+            yield id, state, ingress.rules.works.get(id.partition("/")[0])
         for id, work in ingress.rules.works.items():
             if not (id in ingress.rules.ended or id in in_table or work.was_handed_over):
                 yield id, "it is shelved, or lost", work
@@ -403,8 +400,6 @@ class Simulation:
         world, until = self.world, self.world.now + SETTLE_S
         while (unsettled := next(self._unsettled(), None)) is not None:
             open_calls = [f.work for each in self.programs for f in each.futures if not f.is_done]
-            if self.ingress.is_up and table.waits_behind_arguments(self.ingress.handler.owner, world.now):
-                until = world.now + SETTLE_S
             require(world.now < until, "every accepted call ends", unsettled, open_calls)
             world.run(world.now + 0.5 + self.rng.random())
         self.ingress.journal.kills.clear()

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, Final
 
-from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.values import large_arguments
 from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.core.calls.call import Header
@@ -36,14 +35,6 @@ def _in_thread(arguments: Any, function: Callable[[], None]) -> None:
     program.after(0.0, run)
 
 
-def _prepare(arguments: Any, call: OpenCall, prepare: Any = LargeArguments.prepare) -> None:
-    """A real job has no files, but values in its message that are large enough for the store."""
-    files = arguments._files
-    in_files, files.in_files = files.in_files, files.in_files and not call.options.detached
-    prepare(arguments, call)
-    files.in_files = in_files
-
-
 def _file(name: str) -> Any:
     return SimpleNamespace(size=0, is_reused=False, content=lambda: SimpleNamespace(whole=name.encode()))
 
@@ -51,7 +42,6 @@ def _file(name: str) -> Any:
 STAND_INS: Final = (
     (large_arguments, "without_files", _without_files),
     (large_arguments, "own_files", SimpleNamespace(named=_file)),
-    (LargeArguments, "prepare", _prepare),
     (LargeArguments, "_in_thread", _in_thread),
     (LargeArguments, "_may_wait", lambda arguments, **_: arguments._connection.may_wait),
 )
@@ -61,6 +51,7 @@ def are_readable(request: RunRequest, work: Work, world: World, is_near: bool) -
     """Return whether an executor finds the large arguments of a run."""
     for value in [value for each in request.all_arguments() for value in each.values if value.shared]:
         if not value.blob.key:
+            require(not work.is_kept, "a kept call needs no file of its program", work)
             return is_near and _has_file(request.id, work, world)
         world.seen["an executor reads a large argument from the store"] += 1
         world.store.expire()

@@ -92,8 +92,6 @@ class Limits:
     def check_free(self) -> None:
         """All calls have ended. The process of one that was stopped may not have been missed yet."""
         world, until = self._world, self._world.now + 30
-        if any(table.open_calls(world.ingress.handler.owner)):  # it waits for arguments that do not come
-            return
         while used := table.used_limits_and_locks(world.ingress.handler.owner):
             require(world.now < until, "no slot and no lock is lost", used)
             world.run(world.now + 1)

@@ -11,7 +11,7 @@ from ray_sched.core.calls import records
 from ray_sched.core.calls import states as events
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.records import Record
-from ray_sched.core.calls.states import Held, NeedsArguments, RunsSteps, Sent
+from ray_sched.core.calls.states import Sent
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Address
@@ -131,21 +131,11 @@ def runs(owner: CallOwner) -> dict[str, Run]:
     }
 
 
-def open_calls(owner: CallOwner) -> Iterator[tuple[str, bool, object]]:
-    """Yield each open call's id, whether it may be waiting for its arguments, and its state."""
+def open_calls(owner: CallOwner) -> Iterator[tuple[str, object]]:
+    """Yield each open call's id and state."""
     for call in owner.table.calls.values():
         if not call.is_over:
-            may_lack_arguments = isinstance(call.state, (NeedsArguments, RunsSteps))
-            yield from ((id, may_lack_arguments, call.state) for id in blocks.ids_from(call.id, call.count))
-
-
-def waits_behind_arguments(owner: CallOwner, now: float) -> bool:
-    """Return whether a call needs the result or the lock of one that still has time to get its arguments."""
-    calls = owner.table.calls
-    held = (call for call in calls.values() if isinstance(call.state, Held))
-    needed = [calls[id] for call in held for id in call.inputs if id in calls]
-    needed += [each for lock in owner.rules.locks.values() if len(lock.calls) > 1 for each in lock.calls]
-    return any(isinstance(each.state, NeedsArguments) and now < each.state.until for each in needed)
+            yield from ((id, call.state) for id in blocks.ids_from(call.id, call.count))
 
 
 def without_holders(owner: CallOwner) -> list[str]:

@@ -16,10 +16,12 @@ import psutil
 import pytest
 
 import ray_sched
+from ray_sched.blobs import shared_files
 from ray_sched.client.client import Client
 from tests.commands import PATIENCE_S, Up, run
 from tests.faults.test_kills import actors_of, kill
 from tests.guarantees.calls import KINDS, SLOW_S, Calls, each, lines, note, outcome
+from tests.programs.test_large_values import ELSEWHERE
 from tests.waiting import eventually
 from tests.without_extras import extras_hidden
 
@@ -228,6 +230,46 @@ client.dag(lambda data: check("dag", data))(data)
     run_program(code, tmp_path)
     busy.let_end()
     assert_lines(client, tmp_path, {name: [str(zlib.crc32(data))] for name in (*KINDS, "dag")})
+
+
+KILLED_AFTER_ITS_CALLS = """
+import asyncio, os
+from tests.waiting import eventually
+
+check, data = client.function(lambda data: zlib.crc32(data)), (folder / "data").read_bytes()
+
+async def in_loop():
+    check.options(key=f"{folder} loop")(data)
+
+check.options(key=f"{folder} whole")(data)
+check.options(key=f"{folder} part")(data[:100_000])
+client.dag(lambda data: check(data)).options(key=f"{folder} dag")(data)
+asyncio.run(in_loop())
+calls = [*client.calls.table.unfinished.values()]
+eventually(lambda: all(call.is_accepted for call in calls))
+print(*[key for call in calls if call.large for key in call.large.keys], flush=True)
+os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.parametrize("place", [[], ELSEWHERE], ids=["near", "distant"])
+def test_keyed_calls_have_their_large_arguments_after_their_program_is_killed(
+    client: Client, tmp_path: Path, place: list[str]
+) -> None:
+    if subprocess.run(["env", *place, "true"], check=False).returncode:
+        pytest.skip("this user cannot create mount namespaces")
+    (tmp_path / "data").write_bytes(data := os.urandom(2_000_000))
+    busy = Calls(tmp_path / "busy").make(client).wait_until_running()
+    command = [*place, sys.executable, "-c", PROGRAM + KILLED_AFTER_ITS_CALLS, str(tmp_path)]
+    program = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False, timeout=PATIENCE_S)
+    assert program.returncode == -signal.SIGKILL
+    shared_files.remove_abandoned()
+    stored = program.stdout.split()
+    assert len(client._kvs.existing(stored)) == 2
+    busy.let_end()
+    for name, given in {"whole": data, "part": data[:100_000], "dag": data, "loop": data}.items():
+        assert client.future(f"{tmp_path} {name}").result(SLOW_S) == zlib.crc32(given)
+    eventually(lambda: not client._kvs.existing(stored), "the arguments are freed", SLOW_S)
 
 
 # --- processes of the group are killed ---

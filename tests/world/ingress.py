@@ -127,6 +127,9 @@ class Ingress:
     def keep_dags(self, names: Sequence[str]) -> None:
         """No DAG expires."""
 
+    def remove_abandoned_files(self) -> None:
+        """No program has real files."""
+
     def remove_shared(self, program: str) -> None:
         """No program shares values."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -157,6 +156,8 @@ class AnswerReader:
         elif (large := arguments.held.get(id) or (call.large if call else None)) is not None:
             on_refused = partial(self._on_not_replaced, large, call)
             arguments.replace_soon(large, on_refused, to_store=order == answer_forms.KEEP)
+        else:
+            self._channel.report_lost_arguments(id)
 
     def _on_not_replaced(
         self, large: SentArguments, call: OpenCall | None, reply: list[bytes] | RaySchedError
@@ -166,8 +167,7 @@ class AnswerReader:
         except RaySchedError as error:
             if call is not None:
                 self._table.fail(call, error)
-            with contextlib.suppress(RaySchedError):
-                self._channel.cancel([large.id], pb.Cancellation.WAITING, large.timeout_s)
+            self._channel.report_lost_arguments(large.id)
 
     def wait_for_key(self, call: OpenCall, key: str) -> None:
         """End a call when the store has a value at this store key."""

@@ -14,7 +14,7 @@ from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection, OnReply
 from ray_sched.client.transport.presence import Presence
 from ray_sched.client.transport.replies import response_in
-from ray_sched.errors import NotRunningError, RaySchedError
+from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
@@ -133,6 +133,16 @@ class Channel:
         """Say that a function may wait for a call that it has not made."""
         with contextlib.suppress(NotRunningError):
             self._ask(pb.Lookup(names=[name], depth=depth), lambda _: None)
+
+    def report_lost_arguments(self, id: str) -> None:
+        """Say that this client cannot send a call's large arguments again, until the scheduler replies."""
+
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            if isinstance(reply, TimedOutError):
+                self.report_lost_arguments(id)
+
+        with contextlib.suppress(NotRunningError):
+            self._ask(pb.Lookup(names=[id], lacks_arguments=True), on_reply)
 
     def _ask(self, lookup: pb.Lookup, on_reply: OnReply) -> None:
         parts = [lookup.SerializeToString(), LOOKUP]

@@ -13,7 +13,7 @@ import weakref
 from typing import Any, Final, Literal
 
 from ray_sched.blobs import own_files, shared_files
-from ray_sched.blobs.own_files import Sharing
+from ray_sched.blobs.own_files import STORED_BYTES, Sharing
 from ray_sched.blobs.shared_memory import shared_folder
 from ray_sched.blobs.transfers import BlobServer
 from ray_sched.client.options import Options
@@ -21,6 +21,8 @@ from ray_sched.client.options import Options
 MAX_SAMPLES: Final = 16
 _REUSING: Final = Sharing(reuses=True)
 _FOR_STORE: Final = Sharing(reuses=True, for_store=True)
+_BESIDE_STORE: Final = Sharing(least_bytes=STORED_BYTES)
+"""The store gets the arguments in any case. A file saves the executors of this machine the download."""
 
 
 class ArgumentFiles:
@@ -48,7 +50,8 @@ class ArgumentFiles:
         if options.detached:
             return False
         if is_stored or options.key is not None:
-            return Sharing() if self.in_files and self._is_near else False
+            sharing = Sharing() if options.key is None else _BESIDE_STORE
+            return sharing if self.in_files and self._is_near else False
         if self.in_files:
             return _REUSING if self.reuses else Sharing()
         may_wait_for_store = asyncio._get_running_loop() is None

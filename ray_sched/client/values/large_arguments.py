@@ -1,8 +1,12 @@
 """Moves and frees a program's large arguments. `core/values/arguments.py` is the scheduler's side.
 
+Arguments live as long as their call. A *kept* call is a job, or has an idempotency key. It continues if its
+program dies, so the group gets its arguments first. Any other call is cancelled then. Its arguments stay in
+the program's files, which is several times as fast as the store.
+
 | place | when |
 | --- | --- |
-| files of the program | executors can read them, and the call does not have to outlive the program |
+| files of the program | the call is not kept, and executors can read them; or no other place has room |
 | the store | otherwise; when the scheduler says so; at `close` |
 | the message | they are not very large, the store does not take them, or this thread must not wait for it |
 
@@ -96,14 +100,25 @@ class LargeArguments:
         call.large = large = SentArguments(call, stored_bytes)
         if large.files and (self._files.may_travel or any(file.is_reused for file in large.files)):
             self._keep_latest(large.files)
-        is_readable = call.has_files and not any(file.is_for_store for file in large.files)
-        if is_readable and (self._files.in_files or may_be_in_use or not fits_in_message(large)):
-            return
+        if not self._stays_in_files(call, large, may_be_in_use):
+            self._leave_to_group(call, large, is_on_disk)
+
+    def _stays_in_files(self, call: OpenCall, large: SentArguments, may_be_in_use: bool) -> bool:
+        if not _has_readable_files(large):
+            return False
+        if call.options.detached or call.options.key is not None:
+            return any(file.size > MAX_VALUE_BYTES for file in large.files)
+        return self._files.in_files or may_be_in_use or not fits_in_message(large)
+
+    def _leave_to_group(self, call: OpenCall, large: SentArguments, is_on_disk: bool) -> None:
+        """Put the arguments of a call that is sent next into the store, or else into its message."""
         # Without `kvs.path`, a job's row outlives a process of the store, and the store's values do not.
         may_store = self._peer.is_durable or not call.options.detached
         may_wait = self._may_wait(even_in_loop=call.blocks_caller)
         with contextlib.suppress(OSError):  # the files are gone, which the call's executor will report
-            self._move(large, to_store=may_store and may_wait)
+            is_stored = may_store and may_wait and self._move_to_store(large)
+            if not is_stored and (fits_in_message(large) or not _has_readable_files(large)):
+                _move_to_message(large)
         large.needs_program = large.is_in_files
         stores_later = is_on_disk and not may_wait and self._peer.takes_stored_arguments
         if large.keys or stores_later:
@@ -201,16 +216,21 @@ class LargeArguments:
         return not is_callback and (even_in_loop or asyncio._get_running_loop() is None)
 
     def _move(self, large: SentArguments, *, to_store: bool) -> None:
-        if to_store and self._peer.takes_stored_arguments and not self._avoids_store:
-            try:
-                large.message, large.is_in_files = self._stored(large), False
-                return
-            except RaySchedError:
-                self._remove(large)
-                self._avoids_store = True
-                self._connection.call_later(AVOID_S, partial(setattr, self, "_avoids_store", False))
-        large.message = without_files(header_of(large.header), large.own) if large.has_files else large.own
-        large.is_in_files, large.keys = False, []
+        if not (to_store and self._move_to_store(large)):
+            _move_to_message(large)
+
+    def _move_to_store(self, large: SentArguments) -> bool:
+        """Return whether the store has taken the arguments."""
+        if self._avoids_store or not self._peer.takes_stored_arguments:
+            return False
+        try:
+            large.message, large.is_in_files = self._stored(large), False
+        except RaySchedError:
+            self._remove(large)
+            self._avoids_store = True
+            self._connection.call_later(AVOID_S, partial(setattr, self, "_avoids_store", False))
+            return False
+        return True
 
     def _stored(self, large: SentArguments) -> bytes:
         """Write the large values to the store, and return arguments that name them. Raises RaySchedError."""
@@ -288,6 +308,15 @@ class LargeArguments:
         self._files.close()
         self.held.clear()
         self._latest = []
+
+
+def _has_readable_files(large: SentArguments) -> bool:
+    return large.has_files and not any(file.is_for_store for file in large.files)
+
+
+def _move_to_message(large: SentArguments) -> None:
+    large.message = without_files(header_of(large.header), large.own) if large.has_files else large.own
+    large.is_in_files, large.keys = False, []
 
 
 def _check_size(size: int) -> None:

@@ -27,7 +27,7 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.dispatch.dispatcher import Dispatcher
 from ray_sched.core.dispatch.pacing import Pacing
-from ray_sched.core.lifecycle.attempts import NOT_SHARED, Attempts
+from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
 from ray_sched.core.lifecycle.mode import STORE_PAUSE_S, GroupMode
 from ray_sched.core.lifecycle.pauses import Pauses
@@ -36,8 +36,6 @@ from ray_sched.core.placement.limits import Rules
 from ray_sched.core.slices import SLICE
 from ray_sched.core.values.inputs import InputError, Inputs
 from ray_sched.errors import BadMessageError, RaySchedError
-from ray_sched.serialization.values import failure
-from ray_sched.wire.calls_pb2 import Outcome
 
 
 class Admission:
@@ -192,8 +190,7 @@ class Admission:
         if isinstance(call.state, Paused):
             self.resume(call, now)
         else:
-            reason = f"{NOT_SHARED}, and its program has not sent them again"
-            self._attempts.fail(call, Outcome.NOT_RUN, reason, failure(reason), now)
+            self._attempts.fail_without_arguments(call, now)
 
     # --- calls for which nested ones wait ---
 

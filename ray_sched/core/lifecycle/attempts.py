@@ -65,7 +65,7 @@ LONGEST_JOB_PAUSE_S: Final = 3600.0
 NO_EXECUTOR_PAUSE_S: Final = 5.0
 """A durable job that finds no executor tries again after this time."""
 ARGUMENTS_S: Final = 600.0
-"""Time that a client has to send arguments again. It may be busy, or have ended."""
+"""Time that a running program has to send arguments again. It may be busy, or its computer may sleep."""
 IS_FINAL: Final = cb.Value(error=cb.RemoteError(is_final=True)).SerializeToString()
 NOT_SHARED: Final = "has large arguments that its executor cannot read"
 PROGRAM_GONE: Final = f"{NOT_SHARED}, and its client was closed"
@@ -269,6 +269,11 @@ class Attempts:
         else:  # a client of 0.2 makes a new call
             answer = failure(NOT_SHARED, cause=cb.RemoteError.NOT_SHARED)
             self.fail(call, Outcome.NOT_RUN, NOT_SHARED, answer, now)
+
+    def fail_without_arguments(self, call: Call, now: float) -> None:
+        """End a call that has waited in vain for its large arguments."""
+        reason = f"{NOT_SHARED}, and its program has not sent them again"
+        self.fail(call, Outcome.NOT_RUN, reason, failure(reason), now)
 
 
 def _has_attempts_left(call: Call) -> bool:

@@ -245,10 +245,10 @@ class CallOwner:
         self._pass_on(now)
 
     def stop_awaiting_arguments(self, call: Call, now: float) -> None:
-        """Fail a call that waits for its large arguments, or whose step does, if its client has departed."""
+        """Fail a call that waits for its large arguments, or whose step does: they will not come."""
         for each in self.dag_runs.steps_of(call) or [call]:
             if isinstance(each.state, NeedsArguments):
-                self.attempts.ask_for_arguments(each, now)
+                self.attempts.fail_without_arguments(each, now)
                 self._pass_on(now)
 
     def cancel(self, name: str, scope: pb.Cancellation.Scope, now: float) -> bool:

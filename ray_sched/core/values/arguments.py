@@ -8,6 +8,7 @@ lost result again.
 | --- | --- |
 | an executor cannot read the program's files | go to the store: the Ingress asks the program for that |
 | the executor cannot read the store either, or is an original one | go into the call's message |
+| the program is gone, or no longer has them | are lost, and a call that waits for them fails |
 | the call has no use for them, and its row is final | are freed, in the program and in the store |
 
 This state follows from the arguments in the table of calls, so it needs no records in the journal. A job that
@@ -17,12 +18,16 @@ is only a row holds its values through `uses`: the store does not remove them wh
 from __future__ import annotations
 
 import contextlib
+import itertools
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from ray_sched.core.calls.call import Call, Header, Holder
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.calls.effects import Effects
+from ray_sched.core.calls.programs import GONE_S
 from ray_sched.core.calls.table import CallTable
+from ray_sched.core.slices import SLICE
 from ray_sched.core.values.callers import Callers
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import answer_forms
@@ -70,6 +75,8 @@ def _may_keep_files(header: Header, before: Given | None) -> bool:
 class GivenValues:
     def __init__(self, table: CallTable, callers: Callers, effects: Effects) -> None:
         self.of: dict[Call, Given] = {}
+        self._asked_at: dict[Call, float] = {}
+        """For calls in `of`: when their programs were last asked to move the arguments."""
         self._table = table
         self._callers = callers
         self._effects = effects
@@ -87,6 +94,8 @@ class GivenValues:
         present = given_in(call.header, call.arguments) if call.header.has_files else None
         if present is not None:
             self.of[call] = present
+        else:
+            self._asked_at.pop(call, None)
         if before is not None:
             self._effects.removals.extend(sorted(before.keys - self.keys_of(call)))
         header = call.header
@@ -101,6 +110,10 @@ class GivenValues:
 
     def keys_of(self, call: Call | None) -> frozenset[str]:
         return self.of[call].keys if call is not None and call in self.of else frozenset()
+
+    def kept_calls_need_files(self) -> bool:
+        """Return whether a call that outlives its program names files, as those of version 0.3 do."""
+        return any(given.in_program and call.header.is_kept for call, given in self.of.items())
 
     def may_be_readable(self, whole: Call, call: Call, now: float) -> bool:
         """Return whether large arguments may have moved since a run that could not read them was sent.
@@ -122,3 +135,22 @@ class GivenValues:
         to_store = header.fields.keeps_files and given is not None and given.in_program and not into_message
         order = answer_forms.KEEP if to_store else answer_forms.RESEND
         self._callers.answer((header.caller, header.reply_to), [call.id], [order], now)
+        if given is not None:
+            self._asked_at[call] = now
+
+    def take_abandoned(self, is_running: Callable[[str], bool], now: float) -> list[Call]:
+        """Return some calls whose clients were asked for arguments, and are gone.
+
+        The Ingress may have forgotten a program's end, and the client of an executor reports no program.
+        So a client is also gone if it is no running program, and has been silent for `GONE_S`.
+        """
+
+        def is_abandoned(call: Call) -> bool:
+            caller = call.header.caller
+            silent_s = now - max(self._asked_at[call], self._callers.heard_at(caller))
+            return self._callers.has_departed(caller) or (silent_s >= GONE_S and not is_running(caller))
+
+        calls = [*itertools.islice(filter(is_abandoned, self._asked_at), SLICE)]
+        for call in calls:
+            del self._asked_at[call]
+        return calls

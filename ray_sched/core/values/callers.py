@@ -7,6 +7,7 @@ looks its open calls up in the table, which still has every result that was not 
 from __future__ import annotations
 
 import itertools
+import math
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
@@ -135,6 +136,11 @@ class Callers:
 
     def has_departed(self, caller: str) -> bool:
         return caller in self._departed
+
+    def heard_at(self, caller: str) -> float:
+        """Return when a client has last confirmed answers, or when its stream began."""
+        stream = self._streams.get(caller)
+        return -math.inf if stream is None else stream.heard_at
 
     def admit(self, caller: str) -> None:
         """Undo `depart`: the client was only out of reach."""

@@ -107,6 +107,12 @@ def test_a_large_argument_is_in_shared_memory_unless_the_executor_is_on_another_
     eventually(lambda: not is_readable(value), "the argument is removed")
 
 
+def test_a_client_says_that_it_no_longer_has_the_arguments_of_a_call(ingress: FakeIngress) -> None:
+    ingress.client.call_dag("pipeline")
+    ingress.send_result(ingress.next_call()._replace(id="given up"), RESEND)
+    eventually(lambda: any(each.lacks_arguments and each.names == ["given up"] for each in ingress.lookups))
+
+
 # --- results in the key-value store ---
 
 

@@ -9,6 +9,7 @@ from collections import Counter
 import pytest
 
 from ray_sched.core.calls.destination import GIVEN
+from ray_sched.core.calls.programs import GONE_S
 from ray_sched.core.lifecycle.attempts import ARGUMENTS_S, LONGEST_PAUSE_S, pause_s
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import BadMessageError, QueueFullError
@@ -197,6 +198,22 @@ def test_a_call_fails_if_its_arguments_do_not_come(group: Group) -> None:
     group.now += ARGUMENTS_S
     group.flush()
     assert "has not sent them again" in group.error("1")
+
+
+@pytest.mark.parametrize("client", ["running", "confirming", "closed", "unknown"])
+def test_a_call_waits_for_its_arguments_only_while_its_client_is_there(group: Group, client: str) -> None:
+    def abandoned(after_s: float) -> list[str]:
+        calls = group.owner.given.take_abandoned(lambda id: client == "running", group.now + after_s)
+        return [call.id for call in calls]
+
+    fields = header(has_files=True)
+    group.end(*group.submit(fields, "1", given=IN_FILE), pb.Outcome.NOT_SHARED)
+    if client == "closed":
+        group.owner.results.depart(fields.caller, group.now)
+    if client == "confirming":
+        group.owner.results.callers.confirm(pb.Confirmation(caller=fields.caller), group.now + 2)
+    assert abandoned(2) == ["1"] * (client == "closed")
+    assert abandoned(GONE_S + 1) == ["1"] * (client == "unknown")
 
 
 def test_a_run_that_was_sent_before_its_arguments_were_replaced_gets_the_new_ones(group: Group) -> None:
