@@ -57,7 +57,8 @@ def connect(
 
     Raises:
         NotRunningError: No scheduler answered within `timeout_s` seconds.
-        ConfigError: `local_ip` is not an address of this machine, or `keys` is not a folder of keys.
+        ConfigError: `local_ip` is not an address of this machine, `keys` is not a folder of keys, or the
+            group has to be [upgraded](upgrading.md) first.
 
     Example:
         ```python
@@ -98,6 +99,7 @@ def open_contact(
     try:
         began = time.monotonic()
         kvs_address, group = _greet(connection, timeout_s)
+        peer = peer_of(group or "")
         is_open = relay_port or nesting.home is not None or connection.is_near or not group
         if not is_open and not _is_reached(connection, time.monotonic() - began):
             connection.close()
@@ -128,7 +130,7 @@ def open_contact(
     return Contact(
         connection,
         kvs,
-        peer_of(group or ""),
+        peer,
         open_ip=local_ip if own_keys is None and not relay_port else "",
         is_program=is_program,
         again=partial(open_contact, host, local_ip, kvs_ports, own_keys),

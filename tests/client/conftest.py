@@ -31,9 +31,9 @@ IP, KVS_IP, LOCAL_IP = (f"127.0.4.{100 + 3 * WORKER + number}" for number in ran
 """Each process of pytest has its own addresses, because it runs the files of this folder at the same time."""
 
 OK = cb.GenericResponse(success=True).SerializeToString()
-OURS = " ".join(
-    [message_types.OWNS_CALLS, message_types.HAS_JOBS, ONLY_OURS, message_types.OPTIONS + ",".join(NAMES)]
-)
+MIXED = f"{message_types.OWNS_CALLS} {message_types.BLOCKS} {message_types.OPTIONS}{','.join(NAMES)}"
+"""For the fixture `about`: a group that may have original programs."""
+OURS = f"{ONLY_OURS} {MIXED}"
 """For the fixture `about`: a group of this version without original programs."""
 
 
@@ -228,7 +228,7 @@ def client(scheduler: FakeScheduler, kvs_server: None) -> Iterator[Client]:
 @pytest.fixture
 def about() -> str:
     """What the Ingress says about itself, after its versions."""
-    return f"{message_types.OWNS_CALLS} {message_types.HAS_JOBS}"
+    return MIXED
 
 
 @pytest.fixture

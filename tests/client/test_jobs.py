@@ -21,10 +21,7 @@ from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, NotRunningError, RefusedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.serialization.values import dumps
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import refusal
-from ray_sched.wire.message_types import HAS_JOBS, OWNS_CALLS
-from ray_sched.wire.versions import ONLY_OURS
 from tests.client.conftest import FakeIngress
 from tests.waiting import WAIT_S, eventually
 
@@ -103,25 +100,6 @@ def test_a_job_that_ended_long_ago_is_done_at_once(
     assert job.result(0) == "sent"
 
 
-@pytest.mark.parametrize("about", [f"{OWNS_CALLS} {HAS_JOBS} {ONLY_OURS}"])
-def test_for_an_earlier_group_a_job_names_jobs_as_inputs_and_waits_for_plain_calls(
-    ingress: FakeIngress, mail: Any
-) -> None:
-    first = mail.options(delay_s=60).enqueue(1)
-    mail.enqueue(first, [first])
-    plain = mail(2)
-    _, second, third = (ingress.next_call() for _ in range(3))
-    assert cb.Arguments.FromString(second.arguments).values[0].input == first.id
-    assert not ingress.lookups
-    with concurrent.futures.ThreadPoolExecutor() as pool:
-        enqueued = pool.submit(mail.enqueue, plain)
-        eventually(lambda: plain.has_callbacks)
-        assert not ingress.has_calls
-        ingress.send_result(third, dumps("sent"))
-        enqueued.result(WAIT_S)
-    assert cb.Arguments.FromString(ingress.next_call().arguments).inputs == {plain.id: dumps("sent")}
-
-
 def test_a_job_without_a_reply_is_sent_again_to_a_restarted_ingress(ingress: FakeIngress, mail: Any) -> None:
     ingress.client.calls.channel.confirm(WAIT_S)
     ingress.is_silent = True
@@ -189,13 +167,6 @@ def test_wrong_schedules_and_filters_are_refused_here(ingress: FakeIngress, mail
         client.jobs(state="lost")
     with pytest.raises(BadMessageError, match="time zone"):
         client.jobs(since=datetime(2030, 1, 1))
-
-
-@pytest.mark.parametrize("about", [OWNS_CALLS])
-def test_an_earlier_group_gets_no_delay_that_it_would_ignore(ingress: FakeIngress, mail: Any) -> None:
-    for refused in (mail.options(delay_s=1), mail.options(lock="a"), mail.enqueue, ingress.client.jobs):
-        with pytest.raises(BadMessageError, match="upgrade"):
-            refused()
 
 
 def test_an_original_scheduler_refuses_jobs_in_words(client: Client) -> None:

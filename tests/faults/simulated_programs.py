@@ -291,7 +291,6 @@ class Program(Process):
         self.world.named[future.id] = work
         if work.inputs:
             call.dependencies = ArgumentDependencies()
-            call.dependencies.takes_aliases = True
             sources: Any = map(self._input_for, work.inputs)
             call.dependencies.futures = {each.id: each for each in sources}
         self.calls.table.unfinished[call.future] = call

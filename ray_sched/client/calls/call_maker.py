@@ -368,7 +368,6 @@ class CallMaker:
     def _enqueue(self, call: OpenCall, given: bytes | Given, options: Options) -> Future[Any]:
         """Make a job, wait until it is on disk, and keep nothing of it. Raises the reason for a refusal."""
         call.wants_result, call.blocks_caller = False, True
-        self._peer.prepare_job(call, self._table)
         made = self._finder.now()
         accepted = self._start(call, given, options)
         locks, accepted.locks = accepted.locks, frozenset()  # its acceptance needs none

@@ -95,7 +95,7 @@ class Calls:
             caller=channel.caller,
             stay_bytes=peer.stay_bytes(is_near),
             takes_kept_blobs=True,
-            keeps_files=peer.frees_files,
+            keeps_files=True,
         )
         headers = Headers(connection, files, common, peer.check_options, shows_prints)
         keyed = KeyedCalls(kvs, table, sender, self.finder, submit)

@@ -11,19 +11,16 @@ from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any, Final
 
-from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.sender import Sender
 from ray_sched.client.future import Future
 from ray_sched.client.values import inputs
 from ray_sched.client.values.arguments import (
-    ArgumentDependencies,
     Given,
     arguments_in,
     parse_given,
     put_nested_results,
 )
-from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.core.lifecycle.attempts import pause_s
 from ray_sched.errors import ExecutionError, RefusedError, Retry
 from ray_sched.runtime import placeholders
@@ -64,16 +61,6 @@ def send_values_instead(call: OpenCall, table: OpenCalls, send: Callable[[OpenCa
     call.dependencies.stand_ins, call.sent_at, call.has_files = {}, 0.0, False
     table.sent.pop(call.future.id, None)
     send_with_values(call, given, table, send)
-
-
-def wait_unless_jobs(needs: ArgumentDependencies, sent: Mapping[str, OpenCall]) -> None:
-    """Make a job wait in the program for its inputs, unless each is a job or has its result here."""
-    for name, future in needs.futures.items():
-        call = sent.get(name)
-        is_found_job = call and not call.is_own and program_of(name).endswith(DETACHED)  # by `Client.future`
-        is_job = isinstance(future, JobFuture) or is_found_job or (call and call.options.detached)
-        if not is_job and future.at_hand is None:
-            needs.must_wait, needs.refusals = True, 2
 
 
 def _put_results(given: Given, futures: Mapping[str, Future[Any]], by_name: bool) -> None:

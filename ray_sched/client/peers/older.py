@@ -1,15 +1,14 @@
-"""The adapter for groups with original programs, for earlier versions, and for original schedulers."""
+"""The adapters for groups with original programs, and for original schedulers."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from ray_sched.client.calls.answer_stream import AnswerStream
 from ray_sched.client.calls.batches import Batches
 from ray_sched.client.calls.channel import Channel, Events
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
-from ray_sched.client.options import NAMES
 from ray_sched.client.peers import in_program
 from ray_sched.client.peers.peer import Feature, Peer
 from ray_sched.client.transport.connection import Connection
@@ -18,11 +17,10 @@ from ray_sched.client.values.arguments import Given
 from ray_sched.code import sources
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.cloudburst import original_messages
-from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.errors import BadMessageError, ConfigError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
-from ray_sched.wire.message_types import BLOCKS, DURABLE, GIVEN_VALUES, HAS_JOBS, OPTIONS, OWNS_CALLS, PARTS
+from ray_sched.wire.message_types import BLOCKS, DURABLE, GIVEN_VALUES, OPTIONS, OWNS_CALLS, PARTS
 from ray_sched.wire.versions import ONLY_OURS
 
 ORIGINAL_OPTIONS: Final = ("retries", "retry_on", "priority", "detached")
@@ -30,9 +28,6 @@ ORIGINAL_OPTIONS: Final = ("retries", "retry_on", "priority", "detached")
 
 The client retries by itself. The scheduler has no queue to order, and keeps every result.
 """
-FIRST_OPTIONS: Final = (*ORIGINAL_OPTIONS, "time_limit_s", "key", "executor")
-JOB_OPTIONS: Final = (*FIRST_OPTIONS, "delay_s", "at", "limit", "lock")
-"""The options of the groups with jobs that do not announce their options."""
 
 _ORIGINAL_LACKS: Final = {
     Feature.APPS: "has no apps: use `ray-sched up`",
@@ -46,17 +41,24 @@ _ORIGINAL_LACKS: Final = {
 
 
 def peer_of(about: str) -> Peer:
-    """Return the peer for what a scheduler says about itself. An original one says nothing."""
+    """Return the peer for what a scheduler says about itself. An original one says nothing.
+
+    Raises ConfigError for a group between the versions 0.2.0 and 0.3.0.
+    """
     words = about.split()
     if OWNS_CALLS not in words:
         return OriginalPeer()
     named = [word.removeprefix(OPTIONS).split(",") for word in words if word.startswith(OPTIONS)]
-    if not named:
-        return OlderPeer(JOB_OPTIONS if HAS_JOBS in words else FIRST_OPTIONS, words)
-    kind = Peer if ONLY_OURS in words else MixedPeer
-    peer = kind(named[0], is_durable=DURABLE in words, frees_files=GIVEN_VALUES in words)
-    peer.takes_blocks = BLOCKS in words
-    peer.takes_parts = PARTS in words and ONLY_OURS in words
+    if not named or BLOCKS not in words:
+        raise ConfigError(
+            "this group has a version of ray_sched before 0.3.0: upgrade the group first, and then its "
+            "clients (docs/upgrading.md)"
+        )
+    if ONLY_OURS not in words:
+        return MixedPeer(named[0], is_durable=DURABLE in words)
+    peer = Peer(named[0], is_durable=DURABLE in words)
+    peer.takes_stored_arguments = GIVEN_VALUES in words
+    peer.takes_parts = PARTS in words
     return peer
 
 
@@ -75,12 +77,7 @@ class MixedPeer(Peer):
     """
 
     splits_code = False
-
-    def __init__(
-        self, options: Collection[str] = NAMES, *, is_durable: bool = False, frees_files: bool = True
-    ) -> None:
-        super().__init__(options, is_durable=is_durable, frees_files=frees_files)
-        self.takes_stored_arguments = False
+    takes_stored_arguments = False
 
     def stay_bytes(self, is_near: bool) -> int:
         return super().stay_bytes(is_near) if is_near else 0
@@ -93,40 +90,6 @@ class MixedPeer(Peer):
     ) -> None:
         call.change_header(can_send_values=True)
         super().send_with_futures(call, given, table, send)
-
-
-class OlderPeer(Peer):
-    """Our scheduler, of an earlier version. `words` are those of its greeting."""
-
-    takes_aliases = False
-
-    def __init__(self, options: Collection[str], words: Collection[str]) -> None:
-        super().__init__(options, is_durable=DURABLE in words, frees_files=False)
-        self.splits_code = self._has_only_ours = ONLY_OURS in words
-        self._has_jobs = HAS_JOBS in words
-
-    def why_not(self, feature: Feature) -> str:
-        if feature is Feature.JOBS and not self._has_jobs:
-            return "this group has an earlier version of ray_sched: upgrade it for jobs"
-        return ""
-
-    def stay_bytes(self, is_near: bool) -> int:
-        return super().stay_bytes(is_near) if is_near or self._has_only_ours else 0
-
-    def ip_for_files(self, open_ip: str) -> str:
-        return open_ip if self._has_only_ours else ""
-
-    def send_with_futures(
-        self, call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
-    ) -> None:
-        is_continued = isinstance(given, cb.DagCall) and given.HasField("continuation")
-        if self._has_only_ours and call.options.key is None and not is_continued:
-            super().send_with_futures(call, given, table, send)
-        else:
-            in_program.send_with_values(call, given, table, send)
-
-    def prepare_job(self, call: OpenCall, table: OpenCalls) -> None:
-        in_program.wait_unless_jobs(call.dependencies, table.sent)
 
 
 class OriginalChannel(Channel):
@@ -201,10 +164,12 @@ class OriginalPeer(Peer):
     """A scheduler that speaks only the original protocol: Cloudburst's, or ours of version 0.2."""
 
     channel_type = OriginalChannel
+    takes_blocks = False
     splits_code = False
+    takes_stored_arguments = False
 
     def __init__(self) -> None:
-        super().__init__(ORIGINAL_OPTIONS, frees_files=False)
+        super().__init__(ORIGINAL_OPTIONS)
 
     def why_not(self, feature: Feature) -> str:
         return f"an original scheduler {_ORIGINAL_LACKS[feature]}"

@@ -41,25 +41,20 @@ class Peer:
     Args:
         options: The names of the options that it knows.
         is_durable: It keeps jobs on disk.
-        frees_files: It says when the large arguments of a call are no longer needed.
     """
 
     channel_type: ClassVar[type[Channel]] = Channel
     splits_code = True
     """Whether all executors load a function from several parts, or from a call's header."""
-    takes_aliases = True
-    """Whether the scheduler finds inputs whose names are not their ids."""
-    takes_blocks = False
+    takes_stored_arguments = True
+    """Whether the executors read large arguments from the store."""
+    takes_blocks = True
     """Whether the scheduler takes the items of a map in blocks."""
     takes_parts = False
     """Whether the executors read arguments that name the files of other calls."""
 
-    def __init__(
-        self, options: Collection[str] = NAMES, *, is_durable: bool = False, frees_files: bool = True
-    ) -> None:
+    def __init__(self, options: Collection[str] = NAMES, *, is_durable: bool = False) -> None:
         self.is_durable = is_durable
-        self.frees_files = frees_files
-        self.takes_stored_arguments = frees_files
         self._options = options
 
     # --- refusing what it lacks ---
@@ -129,8 +124,4 @@ class Peer:
     ) -> None:
         """Send a call that has futures among its arguments."""
         call.change_header(stay_bytes=LARGE_BYTES, has_futures=True)
-        call.dependencies.takes_aliases = self.takes_aliases
         send(call, given)
-
-    def prepare_job(self, call: OpenCall, table: OpenCalls) -> None:
-        """Prepare a call before it is enqueued. Only older groups need this."""

@@ -271,8 +271,6 @@ class Deployments(Jobs):
         what = f"{AppRequest.Action.Name(request.action).lower()} {request.name or 'apps'}"
         parts = [request.SerializeToString(), message_types.APPS]
         reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
-        if len(reply) == 1:
-            raise BadMessageError("this group has an earlier version of ray_sched: upgrade it for apps")
         if reply[1]:
             response_in(reply, what)
         return parse(AppReleases, reply[0])

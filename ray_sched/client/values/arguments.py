@@ -34,17 +34,13 @@ Given = cb.Arguments | cb.DagCall
 class ArgumentDependencies:
     """What the arguments of a call need besides its message, until the call is done."""
 
-    __slots__ = (
-        "by_name", "files", "futures", "must_wait", "new_bytes", "refusals", "stand_ins", "takes_aliases",
-    )  # fmt: skip
+    __slots__ = "by_name", "files", "futures", "must_wait", "new_bytes", "refusals", "stand_ins"
 
     def __init__(self) -> None:
         self.futures: dict[str, Future[Any]] = {}
         """The futures among the arguments, by their names in the message."""
         self.stand_ins: dict[str, Future[Any]] = {}
         """The futures that the scheduler gets in place of some `futures`: see `KeyedCalls`."""
-        self.takes_aliases = False
-        """Whether the scheduler finds inputs whose names are not their ids."""
         self.must_wait = False
         """Whether the call is sent only when its `futures` are done."""
         self.by_name = True

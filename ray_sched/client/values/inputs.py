@@ -42,7 +42,7 @@ def split(needs: ArgumentDependencies, table: OpenCalls, host: str) -> Found | N
         return None
     in_group, results = {}, {}
     for name, future in (needs.futures | needs.stand_ins).items():
-        can_be_named = future.id == name or (needs.takes_aliases and future.host == host)
+        can_be_named = future.id == name or future.host == host
         if can_be_named and _is_in_group(future, needs, table):
             in_group[name] = future
         elif (result := future.at_hand) is not None and error_in(parse(cb.Value, result)) is None:
@@ -52,7 +52,7 @@ def split(needs: ArgumentDependencies, table: OpenCalls, host: str) -> Found | N
     needs.futures = {name: needs.futures[name] for name in in_group}
     needs.stand_ins = {name: each for name, each in needs.stand_ins.items() if name in in_group}
     appended = cb.Arguments(inputs=results).SerializeToString() if results else b""
-    return Found([*in_group], _aliases(in_group, host) if needs.takes_aliases else [], appended)
+    return Found([*in_group], _aliases(in_group, host), appended)
 
 
 def _aliases(futures: dict[str, Future[Any]], host: str) -> list[pb.InputAlias]:

@@ -277,7 +277,7 @@ class LargeArguments:
     def hold(self, call: OpenCall) -> None:
         """Keep the files of a call that has ended with a large result, until the scheduler frees them."""
         large = call.large
-        if large is None or not (call.options.retries and self._peer.frees_files):
+        if large is None or not call.options.retries:
             return
         if large.needs_program and not large.is_freed:
             self.held[large.id] = large

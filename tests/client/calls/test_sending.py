@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import queue
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 from unittest import mock
 
 import pytest
 
 from ray_sched.client.calls import batches
 from ray_sched.client.client import Client
+from ray_sched.client.future import Future
 from ray_sched.client.request_builders import Continuation
 from ray_sched.client.transport.connection import Connection
+from ray_sched.core.dispatch.dispatcher import NEEDS_VALUES
 from ray_sched.errors import (
     BadMessageError,
     ExecutionError,
@@ -28,7 +32,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.answer_forms import RESEND, STORED, WATCH
-from ray_sched.wire.codec import refusal
+from ray_sched.wire.codec import advised, refusal
 from tests.client.conftest import OK, FakeIngress, FakeScheduler
 from tests.waiting import WAIT_S, eventually
 
@@ -158,11 +162,23 @@ def test_a_callback_can_register_functions_but_not_wait_for_results(ingress: Fak
 # --- futures as arguments ---
 
 
+def refused_for_futures(ingress: FakeIngress, make: Callable[[], Future[Any]]) -> Future[Any]:
+    """Make a call that an original executor would get. Return when it waits in the program."""
+    ingress.refusal = refusal(advised("original executors read no inputs", NEEDS_VALUES))
+    future = make()
+    ingress.next_call()
+    ingress.refusal = None
+    eventually(lambda: future.id not in ingress.client.calls.table.sent)
+    return future
+
+
 def test_a_future_as_an_argument_is_replaced_by_its_result(ingress: FakeIngress) -> None:
     first = ingress.client.call_dag("one")
     then = Continuation("next", {"g": [first]})
-    second = ingress.client.call_dag("two", {"f": [0, first]}, continuation=then)
     call = ingress.next_call()
+    second = refused_for_futures(
+        ingress, lambda: ingress.client.call_dag("two", {"f": [0, first]}, continuation=then)
+    )
     assert call.header.name == "one"
     ingress.send_result(call, dumps((1, 2)))
     call = ingress.next_call()
@@ -176,8 +192,9 @@ def test_a_future_as_an_argument_is_replaced_by_its_result(ingress: FakeIngress)
 
 def test_a_call_whose_argument_failed_is_not_sent(ingress: FakeIngress) -> None:
     first = ingress.client.call_dag("one")
-    second = ingress.client.call_dag("two", {"f": [first]})
-    ingress.send_result(ingress.next_call(), dumps(error_value("boom", cb.EXECUTION_ERROR)))
+    call = ingress.next_call()
+    second = refused_for_futures(ingress, lambda: ingress.client.call_dag("two", {"f": [first]}))
+    ingress.send_result(call, dumps(error_value("boom", cb.EXECUTION_ERROR)))
     with pytest.raises(ExecutionError, match="DAG 'one' failed: boom"):
         second.get(WAIT_S)
 

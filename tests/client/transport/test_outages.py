@@ -16,11 +16,11 @@ from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import NotRunningError, TimedOutError
 from ray_sched.kvs.client import KvsClient
-from ray_sched.wire.message_types import DURABLE, HAS_JOBS, OWNS_CALLS
+from ray_sched.wire.message_types import DURABLE
 from ray_sched.wire.ports import CLASSIC, CONNECT, HIGH, Layout
 from ray_sched.wire.sockets import bind
 from ray_sched.wire.versions import Versions
-from tests.client.conftest import IP, KVS_IP, LOCAL_IP, FakeScheduler
+from tests.client.conftest import IP, KVS_IP, LOCAL_IP, MIXED, FakeScheduler
 from tests.waiting import WAIT_S
 
 HOST = "127.0.4.62"
@@ -48,7 +48,7 @@ def test_nothing_is_tried_until_the_scheduler_is_back(layout: Layout) -> None:
 def test_only_the_first_enqueue_waits_for_a_scheduler_that_has_stopped(kvs: KvsClient) -> None:
     kvs.put_bytes(FUNCTIONS + "mail", b"code")
     with closing(FakeScheduler(IP)) as scheduler:
-        about = f"{Versions.here()} {OWNS_CALLS} {HAS_JOBS} {DURABLE}"
+        about = f"{Versions.here()} {MIXED} {DURABLE}"
         scheduler.reply(CONNECT, KVS_IP.encode(), about.encode())
         client = ray_sched.connect(IP, local_ip=LOCAL_IP, timeout_s=WAIT_S)
     with closing(client):
