@@ -289,7 +289,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         """
         if has_filters(id, filters):
             return self._cancel_jobs(Selection(**filters), force)
-        return self.calls.cancel(check_name("a call", id), force, self.timeout_or_default(timeout_s))
+        return self.calls.futures.cancel(check_name("a call", id), force, self.timeout_or_default(timeout_s))
 
     def future(self, id_or_key: str, *, timeout_s: float | None = None) -> Future[Any]:
         """Return the future of an earlier call, also of one that another program made.
@@ -310,7 +310,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             assert client.future(id).result() == 9
             ```
         """
-        return self.calls.find(check_name("a call", id_or_key), self.timeout_or_default(timeout_s))
+        return self.calls.finder.find(check_name("a call", id_or_key), self.timeout_or_default(timeout_s))
 
     def register(
         self, function: Any, name: str, *, consistency: str = "normal", timeout_s: float | None = None
@@ -340,7 +340,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
     def _remote(self, function: Any) -> Any:
         if self._is_shut_down:
             raise RuntimeError("the client was shut down: connect again")
-        if self.calls.leaving.has_left:
+        if self.calls.shutdown.has_left:
             raise RuntimeError("cannot schedule new futures after interpreter shutdown: make calls earlier")
         if isinstance(function, RemoteFunction) and tracing.current() is None:
             return function.of_client(self)
@@ -427,7 +427,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             timeout_s: Seconds in which the scheduler must accept the call. Default: that of `connect`.
             **options: As for `RemoteDag.options`.
         """
-        return self.calls.call_dag(
+        return self.calls.maker.call_dag(
             name,
             by_function(name, args),
             continuation,
@@ -503,7 +503,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
     def _finish(self) -> None:
         if not self.is_shared:
-            self.calls.close_streams()  # they would wait for their readers
+            self.calls.shutdown.close_streams()  # they would wait for their readers
         for mapped in self._maps:
             mapped.send_all()
         concurrent.futures.wait(self.calls.unfinished())
@@ -513,7 +513,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         for mapped in self._maps:
             mapped.on_exit()
         if self.group is not None:  # it ends with this program
-            self.calls.close_streams()
+            self.calls.shutdown.close_streams()
             while unfinished := self.calls.unfinished():  # callbacks may make further calls
                 concurrent.futures.wait(unfinished)
 
@@ -558,5 +558,5 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         if not self.is_closed:
             for mapped in self._maps:
                 mapped.stop()
-            self.calls.cancel_all(self.calls.unfinished())
+            self.calls.futures.cancel_all(self.calls.unfinished())
         self.close()

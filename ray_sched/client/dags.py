@@ -321,7 +321,7 @@ class RemoteDag(Generic[P, R]):
             self._check_lasts(options.at.timestamp() - time.time() if options.at else options.delay_s or 0)
         if options.key is not None:
             options = replace(options, fingerprint=registration.fingerprint)
-        return self._client.calls.call_dag(
+        return self._client.calls.maker.call_dag(
             registration.name,
             self._arguments(values),
             options=with_handler(self._client, options),

@@ -314,7 +314,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         in_position = remote._in_position(args, keywords) if keywords else ()
         with unless_down(client._host):
             name = remote._registered()
-            return client.calls.call_function(
+            return client.calls.maker.call_function(
                 name,
                 args,
                 keywords,
@@ -414,7 +414,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             if isinstance(error, ValueError) or items:  # the caller's mistake, or a stream without a future
                 raise
             return client.failed(qualified_name(self.function), error)
-        return client.calls.call_function(
+        return client.calls.maker.call_function(
             name,
             args,
             keywords,
@@ -445,7 +445,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
     def call_many(self, items: Sequence[Sequence[Any]]) -> list[Future[R]] | None:
         """Call a `fixed` function once for each item: see `Calls.call_many`."""
-        return self._client.calls.call_many(
+        return self._client.calls.maker.call_many(
             self.name,
             items,
             options=self._options,
@@ -457,7 +457,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
     def block_maker(self, chunk_size: int) -> BlockMaker | None:
         """Not for users: return the `BlockMaker` of a `fixed` function. See `Calls.block_maker`."""
-        return self._client.calls.block_maker(
+        return self._client.calls.maker.block_maker(
             self.name,
             chunk_size,
             options=self._options,

@@ -172,7 +172,7 @@ class _Loop:
 
     def _stop(self, futures: list[Future[Any]]) -> None:
         with contextlib.suppress(RaySchedError):  # the program gets the reason for the abort instead
-            self._client.calls.cancel_all(futures)
+            self._client.calls.futures.cancel_all(futures)
             try:
                 concurrent.futures.wait(futures, ABORT_S)
             finally:  # a second Ctrl-C ends only the wait

@@ -247,7 +247,7 @@ class Jobs(StoredValues):
     def cancel_open(self, name: str) -> bool:
         """Not for users: cancel a call by its name. Raises RefusedError if nothing waits or runs."""
         if not self.peer.has(Feature.JOBS):  # such a scheduler does not report it
-            return self.calls.cancel(check_name("a call", name), True, self._timeout_s)
+            return self.calls.futures.cancel(check_name("a call", name), True, self._timeout_s)
         reply = self._job_requests().cancel([check_name("a call", name)], is_forced=True)
         if reply.response_id == message_types.NONE_OPEN:
             raise RefusedError(
@@ -268,7 +268,7 @@ class Jobs(StoredValues):
         return sorted(found, key=found.__getitem__)
 
     def _future_of_job(self, id: str) -> Future[Any]:
-        return self.calls.future_of_job(f"job {id!r}", id, self._timeout_s)
+        return self.calls.finder.future_of_job(f"job {id!r}", id, self._timeout_s)
 
     def job_with_note(self, id: str) -> tuple[Job | None, bytes]:
         """Not for users: return a listed job and its `CallHeader.note`."""
@@ -325,7 +325,7 @@ class Jobs(StoredValues):
         header, schedule.arguments = self._remote(function).for_schedule(self, args, keywords)
         self.warn_unless_durable(stacklevel=3)
         shared = self._share_large_arguments(header, schedule)
-        schedule.header, schedule.program = header.SerializeToString(), self.calls.program_of_jobs()
+        schedule.header, schedule.program = header.SerializeToString(), self.calls.maker.program_of_jobs()
         self.calls.needs.send(schedule.program, header.name)
         requests.schedule(schedule)
         del shared  # from now on, the store keeps these values for the schedule

@@ -293,7 +293,7 @@ class Session:
         dag.replace, dag.num_replicas = replace, check_replicas(name, num_replicas)
         if GENERATED_MARK in name:
             dag.program = self.peer.owner_of_dags(nesting.program_of_calls() or self.calls.program)
-            self.calls.keep_in_touch()
+            self.calls.channel.keep_in_touch()
         raw = dag.SerializeToString()
         deadline = time.monotonic() + wait_s
         while True:

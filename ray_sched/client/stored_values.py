@@ -60,7 +60,7 @@ class StoredValues(Session):
             assert client.submit(len, numbers).result() == 100_000
             ```
         """
-        self.calls.keep_in_touch()
+        self.calls.channel.keep_in_touch()
         return cast(T, self._shared.add(_pickled(value, "the shared value")))
 
     def get(self, key: str) -> Any:
@@ -77,7 +77,7 @@ class StoredValues(Session):
         if lattice is not None and not is_fallback_error(lattice):
             return object_in(lattice)
         try:
-            future = self.calls.find(key, self._timeout_s, ended_only=True)
+            future = self.calls.finder.find(key, self._timeout_s, ended_only=True)
         except KeyMissingError:
             raise KeyMissingError(f"the key-value store has no key {key!r}") from None
         return future.result()

@@ -120,4 +120,6 @@ def _offer(job: TaskJob) -> tuple[Client, Future[Any]]:
     client, note = declared.default_client(), job.note
     check_deployed(client, job.function)
     options, timeout_s = options_of(note, client), client.timeout_or_default(None)
-    return client, client.calls.offer_job(job.id, job.function, note.args, note.kwargs, options, timeout_s)
+    return client, client.calls.maker.offer_job(
+        job.id, job.function, note.args, note.kwargs, options, timeout_s
+    )

@@ -229,7 +229,7 @@ class HandleMethods:
         """Call a DAG with arguments as for `Client.call_dag`, and return its result."""
         timeout_s = options.pop("timeout_s", timeout_s)
         send = partial(
-            self._client.calls.call_dag,
+            self._client.calls.maker.call_dag,
             name,
             by_function(name, args),
             options=with_handler(self._client, DEFAULTS.of_dag(options)),

@@ -225,7 +225,7 @@ class HttpCalls:
 
         def find() -> Future[Any] | None:
             with suppress(KeyMissingError):
-                return self._calls.find(name, _REQUEST_S)
+                return self._calls.finder.find(name, _REQUEST_S)
             return None
 
         return await _in_thread(find)
@@ -254,7 +254,7 @@ class HttpCalls:
 
     async def cancel(self, call_id: str) -> None:
         """Cancel a call, also one that runs. Raises ProblemError."""
-        await _in_thread(self._calls.cancel, call_id, True, _REQUEST_S)
+        await _in_thread(self._calls.futures.cancel, call_id, True, _REQUEST_S)
 
     async def delete_dag(self, name: str) -> None:
         """Delete a DAG. Raises ProblemError."""
@@ -298,7 +298,7 @@ class HttpCalls:
         if token is not None and options.key is not None:
             options = replace(options, key=token.own_key(options.key))
         try:
-            return self._calls.send(
+            return self._calls.maker.send(
                 call, _REQUEST_S, options=options, items=items, wants_result=wants_result,
                 owner="" if token is None else token.id,
             )  # fmt: skip

@@ -286,7 +286,9 @@ def test_a_key_compares_the_arguments_before_a_continuation(client: Client) -> N
 
     def call(number: int) -> Any:
         given, then = {"summed": [client.submit(abs, number)]}, Continuation("sums", {"summed": [10]})
-        return client.calls.call_dag("sums", given, then, options=options, timeout_s=WAIT_S).result(WAIT_S)
+        return client.calls.maker.call_dag("sums", given, then, options=options, timeout_s=WAIT_S).result(
+            WAIT_S
+        )
 
     assert call(1) == call(1) == 11
     with pytest.raises(RefusedError, match="had other arguments"):

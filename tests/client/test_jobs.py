@@ -52,7 +52,7 @@ def test_the_future_of_a_job_asks_for_its_result_when_it_is_used(
     assert not ingress.lookups
     assert not concurrent.futures.wait([job], 0).done
     eventually(lambda: ingress.lookups)
-    twin = ingress.client.calls.future_of_job("mail", job.id, WAIT_S)
+    twin = ingress.client.calls.finder.future_of_job("mail", job.id, WAIT_S)
     assert not twin.done()
     ingress.send_result(call, dumps("sent"))
     assert job.result(WAIT_S) == twin.result(WAIT_S) == "sent"

@@ -399,7 +399,7 @@ class Program(Process):
         """End normally: as soon as all calls are accepted, and none needs a file."""
         if not self.is_leaving:
             self.is_leaving = True
-            self.calls.batches.send()
+            self.calls.channel.batches.send()
             arguments, self.may_wait = self.calls.large_arguments, True
             for large in arguments.leave([*self.calls.table.sent.values()]):
                 arguments.replace(large, lambda refusal: None, to_store=True)

@@ -68,9 +68,11 @@ def with_one_list(x):
     ],
 )
 def test_closures_that_differ_in_small_values_are_one_function(client, monkeypatch, make, is_one_function):
-    names, call = [], client.calls.call_function
+    names, call = [], client.calls.maker.call_function
     monkeypatch.setattr(
-        client.calls, "call_function", lambda *args, **named: names.append(args[0]) or call(*args, **named)
+        client.calls.maker,
+        "call_function",
+        lambda *args, **named: names.append(args[0]) or call(*args, **named),
     )
     futures = [client.submit(make(x), 7) for x in range(30)]
     assert [future.result(60) for future in futures] == [make(x)(7) for x in range(30)]

@@ -56,7 +56,7 @@ class CallMaker:
 
     def __init__(
         self, program: str, peer: Peer, connection: Connection, table: OpenCalls, channel: Channel,
-        headers: Headers, sender: Sender, futures: Futures, finder: Finder, leaving: ClientShutdown,
+        headers: Headers, sender: Sender, futures: Futures, finder: Finder, shutdown: ClientShutdown,
         needs: JobNeeds,
         files: ArgumentFiles, keyed: KeyedCalls,
     ) -> None:  # fmt: skip
@@ -69,7 +69,7 @@ class CallMaker:
         self._sender = sender
         self._futures = futures
         self._finder = finder
-        self._leaving = leaving
+        self._shutdown = shutdown
         self._needs = needs
         self._files = files
         self._keyed = keyed
@@ -137,8 +137,8 @@ class CallMaker:
         context = contextvars.copy_context() if self._headers.shows_prints else None
         for call in calls:
             call.options, call.context = options, context
-        if not self._leaving.is_planned:
-            self._leaving.plan()
+        if not self._shutdown.is_planned:
+            self._shutdown.plan()
         if options.detached:
             self._name_needs(self.program_of_jobs(), name)
         self._sender.send_many(calls)
@@ -181,8 +181,8 @@ class CallMaker:
             else:
                 call = OpenBlock(future, header, items, timeout_s, register, self._table, new_future)
             call.options, call.context = options, context
-            if not self._leaving.is_planned:
-                self._leaving.plan()
+            if not self._shutdown.is_planned:
+                self._shutdown.plan()
             self._sender.send_many([call])
             return call
 
@@ -274,8 +274,8 @@ class CallMaker:
         if nesting.home is not None:
             self._add_outer_locks(call)
         self._table.unfinished[future] = call
-        if not self._leaving.is_planned:
-            self._leaving.plan()
+        if not self._shutdown.is_planned:
+            self._shutdown.plan()
         try:
             if call.dependencies.futures and not isinstance(given, bytes):
                 self._peer.send_with_futures(call, given, self._table, self._send)

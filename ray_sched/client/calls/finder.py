@@ -48,7 +48,7 @@ class Finder:
         table: OpenCalls,
         channel: Channel,
         sender: Sender,
-        receiver: AnswerReader,
+        reader: AnswerReader,
         futures: Futures,
         stored: StoredResults,
         large_results: LargeResults,
@@ -57,7 +57,7 @@ class Finder:
         self._table = table
         self._channel = channel
         self._sender = sender
-        self._receiver = receiver
+        self._reader = reader
         self._futures = futures
         self._stored = stored
         self._large_results = large_results
@@ -82,7 +82,7 @@ class Finder:
         try:
             state = self._channel.state_of(name, timeout_s, watch=True)
             if not state:
-                self._receiver.deliver(call, self._kept(name, call))
+                self._reader.deliver(call, self._kept(name, call))
         except BaseException:
             self._table.remove(call)
             raise

@@ -30,7 +30,7 @@ class Futures:
     """The operations behind the methods of a client's futures. Thread-safe."""
 
     def __init__(
-        self, connection: Connection, table: OpenCalls, channel: Channel, receiver: AnswerReader
+        self, connection: Connection, table: OpenCalls, channel: Channel, reader: AnswerReader
     ) -> None:
         operations = Operations(self._receive_until, self._cancel, self._is_running, self._progress_of)
         self.links = connection.host, operations
@@ -38,7 +38,7 @@ class Futures:
         self._connection = connection
         self._table = table
         self._channel = channel
-        self._receiver = receiver
+        self._reader = reader
         self._pid = os.getpid()
 
     @property
@@ -97,7 +97,7 @@ class Futures:
             if not is_cancelled:
                 held, call.held = call.held, None
                 for result in held:
-                    self._receiver.deliver(call, result)
+                    self._reader.deliver(call, result)
         return is_cancelled and self._table.remove(call)
 
     def cancel(self, id: str, force: bool, timeout_s: float) -> bool:

@@ -1,4 +1,22 @@
-"""`Calls` builds the objects that handle a client's calls, and passes events between them."""
+"""`Calls` builds the parts that handle a client's calls, and connects them. The rules are in the parts.
+
+A call goes out through `maker`, `sender` and `channel`. It stays in `table` until `reader` ends its future.
+
+| part | subject |
+| --- | --- |
+| `maker` | gives a new call its id, future, header and arguments |
+| `shutdown` | leaves the open calls to the scheduler, at `close` or at the program's end |
+| `finder` | finds calls that the scheduler has: by name, as jobs, and after its restart |
+| `futures` | waits, cancels and asks for states, on behalf of futures |
+| `reader` | ends futures with the scheduler's answers |
+| `sender` | sends a call, and sends it again after a refusal |
+| `large_arguments`, `large_results` | move and free large values |
+| `channel` | makes the messages, in our protocol or in the original one |
+| `table`, `renewals`, `needs` | record the open calls, what to register again, and what jobs need |
+
+A part gets only parts from lower rows. To reach a higher one, it gets one of the `_on_...` methods below.
+Other modules use the parts directly: `client.calls.maker.call_function(...)`.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +27,7 @@ from typing import Any
 
 from ray_sched.client.calls.answer_reader import AnswerReader
 from ray_sched.client.calls.call_maker import CallMaker
-from ray_sched.client.calls.channel import Events
+from ray_sched.client.calls.channel import Channel, Events
 from ray_sched.client.calls.finder import Finder
 from ray_sched.client.calls.futures import Futures
 from ray_sched.client.calls.headers import Headers
@@ -41,11 +59,11 @@ class Calls:
 
     Args:
         shows_prints: Show what functions print.
-        is_for_server: See `Batches`.
+        is_for_server: Calls come from an event loop that never blocks, and are sent at its next turn.
         program: The id of the program. Default: a new one.
         renewals: Those of the parent process, after a fork.
-        keys_in_use: See `JobNeeds`.
-        before_exit: See `ClientShutdown`.
+        keys_in_use: Returns the store keys of the code and the shared values that a new job may need.
+        before_exit: Runs at the program's normal end, and may still make calls.
         submit: Calls a Python function. Only calls that have futures among their arguments need it.
     """
 
@@ -61,80 +79,110 @@ class Calls:
         before_exit: Callable[[], None] = lambda: None,
         submit: Submit = _without_functions,
     ) -> None:
-        connection, kvs, peer = contact.connection, contact.kvs, contact.peer
-        self._connection = connection
         self.program = program or uuid.uuid4().hex[:ID_LENGTH]
         """The program's id, unless a function makes the call: see `core/calls/programs.py`."""
+        self._connection = connection = contact.connection
+        self._is_near = contact.peer.is_near(connection)
+        self.table = OpenCalls()
         self.renewals = Renewals(renewals)
         self.needs = JobNeeds(connection, keys_in_use)
-        self.table = table = OpenCalls()
+        self._build_sending(contact, is_for_server)
+        self._build_receiving(contact)
+        self.shutdown = ClientShutdown(
+            connection, self.table, self.channel, self.large_arguments, before_exit
+        )
+        self._build_maker(contact, shows_prints, submit)
+        # This comes last, because another thread may then deliver messages.
+        connection.subscribe(self.reader.on_message, self.table.fail_sent)
+
+    def _build_sending(self, contact: Contact, is_for_server: bool) -> None:
+        connection, peer = contact.connection, contact.peer
         events = Events(self._on_refused, self._on_stored, self._on_new_stream)
-        self.channel = channel = peer.channel_type(
-            connection, table, events, self.program, reports=contact.is_program, is_for_server=is_for_server
+        self.channel: Channel = peer.channel_type(
+            connection,
+            self.table,
+            events,
+            self.program,
+            reports=contact.is_program,
+            is_for_server=is_for_server,
         )
-        is_near = peer.is_near(connection)
-        files = ArgumentFiles(is_near, peer.ip_for_files(contact.open_ip))
-        self.large_arguments = LargeArguments(connection, kvs, peer, channel, files)
+        self._files = ArgumentFiles(self._is_near, peer.ip_for_files(contact.open_ip))
+        self.large_arguments: LargeArguments = LargeArguments(
+            connection, contact.kvs, peer, self.channel, self._files
+        )
+        self.sender = Sender(
+            connection, self.table, self.channel, self.renewals, self.large_arguments, self._on_advice
+        )
+
+    def _build_receiving(self, contact: Contact) -> None:
+        connection, table, channel, sender = contact.connection, self.table, self.channel, self.sender
+        stored = StoredResults(connection, contact.kvs)
         self.large_results = LargeResults(
-            connection, kvs, channel.caller, channel.confirm, contact.reopened, bool(contact.open_ip)
+            connection, contact.kvs, channel.caller, channel.confirm, contact.reopened, bool(contact.open_ip)
         )
-        stored = StoredResults(connection, kvs)
-        self.sender = sender = Sender(
-            connection, table, channel, self.renewals, self.large_arguments, self._on_advice
+        self.reader: AnswerReader = AnswerReader(
+            connection,
+            table,
+            channel,
+            sender,
+            stored,
+            self.large_arguments,
+            self.large_results,
+            retry=partial(retry, sender),
         )
-        self._receiver = receiver = AnswerReader(
-            connection, table, channel, sender, stored, self.large_arguments, self.large_results,
-            partial(retry, sender),
-        )  # fmt: skip
-        futures = Futures(connection, table, channel, receiver)
+        self.futures = Futures(connection, table, channel, self.reader)
         self.finder = Finder(
-            connection, table, channel, sender, receiver, futures, stored, self.large_results
+            connection, table, channel, sender, self.reader, self.futures, stored, self.large_results
         )
-        self.leaving = ClientShutdown(connection, table, channel, self.large_arguments, before_exit)
-        common = pb.CallHeader(
-            caller=channel.caller,
-            stay_bytes=peer.stay_bytes(is_near),
+
+    def _build_maker(self, contact: Contact, shows_prints: bool, submit: Submit) -> None:
+        connection, peer = contact.connection, contact.peer
+        in_each_header = pb.CallHeader(
+            caller=self.channel.caller,
+            stay_bytes=peer.stay_bytes(self._is_near),
             takes_kept_blobs=True,
             keeps_files=True,
         )
-        headers = Headers(connection, files, common, peer.check_options, shows_prints)
-        keyed = KeyedCalls(kvs, table, sender, self.finder, submit)
-        self._maker = maker = CallMaker(
-            self.program, peer, connection, table, channel, headers, sender, futures, self.finder,
-            self.leaving, self.needs, files, keyed,
-        )  # fmt: skip
-        connection.subscribe(receiver.on_message, table.fail_sent)
+        self.maker = CallMaker(
+            program=self.program,
+            peer=peer,
+            connection=connection,
+            table=self.table,
+            channel=self.channel,
+            headers=Headers(connection, self._files, in_each_header, peer.check_options, shows_prints),
+            sender=self.sender,
+            futures=self.futures,
+            finder=self.finder,
+            shutdown=self.shutdown,
+            needs=self.needs,
+            files=self._files,
+            keyed=KeyedCalls(contact.kvs, self.table, self.sender, self.finder, submit),
+        )
 
-        self.call_function = maker.call_function
-        self.call_many = maker.call_many
-        self.block_maker = maker.block_maker
-        self.call_dag = maker.call_dag
-        self.send = maker.send
-        self.offer_job = maker.offer_job
-        self.program_of_jobs = maker.program_of_jobs
-        self.cancel = futures.cancel
-        self.cancel_all = futures.cancel_all
-        self.find = self.finder.find
-        self.future_of_job = self.finder.future_of_job
-        self.close_streams = self.leaving.close_streams
-        self.keep_in_touch = channel.keep_in_touch
-        self.batches = channel.batches
+    # --- events that go from a lower part to a higher one ---
 
     def _on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+        """The scheduler has refused a call, or has not replied."""
         self.sender.on_refused(call, reply)
 
     def _on_advice(self, call: OpenCall, advice: pb.Advice) -> None:
-        self._maker.follow(call, advice)
+        """The scheduler wants a refused call in another form."""
+        self.maker.follow(call, advice)
 
     def _on_stored(self, call: OpenCall, key: str) -> None:
-        self._receiver.wait_for_key(call, key)
+        """An original scheduler has accepted a call. Its result will be at a store key."""
+        self.reader.wait_for_key(call, key)
 
     def _on_new_stream(self) -> None:
+        """The scheduler may have restarted, so answers and replies may be lost."""
         self.finder.resume_all()
         self.large_arguments.check_held()
         self.sender.offer_again()
 
+    # --- for the client ---
+
     def new_items(self) -> Items:
+        """Return a buffer for the items of a streamed call."""
         return Items(self._connection)
 
     def unfinished(self) -> list[Future[Any]]:
@@ -144,8 +192,8 @@ class Calls:
 
     def close(self, *, ends_group: bool = False) -> None:
         """Fail all unfinished calls with NotRunningError. They go on in the group, unless `ends_group`."""
-        self.leaving.close_streams()
-        self.leaving.leave(waits_for_room=False)
+        self.shutdown.close_streams()
+        self.shutdown.leave(waits_for_room=False)
         self.large_arguments.close()
         self.large_results.close(ends_group)
         self.channel.say_goodbye()

@@ -163,7 +163,7 @@ class _GraphCalls:
     def cancel(self) -> None:
         """Cancel the calls that no executor has yet."""
         futures, self._open = [*reversed(self._open)], {}  # or later ones take the places of earlier ones
-        self._client.calls.cancel_all(futures)
+        self._client.calls.futures.cancel_all(futures)
 
     def _add(self, key: Key, node: Any, is_shared: bool) -> None:
         """Give a node its source."""
@@ -266,7 +266,7 @@ class _GraphCalls:
             if not self._ended.empty():
                 future = self._ended.get()
             elif len(self._open) > most_open or (self._open_bytes > MAX_OPEN_BYTES and len(self._open) > 1):
-                self._client.calls.batches.send()
+                self._client.calls.channel.batches.send()
                 with nesting.waiting():
                     future = self._ended.get()
             else:

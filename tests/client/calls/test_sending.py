@@ -276,7 +276,7 @@ def test_a_program_slows_down_while_its_calls_are_not_accepted(
     ingress.client.call_dag("pipeline")
     with ThreadPoolExecutor(1) as thread:
         second = thread.submit(ingress.client.call_dag, "pipeline")
-        eventually(lambda: ingress.client.calls.batches._is_slowed, "the second call waits")
+        eventually(lambda: ingress.client.calls.channel.batches._is_slowed, "the second call waits")
         assert len(ingress.client.calls.unfinished()) == 1
         may_accept.set()
         assert second.result(WAIT_S).id == [ingress.next_call() for _ in range(2)][1].id
