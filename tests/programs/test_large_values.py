@@ -14,16 +14,16 @@ import sys, time
 import numpy as np
 import ray_sched
 from ray_sched.blobs.transfers import BlobServer
-from ray_sched.client.calls.shutdown import Leaving
+from ray_sched.client.calls.shutdown import ClientShutdown
 
 
-def checked_leave(self, leave=Leaving.leave, **options):
+def checked_leave(self, leave=ClientShutdown.leave, **options):
     if sent:  # without this thread of pyzmq, the memory of a transfer is freed while it is sent
         assert sys.modules["zmq.utils.garbage"].gc.is_alive()
     leave(self, **options)
 
 
-Leaving.leave = checked_leave
+ClientShutdown.leave = checked_leave
 sent, serve = [], BlobServer._serve
 BlobServer._serve = lambda *args: (b" get " in args[2] and sent.append(args)) or serve(*args)
 client, array = ray_sched.connect(sys.argv[1]), np.random.default_rng().random(1_000_000)

@@ -26,7 +26,8 @@ from tests.waiting import WAIT_S
 
 def test_a_large_function_goes_to_the_store_once(ingress: FakeIngress, kvs: KvsClient) -> None:
     data = bytes(2 * PART_BYTES)
-    ingress.client.map(lambda i: data[i], range(20))
+    for number in range(20):
+        ingress.client.submit(lambda i: data[i], number)
     calls = [(ingress.next_call().header.name, tuple(ingress.registered)) for _ in range(20)]
     ((name, registered),) = {*calls[1:]}
     assert registered == () and name not in calls[0][1]
