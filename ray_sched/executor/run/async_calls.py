@@ -5,7 +5,7 @@
 3. The process belongs to one program at a time (see `program_modules.py`). Each step of a task gives it to
    the task's program. So tasks pause while a plain function of another program runs. Such a function starts
    only if it is known to be short. Otherwise the executor takes no further calls until its tasks have ended.
-4. A call is stopped by cancelling its task. The process ends only if the task does not.
+4. A call is stopped by cancelling its task. A task that goes on is abandoned: see `time_limits.py`.
 5. A plain function with a time limit may end the process, so it does not start beside tasks. The executor
    takes no calls of its depth until its tasks have ended. A nested call does start if a task may wait for it.
 """
@@ -36,6 +36,8 @@ from ray_sched.runtime import nesting
 SHORT_S: Final = 0.01
 STOP_S: Final = 5.0
 """Time that a cancelled task has to end."""
+BLOCKED_S: Final = 1.0
+"""A step of a task that takes this long blocks the event loop."""
 SHORTEST_RUN_S: Final = 0.0002
 """What it takes to start and end a task."""
 
@@ -52,6 +54,10 @@ class AsyncCall:
     stopped_at: float = math.inf
     answer: Callable[[], None] | None = None
     """Answers a stopped call with a lock or a limit, which it keeps until its task has ended."""
+
+    @property
+    def may_wait_for_calls(self) -> bool:
+        return self.caller is None or self.caller.has_called
 
 
 _state: contextvars.ContextVar[ProcessState | None] = contextvars.ContextVar("state", default=None)
@@ -98,6 +104,7 @@ class AsyncCalls:
         self._thread: threading.Thread | None = None
         self._changed = threading.Condition(lock)
         self._stepping: ProcessState | None = None
+        self._step_began = 0.0
         self._switching = 0
         """Threads that wait until they may give the process to another program."""
         if programs is not None:
@@ -161,7 +168,7 @@ class AsyncCalls:
             self._on_change()
 
     def _may_wait_for_calls(self) -> bool:
-        return any(call.caller is None or call.caller.has_called for call in self.all.copy())
+        return any(call.may_wait_for_calls for call in self.all.copy())
 
     def stop(self, call: AsyncCall, error: StoppedError) -> None:
         """Answer a call with an error, and cancel its task."""
@@ -176,9 +183,26 @@ class AsyncCalls:
 
     def is_stuck(self, call: AsyncCall, now: float) -> bool:
         """Return whether a stopped call goes on, and not because another call keeps it from ending."""
-        if call.finish is None and self._stepping is not None and self._stepping is not call.state:
+        is_stepping = self._stepping is call.state
+        if call.finish is None and self._stepping is not None and not is_stepping:
             call.stopped_at = now
-        return now - call.stopped_at > STOP_S and not self.is_busy()
+        return call in self.all and now - call.stopped_at > STOP_S and (is_stepping or not self.is_busy())
+
+    def abandon(self, call: AsyncCall) -> Callable[[], None] | None:
+        """Remove a call whose task goes on, and return its `answer`."""
+        del self.all[call]
+        self._count(call.request.header.depth, -1)
+        return call.answer
+
+    def thread_blocked_by(self, call: AsyncCall, now: float) -> int | None:
+        """Return the thread of the event loop if this call blocks it."""
+        is_blocked = self._stepping is call.state and now - self._step_began >= BLOCKED_S
+        return self._thread.ident if is_blocked and self._thread is not None else None
+
+    @property
+    def delays_function(self) -> bool:
+        """Whether a plain function of another program waits for the end of the present step."""
+        return bool(self._switching)
 
     def close(self) -> None:
         """Send no further results."""
@@ -242,7 +266,7 @@ class AsyncCalls:
                 while self._switching or (self.is_busy() and not programs.is_in(*state)):
                     self._changed.wait(SHORT_S / 10)
                 programs.enter(*state)
-            self._stepping = state
+            self._stepping, self._step_began = state, time.monotonic()
         try:
             callback(*args)
         finally:
@@ -261,6 +285,8 @@ class AsyncCalls:
         except BaseException as error:
             result = Failed(error)
         with self._changed:
+            if call not in self.all:  # it was abandoned
+                return
             finish, call.finish = call.finish, None
             try:
                 if finish is not None:

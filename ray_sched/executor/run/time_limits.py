@@ -2,8 +2,8 @@
 
 Python cannot stop a thread that runs user code. So the executor's process ends, and Ray starts a new one.
 Before that, the run gets an error, and the queued ones are returned.
-Async functions are cancelled instead (see `async_calls.py`). For functions that hold the GIL, see
-`process/alarm.py`.
+For functions that hold the GIL, see `process/alarm.py`. An async function is cancelled first (see
+`async_calls.py`). These rules apply to it only if its task goes on.
 
 The end of the process must not interrupt other calls, such as the one that waits for this function. If there
 are any, the function is *abandoned*:
@@ -12,8 +12,10 @@ are any, the function is *abandoned*:
    gets that exception when it returns to Python.
 2. The executor takes only nested calls, because the other calls may need them. The process ends when it has
    no call left.
-3. A call keeps its lock or limit until it has stopped, so its error waits for its thread. Other calls may
-   wait for that lock. So the process ends anyway if the thread has not returned after `STOP_S`.
+3. A call keeps its lock or limit until it has stopped, so its error waits for that.
+4. After `STOP_S`, the process no longer waits for calls that the function may hold up for ever. If it has a
+   lock or a limit, these are the calls that wait for calls. If it blocks the event loop, these are all tasks,
+   too.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ import math
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from ray_sched.core.runs.load import FOR_READER
@@ -31,7 +35,7 @@ from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_log import ALL, CANCELLED
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run import saved_runs
-from ray_sched.executor.run.async_calls import STOP_S
+from ray_sched.executor.run.async_calls import STOP_S, AsyncCall
 from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.executor.run.failure_log import traceback_of
 from ray_sched.executor.run.generators import UNREAD
@@ -46,6 +50,21 @@ RAISE_AGAIN_S: Final = 1.0
 """The pause between two exceptions for an abandoned function, which may catch them."""
 
 
+@dataclass
+class _AbandonedFunction:
+    running: RunningFunction | AsyncCall
+    name: str
+    since: float
+    answer: Callable[[], None] | None
+    """Ends its calls with their error. None when that is done."""
+    raised_at: float = -math.inf
+
+    def end_calls(self) -> None:
+        answer, self.answer = self.answer, None
+        if answer is not None:
+            answer()
+
+
 class TimeLimits:
     """Enforces time limits and cancels. Only the I/O thread may use it. `exit_process` ends the process."""
 
@@ -53,10 +72,7 @@ class TimeLimits:
         self._parts = parts
         self._run_thread = run_thread
         self._exit_process = exit_process
-        self._raised_at: dict[RunningFunction, float] = {}
-        """All abandoned functions, and when each has got its latest exception."""
-        self._unanswered: dict[RunningFunction, tuple[Failed, float]] = {}
-        """The abandoned functions with a lock or a limit: their errors, and when they were abandoned."""
+        self._abandoned: list[_AbandonedFunction] = []
 
     def check(self, now: float) -> None:
         """Stop what was cancelled, and what has run for too long."""
@@ -70,7 +86,7 @@ class TimeLimits:
                 self._stop(function, requests, StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT))
         if self._parts.async_calls.all:
             self._check_async(now)
-        if self._raised_at:
+        if self._abandoned:
             with self._parts.lock:
                 self._check_abandoned(now)
 
@@ -92,11 +108,9 @@ class TimeLimits:
             with parts.lock:
                 parts.async_calls.stop(call, error)
                 if parts.async_calls.is_stuck(call, now):
-                    call.stopped_at, parts.reports.is_ending = math.inf, True
-                    answer, call.answer = call.answer, None
-                    if answer is not None:
-                        answer()
-                    self._exit(call.request.function)
+                    answer = parts.async_calls.abandon(call)
+                    self._abandoned.append(_AbandonedFunction(call, call.request.function, now, answer))
+                    self._check_abandoned(now)
 
     def _stop(self, function: RunningFunction, requests: tuple[RunRequest, ...], error: StoppedError) -> None:
         parts = self._parts
@@ -106,45 +120,65 @@ class TimeLimits:
                 return
             function.on_return()
             failed, now = Failed(error.with_traceback(traceback_of(function.thread))), time.monotonic()
-            self._unanswered[function] = failed, now
+            answer = partial(self._answer, requests, failed, now - function.began)
+            abandoned = _AbandonedFunction(function, function.function, now, answer)
+            self._abandoned.append(abandoned)
             if len(self._run_thread.running.all) == 1 and not parts.async_calls.all:
-                self._exit(function.function)
+                self._exit()
                 return
             self._run_thread.running.abandon(function)
-            self._raised_at[function] = -math.inf
             if not any(request.header.is_ruled for request in requests):
-                self._answer(function)
+                abandoned.end_calls()
             self._check_abandoned(now)
             parts.reports.status()
 
     def _check_abandoned(self, now: float) -> None:
         """Stop the abandoned functions, and end the process when that is due. The caller holds the lock."""
-        parts, running = self._parts, self._run_thread.running
-        for function in running.abandoned:
-            if now - self._raised_at[function] >= RAISE_AGAIN_S and _raise_in(function.thread):
-                self._raised_at[function] = now
+        parts = self._parts
+        if not self._has_calls_to_spare(now):
+            self._exit()
+            return
         # The reader of a generator may wait for a call of any depth.
         parts.async_calls.set_least_depth(0 if FOR_READER in parts.load.waits else 1)
-        for function in [each for each in self._unanswered if each not in running.abandoned]:
-            self._answer(function)
-            parts.reports.status()
-        is_stuck = any(now - since > STOP_S for _, since in self._unanswered.values())
-        if is_stuck or not (running.all or parts.async_calls.all):
-            self._exit(next(reversed(self._raised_at)).function)
+        for each in self._abandoned:
+            if self._goes_on(each):
+                thread = self._thread_of(each, now)
+                if thread is not None and now - each.raised_at >= RAISE_AGAIN_S and _raise_in(thread):
+                    each.raised_at = now
+            elif each.answer is not None:
+                each.end_calls()
+                parts.reports.status()
 
-    def _answer(self, function: RunningFunction) -> None:
-        failed, stopped_at = self._unanswered.pop(function)
-        run_s = stopped_at - function.began
-        for request in function.requests:
+    def _goes_on(self, function: _AbandonedFunction) -> bool:
+        if isinstance(function.running, AsyncCall):
+            return function.running.task is None or not function.running.task.done()
+        return function.running in self._run_thread.running.abandoned
+
+    def _thread_of(self, function: _AbandonedFunction, now: float) -> int | None:
+        if isinstance(function.running, AsyncCall):
+            return self._parts.async_calls.thread_blocked_by(function.running, now)
+        return function.running.thread
+
+    def _has_calls_to_spare(self, now: float) -> bool:
+        """Return whether the process has calls for which it waits: see rules 2 and 4."""
+        running, tasks = self._run_thread.running, self._parts.async_calls
+        overdue = [each for each in self._abandoned if now - each.since > STOP_S and self._goes_on(each)]
+        if any(isinstance(each.running, AsyncCall) and self._thread_of(each, now) for each in overdue):
+            return running.is_busy and not tasks.delays_function
+        if any(each.answer is not None for each in overdue):
+            return running.is_busy or not all(call.may_wait_for_calls for call in tasks.all)
+        return bool(running.all or tasks.all)
+
+    def _answer(self, requests: tuple[RunRequest, ...], failed: Failed, run_s: float) -> None:
+        for request in requests:
             self._parts.endings.end(request, failed, run_s, run_s)
 
-    def _exit(self, function: str) -> None:
+    def _exit(self) -> None:
         """End the process to stop a function. The caller holds the lock, so that nothing else starts."""
-        parts = self._parts
+        parts, function = self._parts, self._abandoned[-1].name
         parts.reports.is_ending = True
-        self._raised_at.clear()
-        for each in [*self._unanswered]:
-            self._answer(each)
+        while self._abandoned:
+            self._abandoned.pop(0).end_calls()
         saved_runs.save(parts.runs_path, parts.endings.runs.after(ALL))
         self._run_thread.return_calls()
         parts.load.is_late = True

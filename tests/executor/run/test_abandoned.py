@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 import time
 from collections.abc import Iterator
@@ -13,7 +14,7 @@ import pytest
 
 import ray_sched
 from ray_sched.client.functions import plain
-from ray_sched.executor.run import time_limits
+from ray_sched.executor.run import async_calls, time_limits
 from ray_sched.runtime import nesting
 from ray_sched.wire import calls_pb2 as pb
 from tests.executor.bench import Bench, failure
@@ -48,9 +49,25 @@ def ended(bench: Bench, tmp_path: Path) -> Iterator[threading.Event]:
             await asyncio.sleep(0.005)
         return "waited"
 
+    async def stubborn() -> None:
+        (tmp_path / f"started {ray_sched.current_call().id}").touch()
+        while not (tmp_path / "spin").exists():
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.005)
+
+    async def blocking() -> None:
+        spin(None)
+
+    async def bystander() -> str:
+        (tmp_path / f"started {ray_sched.current_call().id}").touch()
+        while not (tmp_path / "task").exists():
+            await asyncio.sleep(0.005)
+        return "spared"
+
     for function in wait, spin:
         bench.register(function.__name__, function)
-    bench.register("task", plain(task))
+    for coroutine in task, stubborn, blocking, bystander:
+        bench.register(coroutine.__name__, plain(coroutine))
     bench.register("quick", lambda library: 7)
     bench.let_functions_be_late()
     ended = threading.Event()
@@ -143,3 +160,48 @@ def test_a_call_keeps_its_lock_until_it_has_stopped(
         monkeypatch.setattr(time_limits, "STOP_S", 0.0)
         assert ended.wait(WAIT_S)
     assert ingress.outcome(locked).kind == pb.Outcome.CANCELLED and ended.is_set() != stops
+
+
+def cancel_beside_a_task(bench: Bench, folder: Path, name: str, lock: str = "") -> tuple[int, int]:
+    """Return the run of an async call, and that of a later call which is cancelled."""
+    bystander = start_nested(bench, folder, "bystander")
+    cancelled = start_nested(bench, folder, name, pb.CallOptions(lock=lock))
+    bench.ingress.cancel(cancelled)
+    return bystander, cancelled
+
+
+@pytest.mark.parametrize(
+    ("name", "lock"), [("stubborn", ""), ("stubborn", "a"), ("spin", "a"), ("blocking", "")]
+)
+def test_a_function_that_goes_on_after_its_cancel_spares_the_tasks_beside_it(
+    bench: Bench,
+    tmp_path: Path,
+    ended: threading.Event,
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
+    lock: str,
+) -> None:
+    monkeypatch.setattr(async_calls, "STOP_S", 0.0)
+    if name == "blocking":
+        monkeypatch.setattr(async_calls, "BLOCKED_S", 0.0)
+        monkeypatch.setattr(time_limits, "STOP_S", WAIT_S)
+    else:
+        monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
+        monkeypatch.setattr(time_limits, "STOP_S", -1.0)
+    ingress = bench.ingress
+    bystander, cancelled = cancel_beside_a_task(bench, tmp_path, name, lock)
+    bench.statuses(lambda status: status.least_depth == 1)
+    assert not ended.is_set() and not (lock and cancelled in ingress.outcomes)
+    (tmp_path / "task").touch()
+    assert ingress.result(bystander) == "spared"
+    assert ended.wait(WAIT_S) and ingress.outcome(cancelled).kind == pb.Outcome.CANCELLED
+
+
+def test_the_process_ends_if_its_event_loop_stays_blocked(
+    bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
+    for module, name in (time_limits, "STOP_S"), (async_calls, "STOP_S"), (async_calls, "BLOCKED_S"):
+        monkeypatch.setattr(module, name, 0.0)
+    cancel_beside_a_task(bench, tmp_path, "blocking")
+    assert ended.wait(WAIT_S)
