@@ -4,7 +4,8 @@ Frameworks find code through strings and `sys.path`, so a guess from imports wou
 
 1. The project is its folder, less what git would ignore.
 2. Ignored code travels if it lies beside other code: a module, or the modules of a package.
-3. A link stays a link. If its target is outside of the folder, the target travels, too.
+3. A link stays a link. If its target is outside of the folder, the target travels, too. Ignored data in
+   the folder does not, because it may be private. `Project.broken_links` names its links.
 4. So do the user's own modules in other folders that the project imports.
 5. Whatever is left out has a reason in `Project.left_out`.
 """
@@ -76,6 +77,20 @@ class Project:
     def relative(self, path: str) -> str:
         return os.path.relpath(path, self.folder)
 
+    def why_left_out(self, path: str) -> str:
+        """Return the reason for a path, or for the nearest folder above it; "" if there is none."""
+        places = map(str, (path, *Path(path).parents))
+        return next((self.left_out[place] for place in places if place in self.left_out), "")
+
+    def broken_links(self) -> list[str]:
+        """Return a warning for each link whose target is left out."""
+        return [
+            f"The link {self.relative(path)} leads to {self.relative(target)}, which is left out "
+            f"({self.why_left_out(target)}). It works only on machines that have the project's folder."
+            for path, target in sorted(self.links.items())
+            if target not in self.files and target not in self.folders
+        ]
+
     def summary(self) -> str:
         count = len(self.files)
         return f"{count:,} file{'s' * (count != 1)}, {size_text(sum(self.files.values()))}"
@@ -87,7 +102,7 @@ class Project:
             lines.append(f"{'link':>10}  {self.relative(path)} -> {self.relative(target)}")
         for path, reason in sorted(self.left_out.items()):
             lines.append(f"{'left out':>10}  {self.relative(path)}{'/' * os.path.isdir(path)} ({reason})")
-        return lines
+        return lines + self.broken_links()
 
     def check_size(self) -> None:
         """Raise BadMessageError if the project is too large for a release."""
@@ -214,11 +229,9 @@ class _Walk:
 
     def _add_linked_package(self, package: _Entry) -> None:
         """Add the modules of a package that a link leads to, if the package is in an ignored folder."""
-        left_out = self._project.left_out
-        places = map(str, (package.path, *Path(package.path).parents))
-        reason = next((left_out[place] for place in places if place in left_out), "")
+        reason = self._project.why_left_out(package.path)
         if reason and not reason.startswith("--exclude") and reason not in _NEVER.values():
-            left_out.pop(package.path, None)
+            self._project.left_out.pop(package.path, None)
             self._add(package._replace(ignored_by=reason, is_beside_code=True))
 
     def _add_root(self, entry: _Entry) -> None:

@@ -222,3 +222,15 @@ def test_a_link_brings_the_modules_of_an_ignored_package(tmp_path: Path) -> None
     (tmp_path / "made").symlink_to("build/made")
     assert names(scanned(tmp_path)) == {".gitignore", *modules}
     assert names(scanned(tmp_path, exclude=["build"])) == {".gitignore"}
+
+
+@pytest.mark.parametrize("target", ["cache", "cache/a/weights"])
+def test_a_link_to_ignored_data_gets_a_warning_until_the_data_is_included(
+    tmp_path: Path, target: str
+) -> None:
+    write(tmp_path, [".gitignore", "cache/a/weights"], "cache/")
+    (tmp_path / "model").symlink_to(target)
+    [warning] = scanned(tmp_path).broken_links()
+    assert f"model leads to {target}, which is left out (.gitignore has cache/)" in warning
+    assert warning in scanned(tmp_path).listing()
+    assert not scanned(tmp_path, include=[target]).broken_links()
