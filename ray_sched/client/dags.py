@@ -28,7 +28,7 @@ from ray_sched.client.uploads.registration import Registration, Snapshot
 from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.code.function_code import build_function
 from ray_sched.code.served import Served
-from ray_sched.core.catalog.registry import EXPIRES_S, GENERATED_MARK, arguments_of, is_private
+from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, arguments_of, is_private
 from ray_sched.errors import DagExistsError, InvalidDagError, NoSuchDagError, RaySchedError
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.wire import calls_pb2 as pb
@@ -126,9 +126,9 @@ class _Registration:
             else:
                 renewals.by_name.pop(self.name, None)  # `register_dag` has added it
 
-    def _replace_functions(self, calls: list[tracing.TracedCall]) -> list[str]:
-        """Give each call the function that the DAG contains for it. Return `Dag.callees`."""
-        client, names = self._client, dict[Served, str]()
+    def _replace_functions(self, calls: list[tracing.TracedCall]) -> dict[str, str]:
+        """Give each call the function that the DAG contains for it. Return `Dag.callees` with their kinds."""
+        client, names, kinds = self._client, dict[Served, str](), dict[str, str]()
         for call in calls:
             if (remote := call.function) is None:
                 continue
@@ -137,10 +137,11 @@ class _Registration:
                 continue
             if served not in names:
                 names[served] = self._callee(remote, served)
+                kinds[names[served]] = remote.executor or ""
             options = replace(DEFAULTS, executor=remote.executor)
             nested = nested_call(RemoteFunction(client, names[served], options=options))
             call.function = RemoteFunction(client, names[served], options=options, function=nested)
-        return sorted(filter(is_private, names.values()))
+        return {name: kinds[name] for name in sorted(kinds) if is_private(name)}
 
     def _callee(self, remote: RemoteFunction[..., Any], served: Served) -> str:
         """Register a function with `setup` for as long as this DAG may call it, and return its name."""
@@ -192,20 +193,30 @@ class _Registration:
         message.name, message.expires = f"{message.name}{GENERATED_MARK}{digest}", True
         return message
 
-    def _register_parts(self, parts: _Parts, callees: list[str]) -> str:
+    def _register_parts(self, parts: _Parts, callees: dict[str, str]) -> str:
         """Register the functions and the DAG, and return its name."""
+        source = arguments_of(self.title)
+        # The old DAG serves until the callees are loaded, and needs its own function for the arguments.
+        is_source_in_use = bool(callees and self._public_name) and self._client.kvs.existing(
+            [FUNCTIONS + source]
+        )
+        later = [each for each in parts.functions if is_source_in_use and each.name == source]
         for message in parts.functions:
-            self._client.register_message(message)
+            if message not in later:
+                self._client.register_message(message)
         names = [DagFunction(each.name, executor=parts.kinds.get(each.name)) for each in parts.functions]
         content = hashlib.sha256(repr((names, parts.links)).encode()).hexdigest()[:12]
         name = self._public_name or f"{self.title}{GENERATED_MARK}{content}"
         dag = build_dag(name, names, parts.links)
         dag.callees.extend(callees)
+        dag.callee_kinds.extend(callees.values())
         try:
             self._client.register_dag_message(dag, replace=True, num_replicas=self._num_replicas)
         except DagExistsError:  # an original scheduler replaces no DAG
             if self._public_name is not None:
                 raise
+        for message in later:
+            self._client.register_message(message)
         return name
 
     def __getstate__(self) -> dict[str, Any]:

@@ -172,7 +172,8 @@ class Catalog:
     def create_dag(self, dag: cb.Dag, num_replicas: int = 0, replace: bool = False) -> None:
         """Create a DAG, as described at the top of this file. 0 replicas mean the configured number.
 
-        With `replace`, a DAG of this name may exist. Its calls go on while it is replaced.
+        With `replace`, a DAG of this name may exist. Its calls go on while it is replaced. It stays until the
+        callees of the new DAG are loaded: see `Setups.check_loaded`.
         """
         began = time.monotonic()
         replicas = num_replicas or self._default_replicas
@@ -186,6 +187,8 @@ class Catalog:
                     function.kind = self._updates.kinds.get(function.name, "")
             if self._is_unchanged(dag, replicas, program) and replace:
                 return
+            if replace and not is_private(dag.name) and self._registry.has_dag(dag.name):
+                self.setups.check_loaded(dict(zip(dag.callees, dag.callee_kinds, strict=False)))
             self._unpin_abandoned()
             self._create_dag(dag, replicas, replace)
         except BaseException as error:

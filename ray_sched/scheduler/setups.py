@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Container, Iterator, Mapping
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from typing import Final, NamedTuple
 
 from ray_sched.cluster import local_mode, names
 from ray_sched.cluster.actor_client import ActorClient
@@ -18,14 +20,28 @@ from ray_sched.config import Config
 from ray_sched.core.catalog import nameless_releases
 from ray_sched.core.catalog.function_settings import FunctionSettings, settings_in
 from ray_sched.core.catalog.nameless_releases import Code, FunctionVersions, NamelessReleases, key_of_code
-from ray_sched.core.catalog.registry import FUNCTIONS, is_private
-from ray_sched.errors import BadMessageError, LatticeMismatchError, RaySchedError
+from ray_sched.core.catalog.registry import FUNCTIONS, GENERATED_MARK, is_private
+from ray_sched.errors import (
+    BadMessageError,
+    LatticeMismatchError,
+    NoResourcesError,
+    QueueFullError,
+    RaySchedError,
+)
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.wire import kinds
 from ray_sched.wire.apps_pb2 import DeployedFunction
 
 log = logging.getLogger(__name__)
+
+ASKS_AGAIN_S: Final = 10.0
+"""A client that waits for a function repeats its request within this time."""
+
+
+class _Wait(NamedTuple):
+    since: float
+    asked_at: float
 
 
 class Setups:
@@ -49,6 +65,9 @@ class Setups:
         self._lock = threading.Lock()
         self._table = NamelessReleases()
         """The table as it is in the store. The object is replaced, and never changed."""
+        self._supply: Mapping[str, ReleaseSupply] = {}
+        self._awaited: dict[str, _Wait] = {}
+        """The functions for which the replacement of a DAG waits."""
 
     def load(self) -> None:
         """Read the releases from before a restart."""
@@ -108,6 +127,34 @@ class Setups:
                 if is_private(name) and name not in table.versions:
                     table.add(name, Code("", settings_in(name).replicas), self._body_of(name), kind)
 
+    def check_loaded(self, callees: Mapping[str, str]) -> None:
+        """Have private functions loaded, each on its kind of executor.
+
+        Raises QueueFullError while one loads, so that the client asks again. Raises NoResourcesError if one
+        has failed.
+        """
+        callees = {name: kind or kinds.CPU for name, kind in callees.items() if is_private(name)}
+        if not (self._is_on and callees):
+            return
+        if unknown := set(callees.values()).difference(self._config.kinds):
+            raise BadMessageError(kinds.unknown(min(unknown), self._config.kinds))
+        now, most_s = time.monotonic(), self._config.executor.load_timeout_s
+        with self._lock:
+            waits = {
+                name: self._awaited.get(name, _Wait(now, now))._replace(asked_at=now) for name in callees
+            }
+            self._awaited |= waits
+        self.add_private(callees)
+        for name, wait in waits.items():
+            version = self._table.versions.get(name, FunctionVersions()).serving
+            supply, title = self._supply.get(version, ReleaseSupply()), name.partition(GENERATED_MARK)[0]
+            if name in _loaded(supply):
+                continue
+            if not supply.error and now - wait.since <= most_s:
+                raise QueueFullError(f"the DAG waits until function {title!r} is loaded")
+            reason = supply.error or f"it was not ready within executor.load_timeout_s, {most_s:g} s"
+            raise NoResourcesError(f"the old DAG stays, because function {title!r} did not load: {reason}")
+
     # --- executors ---
 
     @property
@@ -132,17 +179,20 @@ class Setups:
         starting = [supply.get(each.starting) for each in self._table.versions.values() if each.starting]
         return any(each is None or not (each.ready or each.error) for each in starting)
 
-    def advance(self, supply: Mapping[str, ReleaseSupply], in_dags: Container[str] = ()) -> None:
+    def advance(self, supply: Mapping[str, ReleaseSupply], in_dags: Iterable[str] = ()) -> None:
         """Switch to the versions that are loaded, and end unused ones. The functions `in_dags` are in use."""
+        self._supply = supply
         if self.is_empty:
             return
         ended, idle_s = self._ended_programs(), dict[str, float]()
         with self._changing() as table:
             for version in filter(kinds.is_nameless, supply):
                 release, found = kinds.parts_of(version)[0], supply[version]
-                table.switch(version, [DeployedFunction.FromString(each).name for each in found.functions])
+                table.switch(version, _loaded(found))
                 idle_s[release] = min(found.idle_s, idle_s.get(release, found.idle_s))
-            table.end_unused(idle_s, ended, in_dags)
+            recent = time.monotonic() - ASKS_AGAIN_S
+            self._awaited = {name: wait for name, wait in self._awaited.items() if wait.asked_at > recent}
+            table.end_unused(idle_s, ended, {*in_dags, *self._awaited})
             for release, function in table.forget_ended(idle_s):
                 self._kvs.remove(key_of_code(self._key, release, function))
 
@@ -153,3 +203,7 @@ class Setups:
                 timeout_s = self._config.constants.answer_timeout_s
                 ended = self._ingress.get("ended_programs", programs, timeout_s=timeout_s)
         return ended
+
+
+def _loaded(supply: ReleaseSupply) -> list[str]:
+    return [DeployedFunction.FromString(each).name for each in supply.functions]

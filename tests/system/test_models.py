@@ -221,6 +221,23 @@ def test_a_dag_with_a_name_keeps_the_release_of_its_function_and_passes_on_its_t
         client.delete_dag("with setup")
 
 
+@pytest.mark.slow
+def test_a_dag_with_a_name_is_replaced_only_when_its_new_function_has_loaded(
+    client: Client, own: Client
+) -> None:
+    old, new = own.function(abs, setup=dict), own.function(max, setup=list)
+    broken = own.function(min, setup=lambda: 1 / 0)
+    own.dag(lambda x: [old(x)], name="replaced")
+    try:
+        with pytest.raises(ray_sched.NoResourcesError, match=r"the old DAG stays.*ZeroDivisionError"):
+            own.dag(lambda x, y: [broken(x, y)], name="replaced")
+        assert client.call_dag("replaced", [-1]).result(WAIT_S) == [1]
+        assert own.dag(lambda x, y: [new(x, y)], name="replaced")(1, 2).result(WAIT_S) == [2]
+        assert client.call_dag("replaced", [3, 4]).result(WAIT_S) == [4]
+    finally:
+        client.delete_dag("replaced")
+
+
 def test_an_error_in_setup_is_the_error_of_its_calls(own: Client) -> None:
     def load() -> None:
         raise FileNotFoundError("no weights")
