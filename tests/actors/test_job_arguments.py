@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 
 import ray_sched
+from ray_sched.kvs.client import KvsClient
+from ray_sched.scheduler.handle_methods import HandleMethods
 from ray_sched.web.http_calls import HttpCalls
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.actors import test_bytes_moved
@@ -82,3 +84,16 @@ def test_the_jobs_of_a_schedule_share_its_argument_in_the_store(machine: Machine
 
     assert moved_by(work).to_ingress < OVERHEAD
     assert {machine.client.future(job.id).result(WAIT_S) for job in machine.client.jobs()} == {SIZE // 8}
+
+
+@durable
+def test_a_job_from_the_actor_handle_has_its_argument_in_the_store(machine: Machine) -> None:
+    def work() -> None:
+        kvs = KvsClient.of_group(machine.config)
+        with kvs, contextlib.closing(HandleMethods(machine.config, kvs)) as handle:
+            id = asyncio.run(handle.enqueue({}, "length", bytes(SIZE)))
+        assert machine.client.future(id).result(WAIT_S) == SIZE
+
+    machine.client.function(len, name="length")
+    assert moved_by(work).to_ingress < OVERHEAD
+    eventually(lambda: not machine.given_keys(), "the argument is freed")

@@ -67,7 +67,9 @@ def own_peer(*, is_durable: bool = False) -> Peer:
 
     The actor starts before any executor, and original executors may join later.
     """
-    return MixedPeer(is_durable=is_durable)
+    peer = MixedPeer(is_durable=is_durable)
+    peer.takes_stored_jobs = is_durable
+    return peer
 
 
 class MixedPeer(Peer):

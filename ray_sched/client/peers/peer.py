@@ -48,6 +48,8 @@ class Peer:
     """Whether all executors load a function from several parts, or from a call's header."""
     takes_stored_arguments = True
     """Whether the executors read large arguments from the store."""
+    takes_stored_jobs = False
+    """Whether they do so for jobs, even if not for other calls. Original executors get no jobs."""
     takes_blocks = True
     """Whether the scheduler takes the items of a map in blocks."""
     takes_parts = False

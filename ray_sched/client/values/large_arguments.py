@@ -120,7 +120,7 @@ class LargeArguments:
             if not is_stored and (fits_in_message(large) or not _has_readable_files(large)):
                 _move_to_message(large)
         large.needs_program = large.is_in_files
-        stores_later = is_on_disk and not may_wait and self._peer.takes_stored_arguments
+        stores_later = is_on_disk and not may_wait and self._takes_stored(large)
         if large.keys or stores_later:
             call.change_header(has_files=True)
         if stores_later:
@@ -215,13 +215,18 @@ class LargeArguments:
         is_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
         return not is_callback and (even_in_loop or asyncio._get_running_loop() is None)
 
+    def _takes_stored(self, large: SentArguments) -> bool:
+        """Return whether the call's executor reads arguments from the store."""
+        peer = self._peer
+        return peer.takes_stored_arguments or (peer.takes_stored_jobs and header_of(large.header).is_job)
+
     def _move(self, large: SentArguments, *, to_store: bool) -> None:
         if not (to_store and self._move_to_store(large)):
             _move_to_message(large)
 
     def _move_to_store(self, large: SentArguments) -> bool:
         """Return whether the store has taken the arguments."""
-        if self._avoids_store or not self._peer.takes_stored_arguments:
+        if self._avoids_store or not self._takes_stored(large):
             return False
         try:
             large.message, large.is_in_files = self._stored(large), False
