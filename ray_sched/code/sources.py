@@ -17,7 +17,7 @@ import sysconfig
 import threading
 import uuid
 import zipfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -28,7 +28,9 @@ from ray_sched.serialization import own_modules
 from ray_sched.wire import cloudburst_pb2 as cb
 
 MAX_OTHER_BYTES: Final = 10_000_000
-"""The files of a package that are not Python travel, too, unless they take more than this."""
+"""The files of a package that are not Python travel, too, up to this sum."""
+SMALL_BYTES: Final = 1_000_000
+"""Files up to this size, such as templates, still travel if larger ones exceed that sum."""
 MAX_BYTES: Final = 100_000_000
 MAX_ARCHIVES: Final = 100
 
@@ -56,6 +58,8 @@ class Sources(NamedTuple):
     has_modules: bool = False
     run: str = ""
     """Identifies this run of the program. Each run has its own modules and global variables on executors."""
+    left_out: tuple[str, ...] = ()
+    """The data files of the program's packages that the archive lacks."""
 
 
 _PYTHON: Final = tuple(
@@ -143,42 +147,50 @@ def _missing_place(top: str) -> Path | None:
 def _collect(folder: str) -> Sources:
     main = getattr(sys.modules["__main__"], "__file__", None)
     tops = {*own_modules.tops(), *_needed, *(imports_in(Path(main)) if main else ())}
-    files, origins = files_of_modules(tops, place_of)
+    files, origins, left_out = _files_of_modules(tops)
     python = "{}.{}".format(*sys.version_info)
-    return pack(Manifest(folder, origins, [*own_path()], python), files)
+    return pack(Manifest(folder, origins, [*own_path()], python), files)._replace(
+        left_out=tuple(sorted(left_out))
+    )
 
 
-def files_of_modules(
-    tops: Iterable[str], find: Callable[[str], Path | None]
-) -> tuple[dict[str, Path], dict[str, str]]:
-    """Return the files of these top-level modules and of those that they import, and `Manifest.origins`.
+def _files_of_modules(tops: Iterable[str]) -> tuple[dict[str, Path], dict[str, str], list[str]]:
+    """Return the files of these top-level modules and of those that they import.
 
-    `find` returns the place of a module; None if it is not the program's.
+    Also return `Manifest.origins` and `Sources.left_out`.
     """
+    left_out: list[str] = []
     files: dict[str, Path] = {}
     origins: dict[str, str] = {}
     left, seen = {*tops}, set[str]()
     while left:
         seen.add(top := left.pop())
-        if (place := find(top)) is None:
+        if (place := place_of(top)) is None:
             continue
         origins[top] = str(place.parent)
         place = own_modules.copy_of(place)
         found = {f"{place.name}/{file.relative_to(place).as_posix()}": file for file in _files_of(place)}
+        for name in _excess_data(found) if place.is_dir() else ():
+            left_out.append(name)
+            del found[name]
         files.update(found if place.is_dir() else {place.name: place})
         for file in found.values():
             left.update(imports_in(file) - seen)
-    return files, dict(sorted(origins.items()))
+    return files, dict(sorted(origins.items())), left_out
 
 
 def _files_of(place: Path) -> list[Path]:
-    if not place.is_dir():
-        return [place]
-    files = own_modules.files_in(place)
-    others = [file for file in files if file.suffix != ".py"]
-    if sum(file.stat().st_size for file in others) > MAX_OTHER_BYTES:
-        return [file for file in files if file.suffix == ".py"]
-    return files
+    """Return the regular files of a module. Reading a FIFO would block, and a link may lead to nothing."""
+    return [*filter(Path.is_file, own_modules.files_in(place))] if place.is_dir() else [place]
+
+
+def _excess_data(files: dict[str, Path]) -> list[str]:
+    """Return the names of a package's files that do not travel: see `MAX_OTHER_BYTES`."""
+    sizes = {name: file.stat().st_size for name, file in files.items() if file.suffix != ".py"}
+    for most in MAX_OTHER_BYTES, SMALL_BYTES:
+        if sum(size for size in sizes.values() if size <= most) <= MAX_OTHER_BYTES:
+            return [name for name, size in sizes.items() if size > most]
+    return [*sizes]
 
 
 def imports_in(file: Path) -> frozenset[str]:

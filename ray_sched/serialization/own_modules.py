@@ -150,13 +150,11 @@ def is_compiled(place: Path) -> bool:
 def files_in(package: Path) -> list[Path]:
     """Return the files of a package, without those that are generated, hidden, or an environment's.
 
-    Of a folder with very many files, return the first ones.
+    Of a folder with very many files, return the first ones, and those of all its packages.
     """
     found: list[Path] = []
     for folder, folders, names in os.walk(package):
-        if len(found) > MOST_FILES:
-            break
-        if "pyvenv.cfg" in names:
+        if "pyvenv.cfg" in names or (len(found) > MOST_FILES and "__init__.py" not in names):
             folders.clear()
             continue
         folders[:] = sorted(

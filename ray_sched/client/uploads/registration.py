@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import logging
 import math
 import sys
 import threading
@@ -33,6 +34,8 @@ from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import BATCH_BYTES
+
+log = logging.getLogger(__name__)
 
 Wrap = Callable[[Callable[..., Any]], Callable[..., Any]]
 
@@ -192,6 +195,8 @@ class Registration:
             self._is_pickling, self._building = False, None
         message.kind, message.expires, self._large = self._kind, is_private, large or []
         message.batch_size, message.batch_wait_s, message.replicas = self._settings[:3]
+        if message.replicas and (left_out := sources.current().left_out):
+            _warn_once(left_out[0], len(left_out))
         body = message.body
         is_small = may_split and len(body) < BATCH_BYTES and not large
         is_small &= self._settings == NO_SETTINGS
@@ -209,6 +214,16 @@ class Registration:
         if self._settings == NO_SETTINGS:
             return name
         return private_name(name, self._settings._replace(program=self._client.calls.program))
+
+
+@functools.cache
+def _warn_once(first_file: str, count: int) -> None:
+    log.warning(
+        "Data files that are too large to travel with a function: %d, such as %s. Other machines and "
+        "importlib.resources lack them. `ray-sched deploy` sends all files.",
+        count,
+        first_file,
+    )
 
 
 class LatestFunctions:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import logging
 import os
 import sys
 import tempfile
@@ -33,6 +34,8 @@ from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.journal.runtime_folder import make_again
 from ray_sched.serialization import own_modules, unpickling
 from ray_sched.wire import cloudburst_pb2 as cb
+
+logger = logging.getLogger(__name__)
 
 PYTHON: Final = "{}.{}".format(*sys.version_info)
 
@@ -140,6 +143,8 @@ class LoadedPrograms:
         self.current: LoadedProgram | None = None
         self.before_change: Callable[[], None] = lambda: None
         """Waits until no task uses the present program."""
+        self.warns_of_unsent = False
+        """Whether to log imports from the program's own folders. A release must not change unnoticed."""
         self._folder = folder
         self._fetch = fetch
         self._known: WeakValueDictionary[tuple[str, str], LoadedProgram] = WeakValueDictionary()
@@ -250,6 +255,8 @@ class LoadedPrograms:
         """Find a module of the current program, as a finder of Python's import system."""
         program, top = self.current, name.partition(".")[0]
         if program is None or top not in program.tops:
+            if self.warns_of_unsent and program is not None and path is None:
+                _warn_if_unsent(name, program)
             return None
         places = path or [str(program.folder)]
         spec = PathFinder.find_spec(name, places, target)
@@ -264,6 +271,20 @@ class LoadedPrograms:
                 original = program.original_of(PurePosixPath(copy.relative_to(program.folder)))
                 spec.loader = _Loader(name, spec.loader.path, original)
         return spec
+
+
+def _warn_if_unsent(top: str, program: LoadedProgram) -> None:
+    """Log a module of the program that its archive lacks, because no import statement names it."""
+    if (spec := PathFinder.find_spec(top, program.manifest.path)) is None or spec.origin is None:
+        return
+    place = Path(next(iter(spec.submodule_search_locations or ()), spec.origin))
+    if not own_modules.is_installed(place):
+        logger.warning(
+            "module %s did not travel with its function, so each new executor reads %s as it is then: name "
+            "it in an import statement, or use `ray-sched deploy`",
+            top,
+            place,
+        )
 
 
 class _Loader(SourceFileLoader):

@@ -142,10 +142,11 @@ class RunThread:
 
     def _load_release(self, release: LoadedRelease | LoadedNamelessRelease) -> None:
         parts = self._parts
+        assert parts.programs is not None
         if isinstance(release, LoadedNamelessRelease):
+            parts.programs.warns_of_unsent = True
             is_ready = self._as_setup(release.kind, partial(release.load, parts.functions, parts.unlocked))
         else:
-            assert parts.programs is not None
             parts.prints.keep_level()
             load = partial(release.load, parts.kvs, parts.programs, parts.unlocked)
             is_ready = self._as_setup(release.kind, load)

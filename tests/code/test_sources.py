@@ -1,0 +1,45 @@
+"""Which files of a program's packages travel with its functions."""
+
+from __future__ import annotations
+
+import logging
+import os
+from pathlib import Path
+
+import pytest
+
+from ray_sched.code import sources
+from ray_sched.executor.code.program_modules import LoadedProgram, _warn_if_unsent
+from ray_sched.serialization import own_modules
+from tests.code.test_project import write
+
+
+@pytest.mark.parametrize("sizes", [[11_000_000], [6_000_000, 6_000_000]])
+def test_weights_and_uploads_displace_neither_templates_nor_modules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sizes: list[int]
+) -> None:
+    small = {"parcels/__init__.py", "parcels/de.mo", "parcels/media/upload", "parcels/utils/__init__.py"}
+    weights = {f"parcels/weights{number}": size for number, size in enumerate(sizes)}
+    write(tmp_path, [*small, *weights])
+    for name, size in weights.items():
+        os.truncate(tmp_path / name, size)
+    os.mkfifo(tmp_path / "parcels/media/pipe")
+    (tmp_path / "parcels/media/dangling").symlink_to("nothing")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(own_modules, "MOST_FILES", 4)
+    files, _, left_out = sources._files_of_modules(["parcels"])
+    assert files.keys() == small and left_out == [*weights]
+
+
+def test_a_module_from_the_working_copy_gets_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    warned: list[str] = []
+    logger = logging.getLogger(LoadedProgram.__module__)
+    monkeypatch.setattr(logger, "warning", lambda text, top, place: warned.append(top))
+    write(tmp_path, ["plugin.py"])
+    files = sources.pack(sources.Manifest("", {}, [str(tmp_path)], ""), {})
+    program = LoadedProgram(files, tmp_path / "runtime/programs/one")
+    for top in "plugin", "json", "missing":
+        _warn_if_unsent(top, program)
+    assert warned == ["plugin"]
