@@ -12,6 +12,7 @@ from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.shared_file import SUFFIXES
 from ray_sched.kvs.store import Store
+from ray_sched.kvs.store_file import keep_room_to_open
 from ray_sched.wire.curve import Keys
 
 
@@ -54,6 +55,8 @@ class KvsActor:
         self._store.close()
         if self._temporary is not None:
             _remove(self._temporary)
+        else:
+            keep_room_to_open(self._store.path)
 
 
 def _remove(path: Path) -> None:

@@ -25,7 +25,7 @@ from ray_sched.core.values.results import NOT_IN_STORE
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.history_table import CREATE_HISTORY
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
-from ray_sched.kvs.shared_file import ADD_GENERATIONS, CREATE_STAMPS, SharedConnection, read_only
+from ray_sched.kvs.shared_file import ADD_GENERATIONS, CREATE_STAMPS, SharedConnection, is_open, read_only
 from ray_sched.kvs.timestamps import timestamp_of
 from ray_sched.kvs.value_parts import MAX_PARTS, LargeLWW
 
@@ -63,7 +63,7 @@ SPLIT_BYTES: Final = 50 * PAGE_BYTES
 CHECKED_BYTES: Final = 1 << 20
 """After writing this many bytes, the store checks again how much room the disk has."""
 RESERVE_BYTES: Final = 1 << 22
-"""The room on the disk that only deleting may use.
+"""The room on the disk that only deleting and opening may use.
 
 SQLite's log also gets this much room from the start. It stays shorter, unless a single write is larger.
 """
@@ -142,6 +142,8 @@ def _connect(path: str, timeout_s: float, synchronous: str) -> SharedConnection:
     if os.path.isdir(path):
         raise KvsError(f"the store cannot open {path}: it is a folder; name a file (kvs.path)")
     with _as_kvs_error(path), ExitStack() as on_failure:
+        if _is_disk_full(path) and not is_open(path):  # SQLite needs room for its log even to read
+            _free_reserve(path)
         connection = on_failure.enter_context(closing(SharedConnection(path, timeout_s)))
         with read_only(path, timeout_s) as reader:
             # Check the format read-only: once a connection that can write has read, its close changes the
@@ -173,11 +175,16 @@ def _as_kvs_error(path: str) -> Iterator[None]:
 
 def _advice(path: str) -> str:
     """Return what to do about a file that does not open. SQLite may call a full disk an "I/O error"."""
+    if _is_disk_full(path):
+        return "its disk is full: make room there, and try again"
+    return "name another file (kvs.path)"
+
+
+def _is_disk_full(path: str) -> bool:
     with suppress(OSError):
         disk = shutil.disk_usage(os.path.dirname(path))
-        if disk.total and disk.free < SPLIT_BYTES:
-            return "its disk is full: make room there, and try again"
-    return "name another file (kvs.path)"
+        return bool(disk.total) and disk.free < SPLIT_BYTES
+    return False
 
 
 def _unusable(path: str, reason: str) -> KvsError:
@@ -314,7 +321,7 @@ class StoreFile:
             except DiskFullError:
                 if not batch.only_removes:
                     raise
-                self._free_reserve()
+                _free_reserve(self.path)
                 self._connection.checkpoint()  # makes room in the log
                 self._write(batch)
                 self._connection.checkpoint()
@@ -386,14 +393,10 @@ class StoreFile:
         try:
             _allocate(f"{self.path}-reserve", os.O_CREAT)
         except OSError:
-            self._free_reserve()
-
-    def _free_reserve(self) -> None:
-        with suppress(FileNotFoundError):
-            os.unlink(f"{self.path}-reserve")
+            _free_reserve(self.path)
 
     def close(self) -> None:
-        self._free_reserve()
+        _free_reserve(self.path)
         self._disconnect()
 
     def _disconnect(self) -> None:
@@ -410,10 +413,22 @@ def sync_folder(path: str) -> None:
         os.close(folder)
 
 
-def _allocate(path: str, flags: int) -> None:
+def keep_room_to_open(path: str) -> None:
+    """Allocate the reserve of a closed store, as far as there is room, so that it opens on a full disk."""
+    with suppress(OSError):
+        for size in range(SPLIT_BYTES, RESERVE_BYTES + 2 * SPLIT_BYTES, SPLIT_BYTES):  # the log and its index
+            _allocate(f"{os.path.realpath(path)}-reserve", os.O_CREAT, size)
+
+
+def _free_reserve(path: str) -> None:
+    with suppress(FileNotFoundError):
+        os.unlink(f"{path}-reserve")
+
+
+def _allocate(path: str, flags: int, size: int = RESERVE_BYTES) -> None:
     file = os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o600)
     try:
-        os.posix_fallocate(file, 0, RESERVE_BYTES)
+        os.posix_fallocate(file, 0, size)
     finally:
         os.close(file)
 

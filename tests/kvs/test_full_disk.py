@@ -15,6 +15,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.kvs.store_file import keep_room_to_open
 
 WITH_SMALL_DISK = 'mount -t tmpfs -o size=32m tmpfs "$1" && exec "$2" -m "$3" "$4" "$1" "$5"'
 
@@ -50,12 +51,14 @@ def main(ip: str, disk: Path, size: int) -> None:
             accepted = put_until_full(client, size)
             fill(disk / "of another program")
         server.stop()
-    os.truncate(disk / "of another program", (disk / "of another program").stat().st_size // 2)
-    with closing(Store(str(disk / "store.db"))) as store:
-        assert sorted(store.keys()) == sorted(accepted)
-        for key, value in accepted.items():
-            found = store.get(key)
-            assert isinstance(found, LWW) and found.value == value
+    for _ in range(2):
+        keep_room_to_open(store.path)
+        fill(disk / "of another program")
+        with closing(Store(store.path)) as store:
+            assert sorted(store.keys()) == sorted(accepted)
+            for key, value in accepted.items():
+                found = store.get(key)
+                assert isinstance(found, LWW) and found.value == value
 
 
 def put_until_full(client: KvsClient, size: int) -> dict[str, bytes]:
