@@ -197,10 +197,8 @@ class _Registration:
         """Register the functions and the DAG, and return its name."""
         source = arguments_of(self.title)
         # The old DAG serves until the callees are loaded, and needs its own function for the arguments.
-        is_source_in_use = bool(callees and self._public_name) and self._client.kvs.existing(
-            [FUNCTIONS + source]
-        )
-        later = [each for each in parts.functions if is_source_in_use and each.name == source]
+        may_wait = callees and self._public_name and self._client.kvs.existing([FUNCTIONS + source])
+        later = [each for each in parts.functions if may_wait and each.name == source]
         for message in parts.functions:
             if message not in later:
                 self._client.register_message(message)

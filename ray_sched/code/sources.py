@@ -149,9 +149,8 @@ def _collect(folder: str) -> Sources:
     tops = {*own_modules.tops(), *_needed, *(imports_in(Path(main)) if main else ())}
     files, origins, left_out = _files_of_modules(tops)
     python = "{}.{}".format(*sys.version_info)
-    return pack(Manifest(folder, origins, [*own_path()], python), files)._replace(
-        left_out=tuple(sorted(left_out))
-    )
+    packed = pack(Manifest(folder, origins, [*own_path()], python), files)
+    return packed._replace(left_out=tuple(sorted(left_out)))
 
 
 def _files_of_modules(tops: Iterable[str]) -> tuple[dict[str, Path], dict[str, str], list[str]]:

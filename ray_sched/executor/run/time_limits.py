@@ -166,7 +166,9 @@ class TimeLimits:
         if any(isinstance(each.running, AsyncCall) and self._thread_of(each, now) for each in overdue):
             return running.is_busy and not tasks.delays_function
         if any(each.answer is not None for each in overdue):
-            return running.is_busy or not all(call.may_wait_for_calls for call in tasks.all)
+            # A generator waits for its reader, who may wait for a call.
+            may_wait = (call.may_wait_for_calls or call.request.header.fields.stream for call in tasks.all)
+            return running.is_busy or not all(may_wait)
         return bool(running.all or tasks.all)
 
     def _answer(self, requests: tuple[RunRequest, ...], failed: Failed, run_s: float) -> None:
