@@ -1,13 +1,16 @@
 """`python -m benchmarks.http_bodies [MEGABYTES]`: what large bodies cost, and how they delay other requests.
 
 Each shape is sent at the limit of the group, and one at ten times the limit. Meanwhile, other requests call a
-short function. Memory is the growth of a process's peak, as a multiple of the body's size.
+short function. Memory is the growth of a process's peak, as a multiple of the body's size. "Work" is the
+most processor time that the server and the Ingress have used during one short request. Unlike
+the wait, it hardly depends on the load of the machine. Further arguments select cases by their names.
 """
 
 from __future__ import annotations
 
 import http.client
 import sys
+import tempfile
 import time
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -68,27 +71,35 @@ def memory(process: psutil.Process, name: str) -> int:
     return 0
 
 
+def work_s(web: psutil.Process, ingress: psutil.Process) -> float:
+    """Return the processor time of both processes so far."""
+    return sum(sum(each.cpu_times()[:2]) for each in (web, ingress))
+
+
 def measure(address: str, function: str, pieces: Iterable[bytes], content_type: str, size: int) -> str:
     titled = [(each, "".join(each.cmdline())) for each in psutil.Process().children(True)]
     web = [each for each, title in titled if title.startswith("ray::Web")]
     executors = [each for each, title in titled if title.startswith("ray::Executor")]
+    [ingress] = [each for each, title in titled if title.startswith("ray::Ingress")]
     for each in (*web, *executors):
         Path(f"/proc/{each.pid}/clear_refs").write_text("5")  # resets the peak
     before = {each: memory(each, "VmRSS") for each in (*web, *executors)}
-    began, slowest_s, of_checker = time.monotonic(), 0.0, 0
+    began, slowest_s, most_work_s, of_checker = time.monotonic(), 0.0, 0.0, 0
     with ThreadPoolExecutor(1) as pool:
         large = pool.submit(post, address, function, pieces, content_type)
         while not large.done():
-            asked = time.monotonic()
+            asked, worked_s = time.monotonic(), work_s(web[0], ingress)
             if post(address, "short", [b"[]"], JSON) != 200:
                 raise RuntimeError("a short request has failed")
             slowest_s = max(slowest_s, time.monotonic() - asked)
+            most_work_s = max(most_work_s, work_s(web[0], ingress) - worked_s)
             of_checker = max([of_checker, *(memory(each, "VmHWM") for each in web[0].children())])
             time.sleep(0.01)
     grown = {each: memory(each, "VmHWM") - size_before for each, size_before in before.items()}
     of_web, of_executor = grown[web[0]], max(grown[each] for each in executors)
     return (
-        f"{large.result()} in {time.monotonic() - began:5.2f} s, others wait {slowest_s:4.2f} s, memory: "
+        f"{large.result()} in {time.monotonic() - began:5.2f} s, others wait {slowest_s:4.2f} s, "
+        f"work {most_work_s:4.2f} s, memory: "
         f"server {of_web / size:4.1f}, checker {of_checker / size:4.1f}, executor {of_executor / size:4.1f}"
     )
 
@@ -100,7 +111,11 @@ def typed(x: list[float]) -> int:
 def main() -> None:
     limit = int(sys.argv[1] if len(sys.argv) > 1 else 256) << 20
     size = limit - 4096
-    with ray_sched.start({"web.token": TOKEN, "scheduler.max_message_bytes": limit}, executors=2) as client:
+    settings = {"web.token": TOKEN, "scheduler.max_message_bytes": limit}
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        ray_sched.start(settings | {"kvs.path": f"{folder}/store"}, executors=2) as client,
+    ):
         assert client.group is not None
         address = urlsplit(client.group.url).netloc
         client.function(lambda x: len(x), name="size")  # noqa: PLW0108
@@ -110,7 +125,11 @@ def main() -> None:
         cases.append(("zeros as list[float]", "typed", SHAPES["a list of zeros"]._replace(status=422)))
         cases.append(("floats as list[float]", "typed", SHAPES["a list of floats"]))
         cases.append(("wrong items", "typed", Shape(JSON, b"[[", b'"a",', b"0]]", 422)))
+        cases.append(("a job", "size?wait=false&delay_s=3600", SHAPES["raw bytes"]._replace(status=202)))
+        post(address, "short", [b"[]"], JSON)
         for name, function, shape in cases:
+            if sys.argv[2:] and name not in sys.argv[2:]:
+                continue
             print(
                 f"{name:22}{measure(address, function, [shape.body(size)], shape.content_type, size)}",
                 flush=True,

@@ -207,6 +207,14 @@ def write(obj: Any, sharing: Sharing, *, by_name: bool) -> WrittenValue | None:
     return written
 
 
+def of_body(body: memoryview, *, for_store: bool) -> OwnFile:
+    """Return a file for the body of a value that is no pickle. The bytes of `body` must never change."""
+    if not for_store:
+        with contextlib.suppress(OSError):  # shared memory is full
+            return OwnFile.write([body])
+    return _InMemory([body], is_for_store=True)
+
+
 def _write_whole(parts: Sequence[memoryview], sharing: Sharing) -> WrittenValue:
     file = _new_file(parts, sharing)
     return WrittenValue(cb.Value(shared=file.name), [file], file.size)
@@ -313,3 +321,8 @@ def content_in(value: cb.Value) -> Content:
         return assembled(value, lambda part: named(part.file).content())
     file = _by_name.get(value.shared)
     return shared_files.content_of(value.shared) if file is None else file.content()
+
+
+def body_in(value: cb.Value) -> bytes:
+    """Return the body of a value that is no pickle, from its file if it has one. Raises FileNotFoundError."""
+    return shared_files.copy_of(content_in(value).parts) if value.shared else value.body

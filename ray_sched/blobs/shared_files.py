@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import io
 import itertools
 import mmap
 import os
@@ -45,6 +46,7 @@ from ray_sched.serialization import arrays, unpickling
 
 LARGE_BYTES: Final = arrays.LARGE_BYTES
 ALIGNMENT: Final = 64
+COPIED_BYTES: Final = 1 << 20
 SPARE: Final = ".spare"
 OFFER: Final = ".offer"
 SPARE_BYTES: Final = 1 << 29
@@ -238,6 +240,15 @@ def joined(parts: Sequence[memoryview]) -> bytes:
     return bytes(_Joined(parts))
 
 
+def copy_of(parts: Iterable[memoryview]) -> bytes:
+    """Return the bytes of all parts. Other threads can run after each `COPIED_BYTES`."""
+    copy = io.BytesIO()
+    for part in parts:
+        for start in range(0, len(part), COPIED_BYTES):
+            copy.write(part[start : start + COPIED_BYTES])
+    return copy.getvalue()
+
+
 class _Joined:
     """The bytes of a file with these parts. Only the slices that are read are copied."""
 
@@ -253,7 +264,7 @@ class _Joined:
         return self._size
 
     def __bytes__(self) -> bytes:
-        return b"".join(self._pieces)
+        return copy_of(self._pieces)
 
     def __getitem__(self, wanted: slice) -> bytes:
         found, at = [], 0

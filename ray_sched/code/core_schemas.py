@@ -22,7 +22,7 @@ from pydantic import ConfigDict, TypeAdapter
 from pydantic_core import PydanticCustomError, core_schema
 
 from ray_sched.code.annotations import UNIONS, is_known
-from ray_sched.serialization.json_arrays import ARRAY_CLASSES, name_of, scalar_of
+from ray_sched.serialization.json_arrays import ARRAY_CLASSES, array_schema, item_schema, name_of, scalar_of
 from ray_sched.serialization.values import json_of
 
 logger = logging.getLogger(__name__)
@@ -159,9 +159,9 @@ class _Place(NamedTuple):
 def _for_argument(schema: Any, place: _Place) -> Any:
     kind = _kind(schema)
     if kind in _UNKNOWN:
-        known = ARRAY_CLASSES.get(name_of(schema.get("cls")))
+        described = _described(schema.get("cls"), place.item_type)
         make = functools.partial(_made, schema, place.item_type)
-        return _replaced(schema, core_schema.no_info_plain_validator_function(make), known and known.taken)
+        return _replaced(schema, core_schema.no_info_plain_validator_function(make), described)
     if kind == "function-after" and _is_foreign(schema["schema"]):  # the user's function may make the object
         check = functools.partial(_made, schema["schema"], None)
         unchecked = {**schema, "schema": core_schema.any_schema()}
@@ -178,6 +178,16 @@ def _for_argument(schema: Any, place: _Place) -> Any:
     if _kind(adapted) in _COLLECTIONS:  # an error takes a hundred times the memory of a wrong item
         adapted["fail_fast"] = True
     return adapted
+
+
+def _described(cls: Any, item_type: Any) -> dict[str, Any] | None:
+    """Return the JSON schema of an argument whose class pydantic does not know."""
+    if _is_scalar(cls):
+        return item_schema(cls)
+    if name_of(cls) == "numpy.ndarray" and item_type is not None:
+        return array_schema(item_type)
+    known = ARRAY_CLASSES.get(name_of(cls))
+    return None if known is None else known.taken
 
 
 def has_arrays(schema: Any) -> bool:

@@ -127,11 +127,17 @@ def _readings(fields: Sequence[str | bytes], prefers_json: bool) -> Iterator[tup
         return
     as_texts = [(json.dumps(text).encode(), text) for text in texts]
     ways: list[list[tuple[bytes, Any]]] = [as_texts]
-    with contextlib.suppress(ValueError, RecursionError):
+    try:
         # An array takes texts, too, but `x=1&x=2` means numbers.
         ways.insert(0 if prefers_json else 1, [(text.encode(), json.loads(text)) for text in texts])
+    except (ValueError, RecursionError):
+        if prefers_json and len(texts) == 1 and texts[0].lstrip().startswith("["):
+            yield as_texts[0]  # `x=[1,2` is a broken array, and not an array of one text
+            return
     if len(fields) == 1:
         yield from (way[0] for way in ways)
+        if prefers_json and isinstance(ways[0][0][1], list):  # nor is an array with wrong items
+            ways.remove(as_texts)
     for way in ways:
         yield b"[%s]" % b",".join(body for body, _ in way), [value for _, value in way]
 

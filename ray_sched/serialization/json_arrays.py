@@ -16,6 +16,8 @@ _MAX_PADDING: Final = 1_000_000
 """The cells or characters that may be added to fill a table, beyond as many as were sent."""
 _NUMBERS: Final = {bool, int, float, types.NoneType}
 _SCALAR: Final = ["number", "string", "boolean", "null"]
+_DESCRIBED_DIMENSIONS: Final = 4
+"""A schema allows any items in further dimensions."""
 
 
 class ArrayClass(NamedTuple):
@@ -98,6 +100,28 @@ ARRAY_CLASSES: Final = {
     "pandas.Series": ArrayClass(_series, {"type": "array"}, {"type": "array"}),
     "pandas.DataFrame": ArrayClass(_frame, {"anyOf": [_ROWS, _COLUMNS]}, _ROWS),
 }
+
+
+def item_schema(item_type: Any) -> dict[str, Any]:
+    """Return the JSON schema of the values that fit a NumPy type."""
+    import numpy as np
+
+    kind = np.dtype(item_type).kind
+    if kind in ("i", "u"):
+        limits = np.iinfo(item_type)
+        return {"type": "integer", "minimum": limits.min, "maximum": limits.max}
+    if kind in ("f", "c"):
+        most = float(np.finfo(item_type).max) if np.finfo(item_type).bits < 64 else None
+        return {"type": ["number", "null"]} | ({"minimum": -most, "maximum": most} if most else {})
+    return {"type": {"b": "boolean", "U": "string", "S": "string"}.get(kind, _SCALAR)}
+
+
+def array_schema(item_type: Any) -> dict[str, Any]:
+    """Return the JSON schema of an array argument. It cannot say that rows must have equal lengths."""
+    schema: dict[str, Any] = {"type": "array", "items": {}}
+    for _ in range(_DESCRIBED_DIMENSIONS):
+        schema = {"type": "array", "items": {"anyOf": [item_schema(item_type), schema]}}
+    return schema
 
 
 def scalar_of(cls: Any, given: Any) -> Any:

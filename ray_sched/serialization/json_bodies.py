@@ -21,7 +21,7 @@ MAX_ARGUMENTS: Final = 10_000
 MEMORY_PER_BYTE: Final = 8
 FREE_MEMORY_BYTES: Final = 64 << 20
 """The memory that the objects of any body may take, in addition to `MEMORY_PER_BYTE`."""
-_SMALL_BYTES: Final = 2 << 20
+SMALL_BYTES: Final = 2 << 20
 _SMALL_VALUES: Final = 50_000
 _SPACE: Final = re.compile(r"[ \t\n\r]*")
 
@@ -40,7 +40,7 @@ class BodyError(Exception):
 def are_small(texts: Sequence[bytes]) -> bool:
     """Return whether JSON texts take only milliseconds and a few megabytes to parse."""
     size = sum(map(len, texts))
-    if not _SMALL_VALUES < size <= _SMALL_BYTES:
+    if not _SMALL_VALUES < size <= SMALL_BYTES:
         return size <= _SMALL_VALUES
     return sum(text.count(mark) for text in texts for mark in (b",", b"[", b"{")) <= _SMALL_VALUES
 
@@ -153,7 +153,7 @@ class _Reader:
         if self._text.isascii():
             return self._at
         while self._counted < self._at:
-            piece = self._text[self._counted : min(self._at, self._counted + _SMALL_BYTES)]
+            piece = self._text[self._counted : min(self._at, self._counted + SMALL_BYTES)]
             self._counted += len(piece)
             self._counted_bytes += len(piece.encode("utf-8", "surrogatepass"))
         return self._counted_bytes

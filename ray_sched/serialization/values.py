@@ -132,9 +132,12 @@ def from_value(value: cb.Value) -> Any:
     Raises FileNotFoundError if the value is in shared memory of another machine, and BadMessageError if it
     cannot be read, for example because a module is missing here.
     """
-    if value.shared:
+    if not value.shared:
+        body = value.body
+    elif value.type == cb.DEFAULT:
         return from_content(own_files.content_in(value))
-    body = value.body
+    else:
+        body = own_files.body_in(value)
     if value.type == cb.DEFAULT:
         return _unpickle(body)
     if value.type == cb.STRING:

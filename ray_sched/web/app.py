@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
@@ -22,6 +23,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.client.values.arguments import Bodies
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import program_of
@@ -31,7 +33,7 @@ from ray_sched.observe.metrics import GAUGE, METRICS, Sample
 from ray_sched.runtime import spans
 from ray_sched.runtime.current_call import progress_in
 from ray_sched.runtime.remote_errors import title
-from ray_sched.web import history, recent_calls
+from ray_sched.web import history, large_bodies, recent_calls
 from ray_sched.web.access import HEADERS, HEALTH, Access
 from ray_sched.web.app_health import SharedAnswer, is_failing
 from ray_sched.web.arguments import CallReader, RequestParts
@@ -57,6 +59,10 @@ _OPEN: Final = (WAITING, RUNNING)
 
 _LAST: Final = "last"
 """The id of a call's last event."""
+
+_COMPRESSIONS: Final = ("gzip", "deflate", "br", "zstd", "compress")
+_PREFIX: Final = re.compile(r"(/[\w.~%@:+-]+)+", re.ASCII)
+"""A path that a client cannot take for the address of another host."""
 
 T = TypeVar("T")
 
@@ -130,19 +136,20 @@ class _Pages:
     # --- for programs ---
 
     async def call_function(self, request: Request) -> Response:
-        return await self._call(request, await self._read_call(request, is_dag=False))
+        return await self._call(request, is_dag=False)
 
     async def call_dag(self, request: Request) -> Response:
-        return await self._call(request, await self._read_call(request, is_dag=True))
+        return await self._call(request, is_dag=True)
 
-    async def _read_call(self, request: Request, is_dag: bool) -> Call:
+    async def _read_call(self, request: Request, is_dag: bool) -> tuple[Call, Bodies]:
         scope = request.scope
         sent = RequestParts(
             await self._body(request), scope[HEADERS].get("content-type", ""), scope["query_string"]
         )
         return await CallReader(request.path_params["name"], is_dag, self._calls).call(sent)
 
-    async def _call(self, request: Request, call: Call) -> Response:
+    async def _call(self, request: Request, is_dag: bool) -> Response:
+        call, bodies = await self._read_call(request, is_dag)
         waits, timeout_s = _waiting(request)
         is_function = isinstance(call, cb.FunctionCall) and len(call.name) <= MAX_KEY
         options = _options(request, await self._calls.options_of(call.name) if is_function else DEFAULTS)
@@ -151,10 +158,10 @@ class _Pages:
             call.traceparent = spans.carried(traceparent)
         if waits:
             return await self._calls.respond(
-                call, timeout_s, headers.get("accept", ""), options, request.receive
+                call, bodies, timeout_s, headers.get("accept", ""), options, request.receive
             )
-        call_id = await self._calls.start(call, options)
-        return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
+        call_id = await self._calls.start(call, bodies, options)
+        return _accepted(request, call_id)
 
     async def call_state(self, request: Request) -> Response:
         return _state_response(await self._state(request.path_params["id"]))
@@ -235,7 +242,7 @@ class _Pages:
     async def retry(self, request: Request) -> Response:
         call_id = request.path_params["id"]
         await self._ask(self._calls.jobs.retry, call_id)
-        return JSONResponse({"id": call_id}, 202, {"Location": f"/calls/{call_id}"})
+        return _accepted(request, call_id)
 
     async def health(self, request: Request) -> Response:
         """Answer a health check. It needs no token, so it shows no errors, and seldom asks the actors."""
@@ -273,7 +280,7 @@ class _Pages:
 
     async def index(self, request: Request) -> Response:
         page = _STATIC / "index.html"
-        return HTMLResponse(page.read_bytes()) if page.exists() else RedirectResponse("/docs")
+        return HTMLResponse(page.read_bytes()) if page.exists() else RedirectResponse("docs")
 
     async def live(self, request: Request) -> Response:
         first = await self._latest_report()
@@ -342,6 +349,10 @@ class _Pages:
         """Return the whole body. Raises ProblemError: a call with a part of it would get wrong arguments."""
         if _may_hide_body(request):
             raise ProblemError(411, "send Content-Length with HTTP/1.0, also if the body is empty")
+        encoding = request.scope[HEADERS].get("content-encoding", "").lower()
+        if encoding and _is_compressed(encoding):
+            detail = f"Content-Encoding {encoding[:100]!r} is not supported: send the body uncompressed"
+            raise HTTPException(415, detail, {"Accept-Encoding": "identity"})
         self._check_body(int(request.scope[HEADERS].get("content-length", 0)))
         parts, size = [], 0
         while (message := await request.receive())["type"] == "http.request":
@@ -349,12 +360,25 @@ class _Pages:
             size += len(parts[-1])
             self._check_body(size)
             if not message.get("more_body"):
-                return b"".join(parts)
+                return await large_bodies.joined(parts)
         raise ProblemError(400, "the connection was closed before the body was complete")
 
     def _check_body(self, size: int) -> None:
         if size > self._max_bytes:
             raise ProblemError(413, f"the limit is {self._max_bytes} bytes (scheduler.max_message_bytes)")
+
+
+def _is_compressed(encoding: str) -> bool:
+    """Return whether `Content-Encoding` names a compression. Some clients put a character set there."""
+    return any(each.strip().removeprefix("x-") in _COMPRESSIONS for each in encoding.split(","))
+
+
+def _accepted(request: Request, call_id: str) -> Response:
+    """Return the answer for a job. A proxy that serves us under a path names it in `X-Forwarded-Prefix`."""
+    prefix = request.scope[HEADERS].get("x-forwarded-prefix", "").rstrip("/")
+    if not _PREFIX.fullmatch(prefix):
+        prefix = ""
+    return JSONResponse({"id": call_id}, 202, {"Location": f"{prefix}/calls/{call_id}"})
 
 
 def _may_hide_body(request: Request) -> bool:

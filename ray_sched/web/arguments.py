@@ -11,11 +11,12 @@ import codecs
 import json
 import subprocess
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from ray_sched.client.values.arguments import Bodies
 from ray_sched.code.signatures import first_takes_bytes
 from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.serialization import json_bodies
@@ -23,12 +24,13 @@ from ray_sched.serialization.json_bodies import BodyError, Place
 from ray_sched.web import forms
 from ray_sched.web.forms import Field
 from ray_sched.web.http_calls import Call, HttpCalls
+from ray_sched.web.large_bodies import APART_BYTES, PIECE_BYTES, is_blank, joined
 from ray_sched.web.openapi import FORM, MULTIPART, NAMED, OWN_PARAMETERS, Signature
 from ray_sched.web.problems import ProblemError
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import LENGTH_DELIMITED, varint
 from ray_sched.wire.sizes import MAX_NAME_BYTES
 
-_PIECE_BYTES: Final = 1 << 20
 _CHECKERS: Final = ThreadPoolExecutor(2, "json")
 """Each thread waits for a process that checks a large body. Further large bodies wait for their turn."""
 
@@ -49,14 +51,19 @@ class CallReader:
         self._is_dag = is_dag
         self._function = arguments_of(name) if is_dag else name
         self._calls = calls
+        self._bodies: list[tuple[cb.Value, memoryview]] = []
 
-    async def call(self, sent: RequestParts) -> Call:
-        """Return the call that a request stands for. Raises ProblemError, KvsError and TimedOutError."""
+    async def call(self, sent: RequestParts) -> tuple[Call, Bodies]:
+        """Return the call, and its large arguments. Raises ProblemError, KvsError and TimedOutError."""
         in_query = await self._query_fields(sent.query) if sent.query else []
         await self._read_body(sent.body, sent.content_type)
         if in_query:
-            self._add_fields(in_query)
-        return self._call
+            await self._add_fields(in_query)
+        if sum(len(body) for _, body in self._bodies) > json_bodies.SMALL_BYTES:
+            return self._call, self._bodies
+        for value, body in self._bodies:
+            value.body = bytes(body)
+        return self._call, ()
 
     async def _signature(self) -> Signature:
         return {} if len(self._function) > MAX_NAME_BYTES else await self._calls.signature_of(self._function)
@@ -85,7 +92,7 @@ class CallReader:
         elif kind in ("", FORM):
             await self._read_unlabelled(body, kind)
         elif kind == MULTIPART:
-            self._add_fields(await forms.multipart_fields(body, content_type))
+            await self._add_fields(await forms.multipart_fields(body, content_type))
         elif kind.startswith("multipart/"):
             raise ProblemError(415, f"send the form as {MULTIPART}, or send the file itself as the body")
         elif self._is_dag and not first_takes_bytes(await self._signature()):
@@ -113,13 +120,13 @@ class CallReader:
                 return
         if not is_form:
             raise refusal
-        self._add_fields(await forms.encoded_fields(body))
+        await self._add_fields(await forms.encoded_fields(body))
 
     def _add_bytes(self, body: bytes) -> None:
-        self._arguments().values.add(body=body, type=cb.BYTES)
+        self._set_body(self._arguments().values.add(type=cb.BYTES), memoryview(body))
 
     async def _add_json(self, body: bytes) -> None:
-        if not body or body.isspace():
+        if await is_blank(body):
             return
         try:
             if (encoding := json.detect_encoding(body)) != "utf-8":
@@ -134,13 +141,15 @@ class CallReader:
                 if name is not None:
                     arguments.keywords.append(name)
                 if end:
-                    arguments.values.add(body=body[start:end], type=cb.JSON, whole=True)
+                    self._set_body(
+                        arguments.values.add(type=cb.JSON, whole=True), memoryview(body)[start:end]
+                    )
         except BodyError as error:
             raise ProblemError(error.status, error.detail) from None
         except UnicodeEncodeError:
             raise ProblemError(422, "the name of an argument or a function is not valid Unicode") from None
 
-    def _add_fields(self, fields: Iterable[Field]) -> None:
+    async def _add_fields(self, fields: Iterable[Field]) -> None:
         by_name: dict[str, list[str | bytes]] = {}
         for name, content in fields:
             by_name.setdefault(name, []).append(content)
@@ -151,20 +160,28 @@ class CallReader:
             raise ProblemError(422, f"{min(twice)[:100]!r} is in the query and in the body: give it once")
         for name, contents in by_name.items():
             arguments.keywords.append(name)
-            _add_value(arguments, contents)
+            if len(contents) == 1 and isinstance(contents[0], bytes):
+                self._set_body(arguments.values.add(type=cb.BYTES), memoryview(contents[0]))
+            else:
+                body = await joined([piece for each in contents for piece in _serialized_field(each)])
+                self._set_body(arguments.values.add(type=cb.FORM), memoryview(body))
 
-
-def _add_value(arguments: cb.Arguments, contents: Sequence[str | bytes]) -> None:
-    if len(contents) == 1 and isinstance(contents[0], bytes):
-        arguments.values.add(body=contents[0], type=cb.BYTES)
-        return
-    fields = cb.Arguments()
-    for each in contents:
-        if isinstance(each, str):
-            fields.values.add(body=each.encode(), type=cb.STRING)
+    def _set_body(self, value: cb.Value, body: memoryview) -> None:
+        if len(body) < APART_BYTES:
+            value.body = bytes(body)
         else:
-            fields.values.add(body=each, type=cb.BYTES)
-    arguments.values.add(body=fields.SerializeToString(), type=cb.FORM)
+            self._bodies.append((value, body))
+
+
+def _serialized_field(content: str | bytes) -> tuple[bytes, bytes]:
+    """Return the two pieces of serialized `Arguments` with one value. protobuf would copy a file twice."""
+    kind, body = (cb.STRING, content.encode()) if isinstance(content, str) else (cb.BYTES, content)
+    head = cb.Value(type=kind).SerializeToString() + _field_head(cb.Value.BODY_FIELD_NUMBER, len(body))
+    return _field_head(cb.Arguments.VALUES_FIELD_NUMBER, len(head) + len(body)) + head, body
+
+
+def _field_head(number: int, size: int) -> bytes:
+    return varint(number << 3 | LENGTH_DELIMITED) + varint(size)
 
 
 def _begins_as_json(body: bytes) -> bool:
@@ -174,14 +191,14 @@ def _begins_as_json(body: bytes) -> bool:
 async def _as_utf8(body: bytes, encoding: str) -> bytes:
     """Return UTF-16, UTF-32, or UTF-8 with a byte order mark as plain UTF-8. Raises BodyError."""
     decoder, pieces = codecs.getincrementaldecoder(encoding)("surrogatepass"), []
-    for start in range(0, len(body), _PIECE_BYTES):
+    for start in range(0, len(body), PIECE_BYTES):
         try:
-            text = decoder.decode(body[start : start + _PIECE_BYTES], start + _PIECE_BYTES >= len(body))
+            text = decoder.decode(body[start : start + PIECE_BYTES], start + PIECE_BYTES >= len(body))
         except UnicodeError as error:
             raise BodyError(400, f"the body cannot be read as JSON: {error}") from None
         pieces.append(text.encode("utf-8", "surrogatepass"))
         await asyncio.sleep(0)
-    return b"".join(pieces)
+    return await joined(pieces)
 
 
 def _places_from_process(body: bytes, is_for_dag: bool) -> list[Place]:

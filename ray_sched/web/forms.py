@@ -8,9 +8,10 @@ from collections.abc import AsyncGenerator
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
-from starlette.datastructures import Headers, QueryParams
+from starlette.datastructures import Headers, QueryParams, UploadFile
 from starlette.formparsers import MultiPartException, MultiPartParser
 
+from ray_sched.web import large_bodies
 from ray_sched.web.problems import ProblemError
 
 MAX_FIELDS: Final = 1000
@@ -66,6 +67,10 @@ class _Parser(MultiPartParser):
         self.spool_max_size = len(body) + 1  # no file goes to the disk
         self._is_complete = False
 
+    def on_part_data(self, data: bytes, start: int, end: int) -> None:
+        super().on_part_data(data, start, end)
+        _check_texts(len(self._current_part.data))  # before it is decoded, which takes one long step
+
     def on_end(self) -> None:
         self._is_complete = True
 
@@ -99,10 +104,19 @@ async def multipart_fields(body: bytes, content_type: str) -> list[Field]:
             if isinstance(each, str):
                 fields.append((name, _text_or_bytes(each) if is_utf8 else each))
             elif each.filename or each.size:  # else a browser's user has chosen no file
-                fields.append((name, await each.read()))
+                fields.append((name, await _content_of(each)))
         return fields
     finally:
         await form.close()
+
+
+async def _content_of(file: UploadFile) -> bytes:
+    pieces = []
+    while piece := await file.read(large_bodies.PIECE_BYTES):
+        pieces.append(piece)
+        await asyncio.sleep(0)
+    await file.close()
+    return await large_bodies.joined(pieces)
 
 
 def _text_or_bytes(latin: str) -> str | bytes:

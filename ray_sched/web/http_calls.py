@@ -29,6 +29,7 @@ from ray_sched.client.peers.older import own_peer
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
+from ray_sched.client.values.arguments import Bodies
 from ray_sched.code.signatures import SIGNATURES
 from ray_sched.config import Config
 from ray_sched.errors import BadMessageError, KeyMissingError, RaySchedError
@@ -36,7 +37,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.kvs.watched import WatchedValues
 from ray_sched.serialization.values import data_url_of, error_in, media_type_of
-from ray_sched.web import tokens
+from ray_sched.web import large_bodies, tokens
 from ray_sched.web.app_health import PERIOD_S, AppHealth
 from ray_sched.web.event_streams import item_stream
 from ray_sched.web.openapi import Signature, signature_in
@@ -129,7 +130,8 @@ class HttpCalls:
         self._connection = Connection(config.address, config.host, keys)
         self._kvs = KvsClient.of_group(config)
         peer = own_peer(is_durable=bool(config.kvs.path))
-        peer.takes_stored_arguments = peer.is_durable  # original executors cannot read HTTP arguments anyway
+        # Original executors cannot read HTTP arguments anyway.
+        peer.takes_stored_arguments = config.kvs.host == "embedded"
         contact = Contact(self._connection, self._kvs, peer, open_ip=config.host if keys is None else "")
         self._calls = Calls(contact, is_for_server=True)
         self._declared = DeclaredOptions(self._kvs, config.kvs_host)
@@ -155,7 +157,13 @@ class HttpCalls:
         return self._connection.received_by(asyncio.get_running_loop())
 
     async def respond(
-        self, call: Call, timeout_s: float | None, accept: str, options: Options, receive: Receive
+        self,
+        call: Call,
+        bodies: Bodies,
+        timeout_s: float | None,
+        accept: str,
+        options: Options,
+        receive: Receive,
     ) -> Response:
         """Send a call, and return the answer with its result, or with the items of a generator.
 
@@ -166,9 +174,9 @@ class HttpCalls:
         Raises ProblemError.
         """
         if options.key is not None or options.detached:
-            return await self._respond_when_kept(call, timeout_s, options)
+            return await self._respond_when_kept(call, bodies, timeout_s, options)
         items = self._calls.new_items()
-        future = self._send(call, options, items=items)
+        future = await self._send(call, bodies, options, items=items)
         watch = _Watch(receive, self.apps, _function_of(call), items.cancel_if_waiting)
         try:
             with watch:
@@ -191,9 +199,11 @@ class HttpCalls:
             items.close()
             raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s") from None
 
-    async def _respond_when_kept(self, call: Call, timeout_s: float | None, options: Options) -> Response:
+    async def _respond_when_kept(
+        self, call: Call, bodies: Bodies, timeout_s: float | None, options: Options
+    ) -> Response:
         """Wait for a call that outlives its request."""
-        future = await self._send_kept(call, options)
+        future = await self._send(call, bodies, options)
         ended, function = end_of(future), _function_of(call)
 
         async def wait() -> None:
@@ -208,9 +218,9 @@ class HttpCalls:
             raise ProblemError(504, f"{future.what} has no result after {timeout_s:g} s") from None
         return response_of(await _in_thread(self._value_of, future), future.what)
 
-    async def start(self, call: Call, options: Options = DEFAULTS) -> str:
+    async def start(self, call: Call, bodies: Bodies = (), options: Options = DEFAULTS) -> str:
         """Make a job, and return its id when it is on disk. Raises ProblemError."""
-        future = await self._send_kept(call, options.of_job, wants_result=False)
+        future = await self._send(call, bodies, options.of_job, wants_result=False)
         await is_set(end_of(future), None)
         try:
             return future.raw(0).decode()
@@ -286,22 +296,21 @@ class HttpCalls:
             return parse(cb.Value, future.raw(0))
         return parse(cb.Value, self._calls.large_results.take_value(future.id, future.large))
 
-    async def _send_kept(self, call: Call, options: Options, *, wants_result: bool = True) -> Future[Any]:
-        """Send a call that outlives its request. A job's large arguments go to the store first."""
-        send = partial(self._send, call, options, wants_result=wants_result)
-        return await _in_thread(send) if options.detached and call.ByteSize() >= LARGE_BYTES else send()
-
-    def _send(
-        self, call: Call, options: Options, *, items: Items | None = None, wants_result: bool = True
-    ) -> Future[Any]:
+    async def _send(
+        self, call: Call, bodies: Bodies, options: Options, *, items: Items | None = None,
+        wants_result: bool = True,
+    ) -> Future[Any]:  # fmt: skip
+        """Send a call. Its large arguments go to files or to the store first. Raises ProblemError."""
         token = tokens.current.get()
         if token is not None and options.key is not None:
             options = replace(options, key=token.own_key(options.key))
+        send = partial(
+            self._calls.maker.send, call, _REQUEST_S, options=options, items=items,
+            wants_result=wants_result, owner="" if token is None else token.id, bodies=bodies,
+        )  # fmt: skip
+        is_large = bodies or (options.detached and call.ByteSize() >= LARGE_BYTES)
         try:
-            return self._calls.maker.send(
-                call, _REQUEST_S, options=options, items=items, wants_result=wants_result,
-                owner="" if token is None else token.id,
-            )  # fmt: skip
+            return await large_bodies.in_thread(send) if is_large else send()
         except RaySchedError as error:
             raise problem_of(error) from None
 

@@ -449,10 +449,12 @@ def example_of(schema: Any, schemas: Mapping[str, Any]) -> Any:
     if "const" in schema or schema.get("enum"):
         return schema["const"] if "const" in schema else schema["enum"][0]
     kind = schema.get("type", "integer")
+    if isinstance(kind, list):
+        kind = kind[0]
     if kind == "object":
         properties = schema.get("properties", {})
         return {name: example_of(properties.get(name, {}), schemas) for name in schema.get("required", ())}
-    if kind == "array" or isinstance(kind, list):
+    if kind == "array":
         count = min(schema.get("minItems", 0), _MAX_EXAMPLE_ITEMS)
         items = [*schema.get("prefixItems", ()), *[schema.get("items") or {}] * count]
         return [example_of(item, schemas) for item in items[:count]]

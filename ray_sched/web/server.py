@@ -1,4 +1,7 @@
-"""The HTTP server's socket, and uvicorn with our options."""
+"""The HTTP server's socket, and uvicorn with our options.
+
+Granian 2.8 is faster. But when embedded, it sets no TCP keep-alive, and shares a port that is already in use.
+"""
 
 from __future__ import annotations
 

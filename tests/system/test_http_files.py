@@ -7,8 +7,10 @@ import math
 import os
 import resource
 import socket
+import zlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import httpx
@@ -24,6 +26,7 @@ from schemathesis.checks import not_a_server_error
 from schemathesis.specs.openapi import checks
 
 from benchmarks.http_bodies import SHAPES
+from ray_sched import HttpError
 from ray_sched.client.client import Client
 from ray_sched.cluster import names
 from ray_sched.cluster.group import Group
@@ -62,6 +65,58 @@ def test_a_file_arrives_in_a_form_and_as_the_body(client: Client) -> None:
     headers["Idempotency-Key"] = "one photo"
     assert post(files={"image": JPEG}) == post(files={"image": JPEG}) == [JPEG.hex(), 5]
     assert post(files={"image": JPEG[1:]})["status"] == 422
+
+
+@pytest.mark.slow
+def test_large_arguments_arrive_in_every_kind_of_call(http: httpx.Client, client: Client) -> None:
+    def checksum(x: bytes | list[bytes]) -> int:
+        return zlib.crc32(x if isinstance(x, bytes) else b"".join(x))
+
+    function = client.function(checksum, name="checksum")
+
+    def checked(x: bytes | list[bytes]) -> int:
+        return function(x)
+
+    client.dag(checked, name="checked")
+    content = os.urandom(3 << 19).hex().encode()
+    bodies: list[dict[str, Any]] = [
+        {"json": [content.decode()]},
+        {"files": {"x": content}},
+        {"files": [("x", content[:5]), ("x", content[5:])]},
+    ]
+    for path in "/functions/checksum", "/dags/checked":
+        for number, body in enumerate(bodies):
+            key = {"Idempotency-Key": f"{path} {number}"}
+            results = [http.post(path, headers=each, **body).json() for each in ({}, key, key)]
+            job = http.post(f"{path}?wait=false", **body).headers["location"]
+            results.append(json.loads(http.get(f"{job}/events").text.split("data: ")[-1])["result"])
+            assert results == [zlib.crc32(content)] * 4, key
+    client.delete_dag("checked")
+
+
+@pytest.mark.slow
+def test_the_openai_client_reads_a_stream_and_its_errors(client: Client) -> None:
+    import openai
+
+    def complete(model: str, messages: list[Any], stream: bool) -> Iterator[Any]:
+        for each in messages:
+            yield {"choices": [{"index": 0, "delta": each}]}
+        if model != "parrot":
+            raise HttpError(404, "no such model")
+
+    client.function(complete, name="chat/completions")
+    messages: Any = [{"role": "user", "content": "hello"}]
+    with openai.OpenAI(base_url=f"{ADDRESS}/functions", api_key=CONFIG.web.token) as api:
+        ask = partial(api.chat.completions.create, stream=True)
+        assert [each.choices[0].delta.content for each in ask(model="parrot", messages=messages)] == ["hello"]
+        with pytest.raises(openai.NotFoundError) as refused:
+            ask(model="owl", messages=[])
+        assert refused.value.body["detail"] == "no such model"
+        chunks = ask(model="owl", messages=messages)
+        assert next(chunks).choices[0].delta.content == "hello"
+        with pytest.raises(openai.APIError, match="no such model"):
+            next(chunks)
+    client.remove("chat/completions")
 
 
 def test_a_dag_takes_forms_and_queries(http: httpx.Client, client: Client) -> None:

@@ -41,12 +41,15 @@ class Calls:
         return {}
 
     async def respond(
-        self, call: Any, timeout_s: float | None, accept: str, options: Options, receive: Any
+        self, call: Any, bodies: Any, timeout_s: float | None, accept: str, options: Options, receive: Any
     ) -> Any:
         if call.name == "refused":
             raise problem_of(QueueFullError("the queue is full"))
         headers = {"traceparent": call.traceparent, "options": repr(options)}
         return JSONResponse({"name": call.name, "timeout_s": timeout_s}, headers=headers)
+
+    async def start(self, call: Any, bodies: Any, options: Options) -> str:
+        return "id"
 
     async def result(self, name: str) -> cb.Value | None:
         return {"id": cb.Value(body=b"1", type=cb.JSON), "pickle": cb.Value(body=b"?")}.get(name)
@@ -284,3 +287,20 @@ def test_metrics_of_several_actors_are_added_up() -> None:
 )
 def test_the_type_of_bytes_is_guessed(body: bytes, kind: str) -> None:
     assert media_type_of(body) == kind
+
+
+@pytest.mark.parametrize(
+    ("encoding", "status"), [("gzip", 415), ("identity, BR", 415), ("identity", 200), ("UTF-8", 200)]
+)
+def test_a_compressed_body_is_refused(encoding: str, status: int) -> None:
+    response = request("POST", "/functions/f", TOKEN | {"Content-Encoding": encoding}, content=b"[]")
+    assert response.status_code == status
+    assert status == 200 or "uncompressed" in response.json()["detail"]
+
+
+@pytest.mark.parametrize(
+    ("prefix", "start"), [("", ""), ("/", ""), ("/a/b/", "/a/b"), ("//a", ""), ("a", "")]
+)
+def test_the_location_of_a_job_has_the_path_of_a_proxy(prefix: str, start: str) -> None:
+    response = request("POST", "/functions/f?wait=false", TOKEN | {"X-Forwarded-Prefix": prefix})
+    assert response.headers["location"] == f"{start}/calls/id"

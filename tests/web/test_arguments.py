@@ -14,7 +14,9 @@ from hypothesis import strategies as st
 
 from ray_sched.client.functions import plain
 from ray_sched.client.uploads.fingerprints import hash_arguments
+from ray_sched.client.values.arguments import ArgumentDependencies, without_files
 from ray_sched.code.signatures import signature_of
+from ray_sched.core.calls.call import header_of
 from ray_sched.serialization import json_bodies
 from ray_sched.serialization.values import from_value
 from ray_sched.web import forms
@@ -39,9 +41,19 @@ class Calls:
         )
 
 
-def call(function: str, body: bytes, content_type: str, query: bytes = b"", is_dag: bool = False) -> Any:
+def call_and_bodies(
+    function: str, body: bytes, content_type: str, query: bytes = b"", is_dag: bool = False
+) -> Any:
     calls: Any = Calls()
     return asyncio.run(CallReader(function, is_dag, calls).call(RequestParts(body, content_type, query)))
+
+
+def call(*request: Any, **options: Any) -> Any:
+    """Return a call with all arguments in its message."""
+    message, bodies = call_and_bodies(*request, **options)
+    for value, body in bodies:
+        value.body = bytes(body)
+    return message
 
 
 def read(function: str, body: bytes = b"", content_type: str = "", query: bytes = b"") -> Any:
@@ -173,3 +185,25 @@ def test_large_arguments_are_compared_without_parsing_them(monkeypatch: pytest.M
         return arguments.hash
 
     assert hash_of(b"0") == hash_of(b"0") != hash_of(b"1")
+
+
+@pytest.mark.parametrize("for_store", [False, True])
+@pytest.mark.parametrize("shape", ["bytes", "JSON", "file", "files"])
+def test_large_arguments_stay_out_of_the_message(shape: str, for_store: bool) -> None:
+    def request(last: bytes) -> tuple[bytes, str]:
+        content = b"x" * json_bodies.SMALL_BYTES + last
+        if shape.startswith("file"):
+            return form(*[("x", ("a.txt", content))] * (1 if shape == "file" else 2))
+        return (b'["%s", 1]' % content, JSON) if shape == "JSON" else (content, "image/png")
+
+    def in_files(last: bytes) -> Any:
+        message, bodies = call_and_bodies("f", *request(last))
+        needs.add_bodies(bodies, for_store=for_store)
+        return message.arguments
+
+    needs = ArgumentDependencies()
+    apart, whole = in_files(b"a"), call("f", *request(b"a")).arguments
+    assert apart.ByteSize() < 200
+    assert without_files(header_of(b""), apart.SerializeToString()) == whole.SerializeToString()
+    assert hash_arguments(apart) == hash_arguments(in_files(b"a")) != hash_arguments(in_files(b"b"))
+    assert shape == "files" or hash_arguments(apart) == hash_arguments(whole), "stored keys stay valid"

@@ -44,7 +44,7 @@ class Calls:
         return {}
 
     async def respond(
-        self, call: Any, timeout_s: float | None, accept: str, options: Any, receive: Any
+        self, call: Any, bodies: Any, timeout_s: float | None, accept: str, options: Any, receive: Any
     ) -> Response:
         self.made.append(b",".join(value.body for value in call.arguments.values))
         return Response(self.made[-1])

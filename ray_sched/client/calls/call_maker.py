@@ -36,7 +36,7 @@ from ray_sched.client.request_builders import (
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.values.argument_files import ArgumentFiles
-from ray_sched.client.values.arguments import ArgumentDependencies, Given, arguments_in
+from ray_sched.client.values.arguments import ArgumentDependencies, Bodies, Given, arguments_in
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import ID_LENGTH, detached
 from ray_sched.core.placement.references import may_refer
@@ -224,12 +224,12 @@ class CallMaker:
 
     def send(
         self, message: cb.FunctionCall | cb.DagCall, timeout_s: float, *, options: Options = DEFAULTS,
-        items: Items | None = None, wants_result: bool = True, owner: str = "",
+        items: Items | None = None, wants_result: bool = True, owner: str = "", bodies: Bodies = (),
     ) -> Future[Any]:  # fmt: skip
         """Make a call from a prepared message. The result is JSON if the message asks for that.
 
         The call fails with QueueFullError if the queue is full. For `wants_result` see `OpenCall`. An `owner`
-        becomes a part of the call's id. Raises NotRunningError.
+        becomes a part of the call's id. With `bodies`, this may wait for the store. Raises NotRunningError.
         """
         is_dag = isinstance(message, cb.DagCall)
         what = f"{'DAG' if is_dag else 'function'} {title(message.name)!r}"
@@ -241,6 +241,10 @@ class CallMaker:
             as_json=message.as_json, traceparent=message.traceparent, stay_bytes=FAR_STAY_BYTES
         )
         call.waits_for_room, call.wants_result = False, wants_result
+        if bodies:
+            is_kept = options.detached or options.key is not None
+            call.dependencies = ArgumentDependencies()
+            call.dependencies.add_bodies(bodies, for_store=is_kept or not self._files.in_files)
         given = message if isinstance(message, cb.DagCall) else message.arguments
         return self._start(call, given, options, items, has_span=bool(message.traceparent))
 

@@ -7,9 +7,10 @@ may change.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from ray_sched.blobs.own_files import body_in
 from ray_sched.code.captured import Captured
 from ray_sched.code.hashes import NO_HASH, describe_code, hash_of, shortened
 from ray_sched.runtime import placeholders
@@ -35,10 +36,8 @@ class ArgumentHash(NamedTuple):
 
 def hash_arguments(given: cb.Arguments, result_of: Callable[[str], Any] | None = None) -> list[ArgumentHash]:
     """Set the field `hash`, and return the hash of each value. `result_of` gets the names of futures."""
-    values, found = given.values, dict[int, ArgumentHash]()
-    if not are_small([value.body for value in values if value.type == cb.JSON]):
-        # The web server has no time to parse them, so their texts are compared.
-        found = {place: _of_text(value.body) for place, value in enumerate(values) if value.type == cb.JSON}
+    values = given.values
+    found = _of_large_texts(values)
     for place, value in enumerate(values):
         if place in found:
             continue
@@ -54,8 +53,19 @@ def hash_arguments(given: cb.Arguments, result_of: Callable[[str], Any] | None =
     return [found[place] for place in range(len(values))]
 
 
-def _of_text(body: bytes) -> ArgumentHash:
-    return ArgumentHash(hashlib.sha256(body).hexdigest(), NO_HASH)
+def _of_large_texts(values: Sequence[cb.Value]) -> dict[int, ArgumentHash]:
+    """Return the hashes of JSON and forms by their places, if the web server has no time to parse them."""
+    texts = {
+        place: value
+        for place, value in enumerate(values)
+        if value.type == cb.JSON or (value.type == cb.FORM and value.shared)
+    }
+    if not any(each.shared for each in texts.values()) and are_small([each.body for each in texts.values()]):
+        return {}
+    return {
+        place: ArgumentHash(hashlib.sha256(body_in(value)).hexdigest(), NO_HASH)
+        for place, value in texts.items()
+    }
 
 
 class _HasFutureError(Exception):

@@ -30,6 +30,9 @@ REUSED_DIVISOR: Final = 64
 Given = cb.Arguments | cb.DagCall
 """The arguments of a function, or of a DAG and its continuations."""
 
+Bodies = Sequence[tuple[cb.Value, memoryview]]
+"""Values of a message that are no pickles, each with a large body that is not in the message."""
+
 
 class ArgumentDependencies:
     """What the arguments of a call need besides its message, until the call is done."""
@@ -69,6 +72,13 @@ class ArgumentDependencies:
         self.files += written.files
         self.new_bytes += written.new_bytes
         return written.value
+
+    def add_bodies(self, bodies: Bodies, *, for_store: bool) -> None:
+        """Put bodies into files, hold these, and name them in their values."""
+        for value, body in bodies:
+            self.files.append(file := own_files.of_body(body, for_store=for_store))
+            self.new_bytes += file.size
+            value.shared = file.name
 
     def name_of(self, future: Future[Any]) -> str:
         name = future.id
@@ -164,7 +174,9 @@ def without_files(header: Header, arguments: bytes) -> bytes:
     given: Given = cb.DagCall.FromString(arguments) if header.is_dag else cb.Arguments.FromString(arguments)
     for each in arguments_in(given).values():
         for place, value in enumerate(each.values):
-            if value.shared:
+            if value.shared and value.type != cb.DEFAULT:
+                value.body, value.shared = own_files.body_in(value), ""
+            elif value.shared:
                 _pickle_again(each.values, place, by_name=False)
     return given.SerializeToString()
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import date
 from typing import Annotated, Any, Literal
 
+import jsonschema
 import numpy as np
 import pydantic
 import pytest
@@ -16,6 +17,7 @@ from numpy.typing import ArrayLike, NDArray
 from pydantic import Field
 
 from ray_sched.code import json_types
+from ray_sched.code.json_schemas import schemas_of
 from ray_sched.code.json_types import WrongTypeError, argument_type
 from ray_sched.code.served import with_settings
 from ray_sched.serialization.values import from_value
@@ -84,6 +86,8 @@ def test_a_wrong_field_is_named(http: Http) -> None:
         (int, ["1", "2"], "x: Input should be a valid integer"),
         (list[int], ["1", "b"], "x[1]: Input should be a valid integer"),
         (list[int], ['[1, "b"]'], "x[1]: Input should be a valid integer"),
+        (np.ndarray, ["[1,2"], "x: Input should be a JSON array"),
+        (np.ndarray, ["[[1],[2,3]]"], "x: Input should have only numbers or only texts"),
         (Line, ["{}"], "x.item: Field required"),
         (str, [b"\xff"], "x: Input should be a valid string"),
         (int, [""], "missing a required argument: 'x'"),
@@ -268,3 +272,13 @@ def test_a_default_is_converted_if_its_field_asks_for_that(http: Http) -> None:
 
     arguments = call("f", b"[]", "application/json").arguments
     assert http.answer(http.send(http.register(function), arguments)) == (200, "date")
+
+
+@pytest.mark.parametrize("item_type", [np.uint8, np.int64, np.float32, np.floating, np.bool_, np.str_])
+def test_an_array_takes_the_items_that_its_schema_allows(item_type: Any) -> None:
+    (schema, _), _ = schemas_of([NDArray[item_type]], None, {})
+    known: Any = argument_type(NDArray[item_type], {})
+    items = [1, -1, 256, 0.5, 1e100, True, None, "a", {}]
+    arrays = [each for item in items for each in ([item], [[item]], [[[[item]]]])]
+    allowed = [*filter(jsonschema.Draft202012Validator(schema).is_valid, arrays)]
+    assert {known.check("x", each).ndim for each in allowed} == {1, 2, 4}

@@ -14,11 +14,12 @@ from contextlib import closing
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import httpx
 import pytest
 from playwright.sync_api import Browser, expect
 
 from tests.system.conftest import CONFIG
-from tests.waiting import eventually
+from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -63,6 +64,12 @@ def test_a_function_is_called_through_nginx(behind_nginx: str) -> None:
     )
     with urllib.request.urlopen(request) as response:
         assert json.load(response) == 144
+
+
+def test_the_location_of_a_job_leads_through_nginx(behind_nginx: str) -> None:
+    with httpx.Client(headers={"Authorization": f"Bearer {CONFIG.web.token}"}, timeout=WAIT_S) as caller:
+        made = caller.post(f"{behind_nginx}/functions/square?wait=false", json=[12])
+        assert caller.get(made.url.join(made.headers["location"])).json()["id"] == made.json()["id"]
 
 
 def test_a_request_without_a_body_passes_nginx(behind_nginx: str) -> None:
