@@ -88,6 +88,8 @@ class CallReport(NamedTuple):
     waits_for: str = ""
     """What the call waits for, if it is held."""
     progress: Progress | None = None
+    items: int = 1
+    """For how many calls the report stands: a block of a map has several."""
 
 
 def status(owner: CallOwner, now: float) -> dict[str, Any]:
@@ -207,6 +209,7 @@ def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> Call
         call.header.key_of(call.id) if is_awaited else "",
         _waits_for(owner, call, now),
         None if call.work is None else progress_in(call.work),
+        call.count,
     )
 
 

@@ -1,16 +1,16 @@
-"""The live overview of the page: the state of the group, and statistics of the last minute.
+"""The live overview of the page: the state of the group, and its latest rates and times.
 
 The Web actor asks the others only while a page is open. The Ingress sends a sample of the calls that have
 ended, and executors send samples of their runs. A serial number shows how many calls or runs each sample
-stands for.
+stands for. The rates of functions come from the counters of the Ingress, since a sample misses rare ones.
 """
 
 from __future__ import annotations
 
 import contextlib
 import time
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 
 from ray_sched.cluster import names
@@ -19,7 +19,7 @@ from ray_sched.errors import NotRunningError
 from ray_sched.observe.metrics import REFUSED
 from ray_sched.runtime.remote_errors import title
 from ray_sched.web.group_view import GroupView
-from ray_sched.web.statistics import WINDOW_S, Window
+from ray_sched.web.statistics import RATE_S, WINDOW_S, Window
 
 _IDLE_S: Final = 5.0
 """After a longer pause the statistics begin anew."""
@@ -27,6 +27,7 @@ _RUNS: Final = 300
 """The most runs that all executors together send for one report."""
 _SHOWN: Final = 500
 """The most registered functions that are shown without a call in the last minute."""
+_NO_RUNS: Final = {"done": 0, "waiting": 0, "failed": 0}
 
 SignaturesOf = Callable[[Iterable[str]], Mapping[str, dict[str, Any]]]
 
@@ -41,7 +42,11 @@ class Live:
 
     def _reset(self, now: float) -> None:
         self._at = 0.0
-        self._since = now - WINDOW_S
+        self._since = now - RATE_S
+        """The start of the time over which the rates are averaged."""
+        self._reported_at: deque[float] = deque()
+        self._counted: tuple[int, Mapping[str, Mapping[str, int]]] = 0, {}
+        """The process of the Ingress, and its counts of each function."""
         self._all = Window()
         self._functions: dict[str, Window] = defaultdict(Window)
         self._dags: dict[str, Window] = defaultdict(Window)
@@ -58,28 +63,52 @@ class Live:
             self._reset(now)
         status = self._view.status()
         with contextlib.suppress(KeyError, NotRunningError):  # the Ingress restarts
-            self._take_calls(status[names.INGRESS]["pid"])
-        self._take_runs(status)
+            self._take_calls(status[names.INGRESS]["pid"], now)
+        self._take_runs(status, now)
         self._take_refusals(status, now)
+        self._move_start(now)
         self._at = now
         return self._described(status, now)
 
-    def _take_calls(self, pid: int) -> None:
+    def _move_start(self, now: float) -> None:
+        """Let the rates begin at a report, because each report counts the calls since the one before."""
+        self._reported_at.append(now)
+        self._since = max(self._since, min(now - RATE_S, self._reported_at[0]))
+        while len(self._reported_at) > 1 and self._reported_at[1] <= now - RATE_S:
+            self._reported_at.popleft()
+            self._since = self._reported_at[0]
+
+    def _take_calls(self, pid: int, now: float) -> None:
         is_known = pid == self._ended[0]
         before = self._ended[1] if is_known else 0
         number, calls = self._view.ended_calls(before)
-        if calls and not self._at and number > len(calls):  # there were more, which are not counted
-            self._since = max(self._since, min(call.ended_at for call in calls))
+        sampled = sum(call.items for call in calls)
+        if calls and not self._at and number > sampled:  # there were more, which are not counted
+            self._since = max(self._since, min(now, *(call.ended_at for call in calls)))
         for call in calls:
             is_refused = call.ended_at == call.came_at  # `_take_refusals` counts it
-            if call.ended_at >= max(self._since, 0.0 if is_known else self._at) and not is_refused:
-                weight = (number - before) / len(calls) if is_known else 1.0
-                took_ms, is_error = (call.ended_at - call.came_at) * 1000, call.state != "done"
+            if (is_known or call.ended_at >= self._at) and not is_refused:
+                weight = call.items * ((number - before) / sampled if is_known else 1.0)
+                at = min(call.ended_at, now)
                 for window in [self._all, self._dags[call.name]] if call.is_dag else [self._all]:
-                    window.add(call.ended_at, took_ms, is_error, weight)
+                    window.count(at, weight, weight * (call.state == "failed"))
+                    window.add_time(at, (call.ended_at - call.came_at) * 1000, weight)
         self._ended = pid, number
 
-    def _take_runs(self, status: Mapping[str, Any]) -> None:
+    def _take_counts(self, ingress: Mapping[str, Any], now: float) -> Collection[str]:
+        """Count the runs since the last report exactly. Return the functions for which that was possible."""
+        pid, before = self._counted
+        self._counted = ingress.get("pid", 0), ingress.get("calls_by_function", {})
+        if pid != self._counted[0]:
+            return ()
+        for name, counts in self._counted[1].items():
+            done, failed = (max(0, counts[of] - before.get(name, _NO_RUNS)[of]) for of in ("done", "failed"))
+            if done or failed:
+                self._functions[name].count(now, done + failed, failed)
+        return self._counted[1].keys()
+
+    def _take_runs(self, status: Mapping[str, Any], now: float) -> None:
+        counted = self._take_counts(status.get(names.INGRESS, {}), now)
         numbers = {}
         for role, answer in status.items():
             if names.is_executor(role):
@@ -88,23 +117,25 @@ class Live:
         most = max(20, _RUNS // max(1, len(numbers)))
         found = self._view.runs_after(numbers, most)
         for role, runs in found.items():
-            if role not in self._seen and len(runs) == most:  # there were more, which are not counted
-                self._since = max(self._since, runs[0].began_unix_s)
-        for role, runs in found.items():
-            is_known = role in self._seen
-            if runs:
-                weight = (runs[-1].number - numbers[role]) / len(runs) if is_known else 1.0
-                for run in runs:
-                    if run.began_unix_s >= self._since and run.function:
-                        window, ended_at = self._functions[title(run.function)], run.began_unix_s + run.run_s
-                        window.add(ended_at, run.run_s * 1000, bool(run.error), weight)
+            if not self._at and len(runs) == most:  # there were more, which are not counted
+                self._since = max(self._since, min(runs[0].began_unix_s + runs[0].run_s, now))
+            is_known = runs and role in self._seen
+            weight = (runs[-1].number - numbers[role]) / len(runs) if is_known else 1.0
+            for run in runs:
+                name, at = title(run.function), min(run.began_unix_s + run.run_s, now)
+                if name and at > now - WINDOW_S:
+                    self._functions[name].add_time(at, run.run_s * 1000, weight)
+                    if name not in counted:
+                        self._functions[name].count(at, weight, weight * bool(run.error))
             self._seen[role] = status[role]["pid"], runs[-1].number if runs else numbers[role]
 
     def _take_refusals(self, status: Mapping[str, Any], now: float) -> None:
-        counts = status.get(names.INGRESS, {}).get("counts", {})
+        if names.INGRESS not in status:
+            return
+        counts = status[names.INGRESS].get("counts", {})
         refused = sum(number for name, number in counts.items() if name.startswith(REFUSED))
         if self._refused is not None and refused > self._refused:
-            self._all.add(now, None, True, refused - self._refused)
+            self._all.count(now, 0, refused - self._refused)
         self._refused = refused
 
     def _described(self, status: Mapping[str, Any], now: float) -> dict[str, Any]:
@@ -135,7 +166,7 @@ class Live:
             "functions": [
                 {"name": name, "signature": signatures.get(name, {}).get("text", "")}
                 | {"is_callable": name in callable_ones}
-                | counts.get(name, {"done": 0, "waiting": 0, "failed": 0})
+                | counts.get(name, _NO_RUNS)
                 | self._rates(self._functions, name, now)
                 for name in functions
             ],
@@ -149,8 +180,9 @@ class Live:
         }
 
     def _rates(self, windows: dict[str, Window], name: str, now: float) -> dict[str, float]:
-        rates = windows.get(name, _NOTHING).rates(now, self._since)
-        if not rates["calls_per_s"]:
+        window = windows.get(name, _NOTHING)
+        rates = window.rates(now, self._since)
+        if window.is_empty:
             windows.pop(name, None)
         return rates
 

@@ -91,7 +91,6 @@ def _details(view: GroupView) -> tuple[Mapping[str, Runs], dict[str, str]]:
 
 
 def _row(call: CallReport, runs: Runs, arguments: Mapping[str, str]) -> dict[str, Any]:
-    ran_s = max(run.began_unix_s + run.run_s for _, run in runs) - runs[0][1].began_unix_s if runs else None
     return {
         "id": call.id,
         "name": title(call.name),
@@ -99,7 +98,7 @@ def _row(call: CallReport, runs: Runs, arguments: Mapping[str, str]) -> dict[str
         "arguments": runs[0][1].arguments if runs else arguments.get(call.id, ""),
         "came_at": call.came_at,
         "waited_ms": round(((call.sent_at or call.ended_at or time.time()) - call.came_at) * 1000, 3),
-        "ran_ms": None if ran_s is None else round(ran_s * 1000, 3),
+        "ran_ms": round(_ran_s(runs) * 1000, 3) if runs else None,
         "executor": ", ".join(call.executors),
         "error": call.error,
         "attempts": call.attempts,
@@ -107,6 +106,16 @@ def _row(call: CallReport, runs: Runs, arguments: Mapping[str, str]) -> dict[str
         "progress": call.progress and asdict(call.progress),
         "next_attempt_at": call.next_attempt_at or None,
     }
+
+
+def _ran_s(runs: Runs) -> float:
+    """Return the time in which a function of a call was running, so without pauses between attempts."""
+    total_s = counted_until = 0.0
+    for began, run_s in sorted((run.began_unix_s, run.run_s) for _, run in runs):
+        overlap_s = max(0.0, counted_until - began)
+        total_s += max(0.0, run_s - overlap_s)
+        counted_until = max(counted_until, began + run_s)
+    return total_s
 
 
 def _steps(call: Mapping[str, Any], runs: Runs) -> list[dict[str, Any]]:

@@ -1,62 +1,49 @@
-"""Rates and times of the last minute."""
+"""Rates of the last seconds, and times of the last minute."""
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import Final
 
+RATE_S: Final = 5.0
+"""Rates are averages over about this time, so that they follow the load."""
 WINDOW_S: Final = 60
-
-
-@dataclass
-class _Second:
-    at: int
-    count: float = 0.0
-    errors: float = 0.0
-    times: list[tuple[float, float]] = field(default_factory=list)
-    """Milliseconds, and for how many runs they stand."""
+"""Percentiles need more calls."""
+_SHORTEST_S: Final = 0.01
 
 
 class Window:
-    """Counts what happened in the last minute. One observation may stand for several."""
+    """Counts what has ended in the last minute. `at` is a time in Unix seconds."""
 
     def __init__(self) -> None:
-        self._seconds: deque[_Second] = deque()
+        self._counts: list[tuple[float, float, float]] = []
+        self._times: list[tuple[float, float, float]] = []
 
-    def add(self, at: float, took_ms: float | None, is_error: bool = False, weight: float = 1.0) -> None:
-        """Add an observation; `took_ms` is None if it is not known."""
-        second = self._second(int(at))
-        second.count += weight
-        second.errors += weight * is_error
-        if took_ms is not None:
-            second.times.append((took_ms, weight))
+    @property
+    def is_empty(self) -> bool:
+        return not (self._counts or self._times)
+
+    def count(self, at: float, calls: float, errors: float) -> None:
+        self._counts.append((at, calls, errors))
+
+    def add_time(self, at: float, took_ms: float, weight: float) -> None:
+        """Add a time that stands for `weight` calls."""
+        self._times.append((at, took_ms, weight))
 
     def rates(self, now: float, since: float) -> dict[str, float]:
-        """Return the rates, and the percentiles of the times. Nothing was observed before `since`."""
-        while self._seconds and self._seconds[0].at < now - WINDOW_S:
-            self._seconds.popleft()
-        span_s = min(max(now - since, 1.0), float(WINDOW_S))
-        times = sorted(pair for second in self._seconds for pair in second.times)
+        """Return the rates after `since`, and the times of the last minute. Forget what is older."""
+        self._counts = [each for each in self._counts if each[0] > since]
+        self._times = [each for each in self._times if each[0] > now - WINDOW_S]
+        span_s = max(now - since, _SHORTEST_S)
+        times = sorted(each[1:] for each in self._times)
+        weights = sum(weight for _, weight in times)
         return {
-            "calls_per_s": round(sum(second.count for second in self._seconds) / span_s, 3),
-            "errors_per_s": round(sum(second.errors for second in self._seconds) / span_s, 3),
+            "calls_per_s": round(sum(calls for _, calls, _ in self._counts) / span_s, 3),
+            "errors_per_s": round(sum(errors for _, _, errors in self._counts) / span_s, 3),
+            "mean_ms": round(sum(took_ms * weight / weights for took_ms, weight in times), 3),
             "p50_ms": round(percentile(times, 0.5), 3),
             "p99_ms": round(percentile(times, 0.99), 3),
         }
-
-    def _second(self, at: int) -> _Second:
-        for second in reversed(self._seconds):  # nearly always the last one
-            if second.at == at:
-                return second
-            if second.at < at:
-                break
-        created = _Second(at)
-        self._seconds.append(created)
-        if len(self._seconds) > 1 and self._seconds[-2].at > at:
-            self._seconds = deque(sorted(self._seconds, key=lambda second: second.at))
-        return created
 
 
 def percentile(times: Sequence[tuple[float, float]], share: float) -> float:

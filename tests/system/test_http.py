@@ -222,14 +222,14 @@ def test_the_page_sees_the_group_and_its_calls(http: httpx.Client, group: Group)
     live = next(events(http, "/api/live"))
     assert (live["group"], live["queue"]["calls"]) == (CONFIG.host, 0)
     assert {executor["type"] for executor in live["executors"]} == {"CPU"}
-    assert live["rates"]["calls_per_s"] > 0
+    assert live["rates"]["p50_ms"] > 0
     functions = {function["name"]: function for function in live["functions"]}
     assert functions["power"]["signature"] == "(base: int, exponent: int = 2) -> int"
     assert functions["incr"]["p99_ms"] > 0
     [dag] = [dag for dag in live["dags"] if dag["name"] == "both"]
     assert dag["links"] == [["incr", "double"]]
     assert all(dag["pinned_on"][function] for function in ("incr", "double"))
-    assert dag["calls_per_s"] > 0
+    assert dag["p50_ms"] > 0
 
     latest = http.get("/api/calls?search=BOTH&limit=1").json()["calls"][0]
     assert (latest["name"], latest["state"]) == ("both", "done")

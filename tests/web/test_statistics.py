@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-import time
+import copy
+import itertools
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -19,19 +21,13 @@ from ray_sched.web.statistics import Window, percentile
 EXECUTOR = "executor-127.0.0.1-0"
 
 
-def test_rates_are_of_the_last_minute() -> None:
+def test_times_are_of_the_last_minute() -> None:
     window = Window()
-    window.add(30.0, 500.0, True)
+    window.add_time(30.0, 500.0, 1.0)
     for second in range(100, 160):
-        window.add(second + 0.5, second - 99.0, weight=2.0)
-    window.add(110.2, None, True, 60.0)  # late
-    assert window.rates(160.0, since=0.0) == {
-        "calls_per_s": 3.0,
-        "errors_per_s": 1.0,
-        "p50_ms": 30.0,
-        "p99_ms": 60.0,
-    }
-    assert window.rates(160.0, since=150.0)["calls_per_s"] == 18.0
+        window.add_time(second + 0.5, second - 99.0, 2.0)
+    rates = window.rates(160.0, since=155.0)
+    assert (rates["mean_ms"], rates["p50_ms"], rates["p99_ms"]) == (30.5, 30.0, 60.0)
 
 
 @pytest.mark.parametrize(
@@ -50,40 +46,90 @@ class View:
     def __init__(self) -> None:
         self.runs = RunLog(100)
         self.calls: list[CallReport] = []
+        self.counts: dict[str, dict[str, int]] = {}
+        self.now, self.refused = 1000.0, 2
+        self.live = Live(self, lambda names: {})
+
+    def end(self, name: str, state: str = "done", run_s: float = 0.005, items: int = 1) -> None:
+        """End a call, or a block of a map, just before the next report."""
+        at = self.now + 0.9
+        self.calls.append(CallReport("1", name, state, at - run_s, ended_at=at, items=items))
+        if state != "cancelled":
+            self.runs.add("1", name, "", at, run_s, ("no" * (state == "failed"), ""))
+            self.runs.skip(items - 1)
+            self.counts.setdefault(name, {"done": 0, "waiting": 0, "failed": 0})[state] += items
+
+    def figures(self, after_s: float = 1.0) -> dict[str, Any]:
+        """Return the rates in the next report: of "all" calls, and of each function and DAG."""
+        self.now += after_s
+        with mock.patch("ray_sched.web.live.time", time=lambda: self.now):
+            report = self.live.report()
+        return {each["name"]: each for each in report["functions"] + report["dags"]} | {
+            "all": report["rates"]
+        }
 
     def status(self) -> dict[str, Any]:
         dag = {"functions": ["first", "last"], "connections": [["first", "last"]]}
         return {
             EXECUTOR: {"address": "127.0.0.1:0", "pid": 7, "started_at": 0.0, "doing": []},
             "scheduler": {"functions": ["idle"], "dags": {"both": dag}},
-            "ingress": {"pid": 8, "executors": [], "counts": {"refused_NO_RESOURCES": 2}},
+            "ingress": {
+                "pid": 8,
+                "executors": [],
+                "counts": {"refused_NO_RESOURCES": self.refused},
+                "calls_by_function": copy.deepcopy(self.counts),
+            },
         }
 
     def recent_calls(self, most: int) -> list[CallReport]:
         return self.calls
 
     def ended_calls(self, after: int) -> tuple[int, list[CallReport]]:
-        return len(self.calls), self.calls[after:][-100:]
+        numbers = [0, *itertools.accumulate(call.items for call in self.calls)]
+        return numbers[-1], self.calls[numbers.index(after) :][-100:]
 
     def runs_after(self, numbers: dict[str, int], most: int) -> dict[str, Any]:
         return {EXECUTOR: self.runs.after(numbers[EXECUTOR], most)}
 
 
-def test_a_sample_of_the_runs_stands_for_all() -> None:
+@pytest.mark.parametrize(("calls", "period_s"), [(35, 1.0), (1200, 1.2)])
+def test_rates_follow_the_load_within_seconds(calls: int, period_s: float) -> None:
+    view = View()
+    view.figures()
+    for load in calls, 0:
+        for _ in range(5):
+            for _ in range(load):
+                view.end("f")
+            shown = view.figures(period_s)
+        for name in "all", "f":
+            assert (shown[name]["calls_per_s"], shown[name]["p50_ms"]) == (load / period_s, 5)
+        assert shown["idle"]["calls_per_s"] == shown["both"]["calls_per_s"] == 0
+
+
+def test_the_items_of_a_map_do_not_count_for_other_calls() -> None:
+    view = View()
+    view.figures()
+    view.end("mapped", items=1000)
+    view.end("rare", "failed")
+    view.end("rare", "cancelled")
+    view.refused += 5
+    shown = {name: (each["calls_per_s"], each["errors_per_s"]) for name, each in view.figures().items()}
+    assert (shown["mapped"], shown["rare"], shown["all"]) == ((200, 0), (0.2, 0.2), (200.4, 1.2))
+
+
+def test_a_run_counts_that_began_long_before_the_page_was_opened() -> None:
+    view = View()
+    view.end("f", run_s=600)
+    shown = view.figures()["f"]
+    assert (shown["calls_per_s"], shown["p50_ms"]) == (0.2, 600_000)
+
+
+def test_the_run_time_of_a_call_has_no_pauses_and_counts_parallel_steps_once() -> None:
     view: Any = View()
-    live = Live(view, lambda names: {})
-    now = time.time()
-    view.runs.add("1", "first", "both", now, 0.01, ("", ""))
-    live.report()
-    for number in range(3000):
-        view.runs.add(str(number), "f", "", now, 0.001, ("", ""))
-    view.calls = [CallReport("1", "f", "done", now - 0.005, now, now)] * 3000
-    report = live.report()
-    rates = {function["name"]: function["calls_per_s"] for function in report["functions"]}
-    assert rates == {"first": pytest.approx(1 / 60, abs=1e-3), "f": pytest.approx(50), "idle": 0}
-    assert report["rates"]["calls_per_s"] == pytest.approx(50)
-    assert report["rates"]["p50_ms"] == pytest.approx(5, abs=0.1)
-    assert report["dags"][0]["calls_per_s"] == 0, "its last function has not run"
+    for ended_at in 11.0, 11.5, 31.0:
+        view.runs.add("1", "f", "", ended_at, 1.0, ("", ""))
+    view.calls = [CallReport("1", "f", "done", 9.0, 10.0, 31.0, 2)]
+    assert recent_calls.latest(view, "", "", 1)[0]["ran_ms"] == 2500
 
 
 def test_runs_add_details_but_do_not_change_a_state() -> None:

@@ -6,6 +6,7 @@ import { useEffect, useState } from "preact/hooks";
 export interface Rates {
   calls_per_s: number;
   errors_per_s: number;
+  mean_ms: number;
   p50_ms: number;
   p99_ms: number;
 }

@@ -27,7 +27,7 @@ export function FunctionsPage({ live }: { live: Live }) {
             <h3>
               <a href={`#/dags/${encodeURIComponent(dag.name)}`}>{title(dag.name)}</a>
             </h3>
-            <RatesLine {...dag} />
+            <RatesLine {...dag} time="latency" />
           </header>
           <DagGraph dag={dag} functions={live.functions} />
         </section>
@@ -44,11 +44,11 @@ const FunctionTable = ({ functions }: { functions: FunctionInfo[] }) => (
           <th>Function</th>
           <th class="number">Done</th>
           <th class="number">Waiting</th>
-          <th class="number">Failed</th>
+          <th class="number">Failed runs</th>
           <th class="number wide">Calls/s</th>
           <th class="number wide">Errors/s</th>
-          <th class="number wide">p50</th>
-          <th class="number wide">p99</th>
+          <th class="number wide">Run p50</th>
+          <th class="number wide">Run p99</th>
         </tr>
       </thead>
       <tbody>
@@ -72,9 +72,9 @@ const FunctionTable = ({ functions }: { functions: FunctionInfo[] }) => (
   </div>
 );
 
-const RatesLine = ({ calls_per_s, errors_per_s, p50_ms, p99_ms }: Rates) => (
+const RatesLine = ({ calls_per_s, errors_per_s, p50_ms, p99_ms, time }: Rates & { time: string }) => (
   <p class="muted">
-    {number(calls_per_s)} calls/s · p50 {latency(p50_ms)} · p99 {latency(p99_ms)}
+    {number(calls_per_s)} calls/s · {time} in the last minute: p50 {latency(p50_ms)} · p99 {latency(p99_ms)}
     {errors_per_s > 0 && <span class="red"> · {number(errors_per_s)} errors/s</span>}
   </p>
 );
@@ -91,7 +91,7 @@ export function FunctionPage({ live, name }: { live: Live; name: string }) {
         <h1>{name}</h1>
         <code class="muted">{found.signature}</code>
       </header>
-      <RatesLine {...found} />
+      <RatesLine {...found} time="run time" />
       {found.is_callable ? (
         <CallForm
           path={`functions/${encodeURIComponent(name)}`}
@@ -123,7 +123,7 @@ export function DagPage({ live, name }: { live: Live; name: string }) {
       <header class="title">
         <h1>{title(name)}</h1>
         {dag.signature && <code class="muted">{dag.signature}</code>}
-        <RatesLine {...dag} />
+        <RatesLine {...dag} time="latency" />
         <DeleteButton dag={dag} />
       </header>
       <section class="card">

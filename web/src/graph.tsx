@@ -68,7 +68,7 @@ interface NodeProps {
 }
 
 function Node({ name, shown, box, rates, pins }: NodeProps) {
-  const busy = ((rates?.calls_per_s ?? 0) * (rates?.p50_ms ?? 0)) / 1000;
+  const busy = ((rates?.calls_per_s ?? 0) * (rates?.mean_ms ?? 0)) / 1000;
   const style = {
     left: `${box.x - box.width / 2}px`,
     top: `${box.y - box.height / 2}px`,

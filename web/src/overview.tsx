@@ -11,7 +11,7 @@ import { MapTable } from "./progress";
 const CHARTS: { title: string; format: (value: number) => string; lines: Line<Sample>[] }[] = [
   { title: "Calls a second", format: number, lines: [{ of: "calls", color: "blue" }] },
   {
-    title: "Latency",
+    title: "Latency, last minute",
     format: latency,
     lines: [
       { of: "p50", color: "blue", label: "p50" },
@@ -19,8 +19,8 @@ const CHARTS: { title: string; format: (value: number) => string; lines: Line<Sa
     ],
   },
   { title: "Errors a second", format: number, lines: [{ of: "errors", color: "red" }] },
-  { title: "Calls that wait", format: number, lines: [{ of: "queue", color: "blue" }] },
-  { title: "Longest wait", format: duration, lines: [{ of: "oldest", color: "amber" }] },
+  { title: "Waiting for an executor", format: number, lines: [{ of: "queue", color: "blue" }] },
+  { title: "Oldest waiting call", format: duration, lines: [{ of: "oldest", color: "amber" }] },
   { title: "Busy executors", format: number, lines: [{ of: "busy", color: "blue" }] },
 ];
 

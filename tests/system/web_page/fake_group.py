@@ -189,6 +189,7 @@ def rates(at: float, calls: float, errors: bool = True) -> dict[str, float]:
     return {
         "calls_per_s": calls * wave,
         "errors_per_s": calls * 0.02 * max(0.0, wave - 0.8) * errors,
+        "mean_ms": (2 * wave + calls / 2) * (calls > 0),
         "p50_ms": (2 * wave + calls / 2) * (calls > 0),
         "p99_ms": (9 * wave * (2 + noise) + calls) * (calls > 0),
     }

@@ -11,7 +11,7 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Locator, Page, expect
 
 import ray_sched
 from ray_sched.client.client import Client
@@ -113,3 +113,33 @@ def test_a_job_shows_its_progress_and_another_one_why_it_waits(
     finally:
         gate.touch()
     second.result(WAIT_S)
+
+
+def test_the_counts_are_those_of_a_known_load(page: Page, client: Client, tmp_path: Path) -> None:
+    def figure(title: str) -> Locator:
+        return page.get_by_role("figure").filter(has_text=title).locator("strong")
+
+    gate, held = tmp_path / "open", client.function(wait_for, name="held")
+    inverse = client.function(lambda x: 1 / x, name="inverse")
+    assert len([*client.map(inverse, range(1, 501))]) == 500
+    assert inverse.options(retries=2, retry_delay_s=0.01)(0).exception(WAIT_S)
+    page.get_by_role("link", name="Functions").click()
+    cells = page.get_by_role("row", name="inverse").get_by_role("cell")
+    expect(cells.nth(1)).to_have_text("500")
+    expect(cells.nth(3)).to_have_text("3")
+    page.get_by_role("link", name="History").click()
+    for place, count in enumerate(["501", "1", "2"], 1):
+        expect(cells.nth(place)).to_have_text(count)
+
+    page.get_by_role("link", name="Overview").click()
+    expect(figure("Busy executors")).to_have_text("0")
+    executors = page.locator(".tile").count()
+    calls = [held(str(gate)) for _ in range(executors + 7)]
+    try:
+        expect(figure("Busy executors")).to_have_text(str(executors))
+        expect(figure("Waiting for an executor")).to_have_text("7")
+        expect(figure("Calls a second")).to_have_text("0")
+    finally:
+        gate.touch()
+    for call in calls:
+        call.result(WAIT_S)
