@@ -329,7 +329,7 @@ def requested(web: HttpCalls, name: str, options: Options = DEFAULTS) -> tuple[s
     async def request() -> Any:
         with web.receiving():
             return await web.respond(
-                cb.FunctionCall(name=name, as_json=True), WAIT_S, "", options, asyncio.Event().wait
+                cb.FunctionCall(name=name, as_json=True), (), WAIT_S, "", options, asyncio.Event().wait
             )
 
     response = asyncio.run(request())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import json
 import time
 from pathlib import Path
@@ -12,6 +13,8 @@ from typing import Any
 import pytest
 
 import ray_sched
+from ray_sched.blobs import own_files
+from ray_sched.client.options import DEFAULTS
 from ray_sched.kvs.client import KvsClient
 from ray_sched.scheduler.handle_methods import HandleMethods
 from ray_sched.web.http_calls import HttpCalls
@@ -72,6 +75,32 @@ def test_an_http_job_has_its_argument_in_the_store(machine: Machine, kind: Any) 
     assert moved_by(lambda: answers.append(asyncio.run(run()))).to_ingress < OVERHEAD
     assert json.loads(answers[0]) == ("tuple 2" if kind == cb.JSON else f"bytes {SIZE + 7}")
     assert len(machine.written) == 1
+    eventually(lambda: not machine.given_keys(), "the argument is freed")
+
+
+@durable
+@pytest.mark.parametrize("is_far", [False, True])
+def test_a_large_http_body_does_not_pass_the_ingress(
+    machine: Machine, is_far: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run() -> None:
+        call = cb.FunctionCall(name="length", as_json=True)
+        bodies = [(call.arguments.values.add(type=cb.BYTES), memoryview(bytes(SIZE)))]
+        with contextlib.closing(HttpCalls(machine.config)) as web, web.receiving():
+            response = await web.respond(call, bodies, WAIT_S, "", DEFAULTS, asyncio.Event().wait)
+            assert json.loads(response.body) == SIZE
+            name = call.arguments.values[0].shared
+            await asyncio.to_thread(eventually, lambda: name not in own_files._by_name, "the file is freed")
+
+    if is_far:  # executors do not find the server's files
+        monkeypatch.setattr("ray_sched.blobs.reader.Reader._here", lambda *given: None)
+    machine.client.function(lambda x: len(x), name="length")  # noqa: PLW0108
+    gc.disable()  # a quiet server does not collect cycles
+    try:
+        assert moved_by(lambda: asyncio.run(run())).to_ingress < OVERHEAD
+    finally:
+        gc.enable()
+    assert machine.written or not is_far
     eventually(lambda: not machine.given_keys(), "the argument is freed")
 
 
