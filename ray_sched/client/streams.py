@@ -43,7 +43,12 @@ class Items:
         """Attach the call's future. `abandon` ends it, and `flush` sends the call if that is still queued."""
         self._abandon, self._flush = abandon, flush
         self.future = future
-        future.add_done_callback(lambda _: self._wake())
+        future.add_done_callback(self._on_done)
+
+    def _on_done(self, future: object) -> None:
+        # It refers to the call, whose large arguments would stay until a collection of cycles.
+        self._abandon = lambda: None
+        self._wake()
 
     def add(self, progress: cb.Progress) -> None:
         if progress.number == self._received:

@@ -222,6 +222,7 @@ class HttpCalls:
         """Make a job, and return its id when it is on disk. Raises ProblemError."""
         future = await self._send(call, bodies, options.of_job, wants_result=False)
         await is_set(end_of(future), None)
+        future.keyed = None  # this cycle would keep the arguments in memory
         try:
             return future.raw(0).decode()
         except RaySchedError as error:

@@ -80,6 +80,7 @@ def test_an_http_job_has_its_argument_in_the_store(machine: Machine, kind: Any) 
 
 @durable
 @pytest.mark.parametrize("is_far", [False, True])
+@pytest.mark.slow
 def test_a_large_http_body_does_not_pass_the_ingress(
     machine: Machine, is_far: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

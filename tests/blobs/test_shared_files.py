@@ -44,6 +44,7 @@ def test_arrays_are_private_and_outlive_their_file() -> None:
 def test_used_files_are_written_again_but_not_while_somebody_reads_them() -> None:
     folder = shared_files.folder()
     assert folder is not None
+    shared_files.free_spare()  # those of earlier tests may fit, too
     for _ in range(3):  # the second time the file is mapped, and the third time it is mapped already
         name = write_file(np.full(1_000_000, 1.0))
         number = (folder / name).stat().st_ino
