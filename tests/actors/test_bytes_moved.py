@@ -435,6 +435,14 @@ def test_a_call_with_a_key_runs_although_the_store_is_full(
     assert machine.total.options(key="once")(VALUES).result(WAIT_S) == SIZE // 8
 
 
+def test_an_argument_keeps_its_future_when_it_moves_into_the_message(machine: Machine) -> None:
+    async def in_loop() -> Any:
+        return add.options(key="once")([VALUES, machine.client.submit(abs, -1)])
+
+    add = machine.client.function(lambda pair: int(pair[0].sum()) + pair[1])
+    assert asyncio.run(in_loop()).result(WAIT_S) == SIZE // 8 + 1
+
+
 @durable
 def test_the_argument_of_a_job_goes_through_the_store(machine: Machine) -> None:
     check_through_store(machine, lambda: machine.total.enqueue(VALUES).result(WAIT_S))
