@@ -595,6 +595,6 @@ class Executors:
         return max(wait_s, 0.25, len(self._watched) / 50)
 
     def _forget(self, name: str) -> None:
-        address = self._watched.pop(name).address
-        if address is not None:
-            self._on_died(address, False, 0)
+        watched = self._watched.pop(name)
+        if watched.address is not None:
+            self._on_died(watched.address, False, watched.info.pid if watched.info else 0)

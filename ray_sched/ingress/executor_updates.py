@@ -338,6 +338,7 @@ class ExecutorUpdates:
         executor, session = self._table.executors.get(address), self._owner.sessions.by_address.get(address)
         if not will_restart:
             self._owner.blobs.on_no_restart(address)
+            self._owner.sessions.on_died(address, 0, now)  # whichever process has reported last
         # Only the successor knows why the process has ended, and which of several runs had started. On a busy
         # machine the successor may be slow. If another machine has failed, no successor comes.
         if will_restart and address[0] == self._config.host:

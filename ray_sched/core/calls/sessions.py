@@ -65,7 +65,7 @@ class ExecutorSession:
         """These are copied from the executor's latest status."""
         self.reported_at = self.alive_at = self.probed_at = now
         self.dead_pid = 0
-        """The latest process whose end Ray has reported. Its statuses may come later."""
+        """The latest process whose end Ray has reported."""
         self.gone_at = math.inf
         """When the executor counts as gone. It is finite only while a successor is awaited."""
 
@@ -108,6 +108,8 @@ class Sessions:
         self._effects = effects
         self.unix_offset_s = unix_offset_s
         self._checked_at = math.inf
+        self._deaths: dict[tuple[Address, int], float] = {}
+        """The `gone_at` of each process that has just died, because its first status may come later."""
 
     def of(self, call: Call) -> ExecutorSession | None:
         """Return the session of the executor that has a call."""
@@ -150,6 +152,7 @@ class Sessions:
             session.pid = status.pid
             if status.pid != session.dead_pid:
                 session.gone_at = math.inf
+            session.gone_at = min(session.gone_at, self._deaths.get((session.address, status.pid), math.inf))
         elif is_behind:  # a late message from before the clock's step has made the executor ignore all runs
             ignored, session.calls = [*session.calls.values()], {}
         if is_new_process or is_behind:
@@ -165,16 +168,21 @@ class Sessions:
 
         If `is_patient` is true, the successor has until the time-out to report.
         """
+        gone_at = math.inf if is_patient else now + SUCCESSOR_S
+        if pid and not is_patient:
+            self._deaths.setdefault((address, pid), gone_at)
         if (session := self.by_address.get(address)) is None:
             return
         # If the known process is dead already, this is a successor that has not reported.
-        if not is_patient and (not pid or session.pid in (0, pid, session.dead_pid)):
-            session.gone_at = min(session.gone_at, now + SUCCESSOR_S)
+        if not pid or session.pid in (0, pid, session.dead_pid):
+            session.gone_at = min(session.gone_at, gone_at)
         session.dead_pid = pid
 
     def tick(self, now: float) -> Iterator[tuple[ExecutorSession, str]]:
         """Send what is due. Yield the sessions of executors that are gone, each with the reason."""
         pause_s, self._checked_at = now - self._checked_at, now
+        if self._deaths:
+            self._deaths = {process: at for process, at in self._deaths.items() if now < at}
         for session in [*self.by_address.values()]:
             if pause_s > MAX_PAUSE_S:  # this process was suspended or busy, and has not read their messages
                 session.alive_at = min(session.alive_at + pause_s, now)

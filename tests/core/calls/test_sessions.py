@@ -109,6 +109,17 @@ def test_calls_fail_soon_after_ray_reports_the_death_of_their_process(
     assert ENDED in group.error("1") if is_gone else not group.answers
 
 
+def test_the_first_status_of_a_process_may_come_after_its_death(group: Group) -> None:
+    node = group.nodes[0]
+    node.restart()
+    group.owner.sessions.on_died(A, node.pid, group.now)
+    group.report(0)
+    node.is_cut = True
+    group.call(id="1")
+    group.later(SUCCESSOR_S)
+    assert ENDED in group.error("1")
+
+
 def test_the_next_process_reports_what_became_of_each_run(group: Group) -> None:
     node = group.nodes[0]
     group.table.set_run_time("f", 10)
