@@ -245,6 +245,7 @@ class Ledger:
         owner, failed, changes = self.owner, self._written, self.changes
         self._dirty = {call: None for call in (*self._writing, *self._dirty) if call in self._held}
         changes.removed |= failed.removed
+        changes.starts[:0] = [start for start in failed.starts if self._is_in_window(start, now)]
         changes.limits = failed.limits | changes.limits
         changes.schedules, changes.uses = failed.schedules | changes.schedules, failed.uses | changes.uses
         self._writing, self._written = {}, Commit()
@@ -258,6 +259,9 @@ class Ledger:
             owner.results.answer_unwritten(call, now)  # after a restart, no reply carries the refusal
             self._forget(call, now)
             changes.removed.add(call.id)  # in case only the sync has failed
+
+    def _is_in_window(self, start: Start, now: float) -> bool:
+        return self.unix_s(now) < start.at + self.owner.rules.limits[start.limit].settings.window_s
 
     def take_back(self, now: float) -> None:
         """Pause the calls whose runs still wait at the `gates`."""

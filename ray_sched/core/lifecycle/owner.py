@@ -379,6 +379,8 @@ class CallOwner:
         """
         calls, due_at = self.table.calls.values(), self._acceptance.due_at
         self.rules.restore(calls, starts, lambda call: due_at(call.header, call.came_at), now)
+        if self.mode.is_durable:
+            self.rules.wait_one_window(now)
 
     def begin_drain(self, now: float) -> Work[None]:
         """Start no further calls, except for those that running ones need."""

@@ -45,6 +45,8 @@ from ray_sched.core.sorted_items import SortedItems
 from ray_sched.errors import BadMessageError, NoSuchLimitError
 
 MAX_LIMITS: Final = 100_000
+SHORT_WINDOW_S: Final = 10.0
+"""The longest window that a rate waits for after a restart."""
 MAX_NAMES_SHOWN: Final = 20
 MAX_SEARCHED: Final = 1000
 """The most inputs of a call, direct or indirect, that are searched for the call's own lock."""
@@ -81,15 +83,25 @@ class NamedLimit:
         self.round = 0
         self.rounds: dict[CallerId, int] = {}
         self.wakes_at = math.inf
+        self.opens_at = -math.inf
+        """After a restart: until then, starts that were not recorded may use up the rate."""
 
     def room(self, now: float) -> float:
         concurrency, rate, window_s = self.settings
         while self.starts and (not rate or self.starts[0] + window_s <= now):
             self.starts.popleft()
+        if now < self.opens_at:
+            return 0
         return min(
             (concurrency or math.inf) - len(self.holders),
             (rate or math.inf) - len(self.starts) - len(self.unstarted),
         )
+
+    def more_room_at(self, now: float) -> float:
+        """Return when time alone gives the limit more room."""
+        if now < self.opens_at:
+            return self.opens_at
+        return self.starts[0] + self.settings.window_s if self.starts else math.inf
 
     def first(self) -> Call | None:
         order = self.order
@@ -332,11 +344,7 @@ class Rules:
             # otherwise a call that is made again has gone ahead of it
             if lock is None or (lock.holder is None and lock.first is call):
                 yield self._take(call)
-        if (
-            call is not None
-            and limit.starts
-            and (at := limit.starts[0] + limit.settings.window_s) < limit.wakes_at
-        ):
+        if call is not None and (at := limit.more_room_at(now)) < limit.wakes_at:
             limit.wakes_at = at
             heapq.heappush(self._timers, (at, next(self._serials), limit))
 
@@ -448,6 +456,12 @@ class Rules:
                     limit.unstarted.discard(call)
         self._due_locks.update(dict.fromkeys(self.locks))
 
+    def wait_one_window(self, now: float) -> None:
+        """Count each rate with a short window as used up, because the disk may lack its latest starts."""
+        for limit in self.limits.values():
+            if limit.settings.rate and limit.settings.window_s <= SHORT_WINDOW_S:
+                limit.opens_at = now + limit.settings.window_s
+
     # --- for others ---
 
     def longest_locks(self, most: int) -> dict[str, Lock]:
@@ -475,6 +489,8 @@ def describe(limit: NamedLimit, now: float) -> str:
     concurrency, rate, window_s = limit.settings
     parts = [f"{len(limit.holders)} of {concurrency} at once"] * bool(concurrency)
     parts += [f"{len(limit.starts) + len(limit.unstarted)} of {rate} in {window_s:g} s"] * bool(rate)
+    if now < limit.opens_at:
+        parts.append("paused for one window after a restart")
     return ", ".join(parts)
 
 

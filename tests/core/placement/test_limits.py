@@ -328,6 +328,23 @@ def test_a_limit_and_its_rate_outlive_the_group(head, failure):
     assert head.finish_all() == ["c"]
 
 
+@pytest.mark.parametrize(("window_s", "disk_recovers"), [(10, False), (3600, True)])
+def test_a_rate_holds_after_a_restart_although_a_commit_has_failed(head, window_s, disk_recovers):
+    head.ask(head.handler.jobs.on_limit, jobs_pb2.SetLimit(name="api", rate=1, window_s=window_s))
+    head.is_disk_full = True
+    head.submit("a", limit="api", detached=False)
+    assert head.finish_all() == ["a"]
+    head.is_disk_full = False
+    if disk_recovers:
+        head.later(2)
+    head.lose_power()
+    head.submit("b", limit="api")
+    head.later(window_s / 2)
+    assert not head.running
+    head.later(window_s / 2)
+    assert head.running == ["b"]
+
+
 @pytest.mark.parametrize("failure", [Head.restart_ingress, Head.lose_power, Head.down_and_up])
 def test_jobs_keep_their_order_and_a_delayed_one_joins_when_it_is_due(head, failure):
     head.submit("late", lock="x", delay_s=5)
