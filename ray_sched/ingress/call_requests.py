@@ -304,6 +304,8 @@ class CallRequests:
                 if lookup.caller:
                     call = owner.alone(call, name, now)
                     owner.results.watch(call, (lookup.caller, lookup.reply_to), name, now, lookup.resumes)
+        if lookup.depth:  # the journal must have the new depths before the reply
+            owner.release_due(now)
         return pb.CallStates(states=states, work=work, items=items).SerializeToString()
 
     def on_locate(self, body: bytes, peer: Peer, now: float) -> AnyReply:

@@ -130,9 +130,17 @@ class Channel:
         self._ask(pb.Lookup(names=names), on_reply)
 
     def deepen(self, name: str, depth: int) -> None:
-        """Say that a function may wait for a call that it has not made."""
+        """Say that a function may wait for a call that it has not made.
+
+        This is repeated until the scheduler has it. Otherwise the call might never find an executor.
+        """
+
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            if isinstance(reply, RaySchedError) or any(reply[1:]):
+                self._connection.call_later(REPLY_S, lambda: self.deepen(name, depth))
+
         with contextlib.suppress(NotRunningError):
-            self._ask(pb.Lookup(names=[name], depth=depth), lambda _: None)
+            self._ask(pb.Lookup(names=[name], depth=depth), on_reply)
 
     def report_lost_arguments(self, id: str) -> None:
         """Say that this client cannot send a call's large arguments again, until the scheduler replies."""
