@@ -3,7 +3,8 @@
 A seed chooses a small group, calls with any options, and faults. When the faults are over, all calls have to
 end, and nothing of them may remain. `require` names each rule where it is checked. Half of the seeds also
 have calls with inputs, and large results; three in eight have limits and locks. Half have some of the
-`Features`: `kvs.path`, delays, steps of the clock, nested calls, batches, and many streams.
+`Features`: `kvs.path`, delays, steps of the clock, nested calls, batches, many streams, a fold, maps, and
+functions that wait for calls from outside.
 
     python -m tests.faults.simulated FIRST_SEED SEEDS
 """
@@ -176,6 +177,7 @@ class Simulation:
             ):
                 patches.enter_context(mock.patch.object(module, name, stand_in))
             logging.disable(logging.WARNING)
+            patches.enter_context(mock.patch.object(job_handler.log_of_failures, "disabled", True))
             patches.callback(logging.disable, logging.NOTSET)
             yield
 
@@ -216,11 +218,13 @@ class Simulation:
         options = Options(retries=rng.choice([0, 0, 1, 2]), time_limit_s=rng.choice([None, None, 5.0]))
         if self.world.limits and rng.random() < 0.3:
             options = dataclasses.replace(options, **self.world.limits.options())
+        large_share = rng.choice([0.1, 0.5, 1.0]) if self.pipelines else 0.0
         works = [
             self.world.new_work(
                 name, options, run_s=rng.choice([0.0001] * 12 + [0.002, 0.2]), bad_function=name,
                 failures=rng.choice([0] * 15 + [1, 3]) if name == "f" else 0,
                 failure="hang" if options.time_limit_s else rng.choice(ERRORS),
+                is_large=rng.random() < large_share,
             )
             for _ in range(rng.choice([2, 3, 7, 16, 40]))
         ]  # fmt: skip
@@ -265,7 +269,9 @@ class Simulation:
         name = name or rng.choice(["f", "f", "f", "f", "chain", "diamond", "fork", "race", "pinned"])
         if features.has_batches and sometimes(0.5):
             name = BATCHED
-        elif (features.has_many_streams or features.has_nested_calls) and sometimes(0.5):
+        elif (
+            features.has_many_streams or features.has_nested_calls or features.has_outside_waits
+        ) and sometimes(0.5):
             name = "f"
         continuation = rng.choice(["", "", "next chain", "next diamond"]) if name in DAGS else ""
         options = Options(
@@ -274,7 +280,7 @@ class Simulation:
             time_limit_s=5.0 if sometimes(0.1) else None,
             priority=rng.randint(-1, 1) if sometimes(0.3) else 0,
             key=token if sometimes(0.2) else None,
-            detached=sometimes(0.5 if features.is_durable else 0.2),
+            detached=sometimes(0.5 if features.is_durable or features.has_outside_waits else 0.2),
         )
         if self.world.limits and not (is_original or continuation):
             delay_s = 0.5 if not self.pipelines and sometimes(0.2) else None
@@ -313,6 +319,8 @@ class Simulation:
             work.run_s = 1.0
         if features.has_nested_calls and name == "f" and not is_stream and sometimes(0.6):
             work.levels = rng.randint(1, 2)
+        if features.has_outside_waits and name == "f" and not is_stream and sometimes(0.6):
+            work.levels, work.waits_outside = 1, True
         work.is_enqueued = features.is_durable and options.detached and not self.pipelines and sometimes(0.6)
         return work
 
@@ -463,6 +471,7 @@ def simulate(
             f"python -m tests.faults.simulated {seed} 1" if is_usual else f"simulate{seed, kill_at, features}"
         )
         raise AssertionError(f"at {simulation.world.now:.3f} s: {error!r}; again with: {again}") from error
+    simulation.ingress.job_file.discard()
     return simulation
 
 

@@ -93,6 +93,7 @@ class Disk(JobsInMemory):
         if kept < written or world.rng.random() < 0.7:
             world.store.values = {**self._commits[kept - 1][1]} if kept else {}
         del self._commits[kept:]
+        self.discard()
         self._format()
         self.open()
         for changes, _ in self._commits:

@@ -170,6 +170,7 @@ class Ingress(Process, ingress.Ingress):
             awaits_successor = will_restart and known is not None and len(known.runs) > 1
             if not executor.is_up and pid in (0, executor.pid) and not awaits_successor:
                 self._verdicts[executor.address] = executor.life, self.world.now
+            pid = pid or executor.pid
             self.turn(self.handler.executors.died, executor.address, will_restart, pid, self.world.now)
 
     # --- Outside ---

@@ -133,6 +133,16 @@ class Rules:
                 work.has_failed = True
             case table.ENDED if work:
                 self._check_end(work, change)
+            case table.FORGOTTEN if work and work.is_kept and self._world.jobs:
+                self._check_row(id, work)
+
+    def _check_row(self, id: str, work: Work) -> None:
+        """A kept call leaves the table. If it ended before its first commit, only this shows a refusal."""
+        disk = self._world.jobs.disk
+        if id not in disk.synced and disk.has_failed:
+            self._world.seen["a job is refused after its end"] += 1
+            self._forget(id)
+            work.is_lost |= bool(disk.broken_until)
 
     def _check_unanswered(self, id: str, work: Work) -> None:
         """A result for the store is lost on its way. No program may have seen that end of its call."""
@@ -243,11 +253,12 @@ class Rules:
         self._world.seen["a call fails with its input"] += 1
         work.renewals += bool(work.options.key)
         require(work.needs(source), "an error names an input of its call", work, source)
+        may_have_expired = source.is_kept and source.endings and self._world.clocks.may_have_expired_rows
         if remote.cause != cb.RemoteError.RESULT_LOST:
             require(source.has_failed, "an error names the call that has caused it", work, source)
         elif UNKNOWN in error and work in self._came_back:
             self._world.seen["a refused job comes back without its input"] += 1
-        elif UNKNOWN in error and source.is_lost:
+        elif UNKNOWN in error and (source.is_lost or may_have_expired):
             self._world.seen["a job fails with an input that was lost with the head"] += 1
             require(source not in work.ready_inputs, "a job keeps the results that are there", work, source)
         elif NOT_STORED in error:

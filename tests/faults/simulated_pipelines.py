@@ -11,6 +11,7 @@ from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.dispatch import pacing
 from ray_sched.core.values import results
 from ray_sched.core.values.blobs import BLOBS
+from ray_sched.wire import blocks
 from tests.faults import simulated_table as table
 from tests.faults.simulated_executors import Executor
 from tests.faults.simulated_ingress import Ingress
@@ -55,6 +56,7 @@ class Pipelines:
         self._executors = executors
         self._programs = programs
         self._planned: dict[Program, dict[Work, float]] = {program: {} for program in programs}
+        self._drained: set[Executor] = set()
         world.has_direct_links = world.rng.random() < 0.8
 
     def plan(self, work: Work, program: Program, at_s: float, may_have_inputs: bool) -> float:
@@ -112,7 +114,7 @@ class Pipelines:
                     world.at(at, executor.cut_off, lasts_s)
             case 3:
                 for executor in machine.executors:
-                    world.at(at + rng.random(), executor.depart)
+                    world.at(at + rng.random(), self._drain, executor)
             case 4 | 5:
                 for executor in machine.executors:
                     world.at(at + rng.random(), self._retire, executor, 20)
@@ -130,6 +132,10 @@ class Pipelines:
         for executor in machine.executors:
             world.at(world.now, executor.vanish)
             world.at(world.now + world.rng.random(), self._ingress.on_verdict, executor, 0)
+
+    def _drain(self, executor: Executor) -> None:
+        self._drained.add(executor)
+        executor.depart()
 
     def _retire(self, executor: Executor, attempts: int) -> None:
         """The Policy wants an idle executor to leave."""
@@ -149,6 +155,9 @@ class Pipelines:
         machine, stored = executor.machine, self._world.store.values
         if machine.was_away or not all(each.is_departing for each in machine.executors):
             return
+        drained = [each for each in machine.executors if each in self._drained and each is not executor]
+        if any(table.seems_to_stay(self._ingress.handler.owner, each.address) for each in drained):
+            return  # the machine does not leave idle: Ray drains it, and that news is still on its way
         for program in [each for each in self._programs if each.is_up and not each.was_taken_for_dead]:
             for future in [each for each in program.futures if each.large and each.work.makers == [machine]]:
                 is_stored = BLOBS + future.ref.name in stored or ONCE + future.id in stored
@@ -163,7 +172,11 @@ class Pipelines:
             for work in planned if program.is_up else ():
                 program.read(work)
                 program.drop(work)
-            for future in program.futures if program.is_up else ():  # those that it has found
+            roots = {block.future.id for block in program.blocks}
+            for future in program.futures if program.is_up else ():  # those that it has found, and items
+                if future.large is not None and blocks.place_of(future.id)[0] in roots:
+                    self._world.seen["a program reads the large result of an item"] += 1
+                    program.read(future.work)
                 program.drop(future.work)
 
     def check_freed(self) -> None:

@@ -371,18 +371,21 @@ class Program(Process):
     def check_unknown(self, work: Work) -> None:
         require(self.was_taken_for_dead or work.is_lost, "the Ingress knows the results of futures", work)
 
-    def find(self, work: Work) -> None:
-        """Wait for another program's call whose result is kept."""
+    def find(self, work: Work, depth: int = 0) -> Future | None:
+        """Wait for another program's call whose result is kept. A function gives the `depth` of its calls."""
         ids = [id for id, each in self.world.ingress.rules.works.items() if each is work]
-        if (
-            ids
-            and not (self.is_leaving or work.result_key)
-            and (name := work.options.key or ids[0]) not in self.calls.table.sent
-        ):
-            call = self.calls.table.sent[name] = self._open(Future(self, work, name, False), b"", b"")
-            call.is_accepted = True
-            self.calls.finder._resume([name])
-            self.calls.channel.answers.on_sent(self.world.now)
+        if not ids or self.is_leaving or work.result_key:
+            return None
+        if (name := work.options.key or ids[0]) in self.calls.table.sent:
+            return None
+        if depth:
+            self.calls.channel.deepen(name, depth)
+        future = Future(self, work, name, False)
+        call = self.calls.table.sent[name] = self._open(future, b"", b"")
+        call.is_accepted = True
+        self.calls.finder._resume([name])
+        self.calls.channel.answers.on_sent(self.world.now)
+        return future
 
     def _open(self, future: Future, header: bytes, arguments: bytes) -> OpenCall:
         stand_in: Any = future

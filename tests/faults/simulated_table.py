@@ -22,12 +22,14 @@ from tests.core.checks import unheld
 
 ACCEPTED, REFUSED, SENT_OFF, HANDED_OVER = "accepted", "refused", "sent", "handed over"
 CANCELLED, REPEATED, MADE_AGAIN, ENDED, LOADED = "cancelled", "repeated", "made again", "ended", "loaded"
+FORGOTTEN = "forgotten"
 """What a record says of a call. `CANCELLED`: while it ran. `LOADED`: it comes from its row."""
 _MEANINGS: Final = {
     events.SEND: SENT_OFF,
     events.HAND_OVER: HANDED_OVER,
     events.CANCEL: CANCELLED,
     events.REMAKE: MADE_AGAIN,
+    events.FORGET: FORGOTTEN,
 }
 ALL_EVENTS: Final = (*sorted(events.TRANSITIONS), records.REWRITE, records.ITEM, records.READ)
 
@@ -129,6 +131,12 @@ def runs(owner: CallOwner) -> dict[str, Run]:
         if (run := _run_of(call)) is not None
         for position, id in enumerate(blocks.ids_from(call.id, call.count))
     }
+
+
+def seems_to_stay(owner: CallOwner, executor: Address) -> bool:
+    """Return whether an executor has reported, but not that it leaves."""
+    session = owner.sessions.by_address.get(executor)
+    return session is not None and bool(session.origin) and not session.is_departing
 
 
 def open_calls(owner: CallOwner) -> Iterator[tuple[str, object]]:

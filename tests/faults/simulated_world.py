@@ -75,12 +75,15 @@ class Features(NamedTuple):
     has_fold: bool = False
     """Slow steps that read quick parts, for which producers wait. It needs a seed with pipelines."""
     has_maps: bool = False
+    """With pipelines, some of their items have large results."""
+    has_outside_waits: bool = False
+    """Functions wait for calls that programs have made."""
 
     @classmethod
     def of(cls, seed: int) -> Features:
-        """Every other eight seeds have none. Folds and maps have tests of their own."""
+        """Every other eight seeds have none."""
         rng = random.Random(f"features {seed}")
-        shares = 0.7, 0.6, 0.4, 0.35, 0.35, 0.3
+        shares = 0.7, 0.6, 0.4, 0.35, 0.35, 0.3, 0.1, 0.2, 0.3
         return cls(*[seed // 8 % 2 == 1 and rng.random() < share for share in shares])
 
 
@@ -118,6 +121,8 @@ class Work:
     is_scheduled: bool = False
     levels: int = 0
     """How deep the calls go that it makes, and waits for."""
+    waits_outside: bool = False
+    """Whether it waits for the call of a program, if there is a suitable one, and makes none itself."""
     parent: Work | None = None
     inputs: list[Work] = field(default_factory=list)
     ready_inputs: list[Work] = field(default_factory=list)
@@ -167,6 +172,10 @@ class Work:
     def lineage(self) -> list[Work]:
         """Return this work, the one that has called it, and so on."""
         return [self, *(self.parent.lineage() if self.parent else ())]
+
+    def with_inputs(self) -> set[Work]:
+        """Return this work, its inputs, theirs, and so on."""
+        return {self}.union(*[each.with_inputs() for each in self.inputs])
 
     def needs(self, other: Work) -> bool:
         return any(each is other or each.needs(other) for each in self.inputs)

@@ -96,6 +96,8 @@ RARE = (
     "the clock steps",
     "the clock steps for a moment",
     "a call runs while a function waits",
+    "a function waits for a call from outside",
+    "a machine refuses a probe",
     "a batch has several calls",
 )
 """The usual number of seeds has to reach all of these."""
@@ -118,9 +120,14 @@ def test_the_guarantees_hold_while_producers_wait() -> None:
 
 def test_the_guarantees_hold_for_the_items_of_blocks() -> None:
     seen: Counter[str] = Counter()
-    for seed in [each for each in range(SEED, SEED + SEEDS // 2) if each % 4 >= 2]:
+    for seed in range(SEED, SEED + SEEDS // 4):
         seen += simulate(seed, features=Features.of(seed)._replace(has_maps=True)).world.seen
-    rare = records.SPLIT, "an answer has several items", "an item becomes a call of its own"
+    rare = (
+        records.SPLIT,
+        "an answer has several items",
+        "an item becomes a call of its own",
+        "a program reads the large result of an item",
+    )
     assert SEEDS < USUAL_SEEDS or [what for what in rare if not seen[what]] == []
 
 

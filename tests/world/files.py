@@ -6,7 +6,7 @@ import marshal
 import sqlite3
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.jobs.rows import Commit, Row
@@ -65,6 +65,10 @@ class _Connection(sqlite3.Connection):
 class JobsInMemory(JobFile):
     """The real `JobFile`, on a database in memory."""
 
+    _connection: Any
+    _spare: ClassVar[list[_Connection]] = []
+    """Empty databases. Creating tables and compiling statements took a sixth of a simulated run."""
+
     def __init__(self) -> None:
         super().__init__("", is_durable=False)
         self.committed: dict[str, Row] = {}
@@ -77,9 +81,20 @@ class JobsInMemory(JobFile):
             self.committed.pop(id, None)
         self.committed.update({row.id: row for row in changes.rows})
 
-    def _format(self) -> None:
+    def discard(self) -> None:
+        """Empty the database, and leave it to the next file."""
+        connection, self._connection = self._connection, None
         self._connections.clear()
-        self._connection: Any = sqlite3.connect(
+        for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall():
+            if name != "job_counts":  # triggers set these rows to 0
+                connection.execute(f"DELETE FROM {name}")
+        self._spare.append(connection)
+
+    def _format(self) -> None:
+        if self._spare:
+            self._connection = self._spare.pop()
+            return
+        self._connection = sqlite3.connect(
             ":memory:", isolation_level=None, factory=_Connection, check_same_thread=False
         )
         for statement in CREATE_HISTORY:  # the store creates this table
@@ -90,7 +105,7 @@ class JobsInMemory(JobFile):
         return self._connection
 
     def is_used(self, key: str) -> bool:
-        return bool(self._read("SELECT 1 FROM uses WHERE key = ?", key))
+        return self.is_open and bool(self._read("SELECT 1 FROM uses WHERE key = ?", key))
 
     def ids(self) -> list[str]:
         return [id for (id,) in self._read("SELECT id FROM jobs")]

@@ -1,23 +1,20 @@
-"""A `World` whose files are in memory, for tests of the `CallOwner` alone.
+"""A `World` whose files are in memory, for tests of the `CallOwner` and its ledger.
 
-Jobs get no rows, and silent executors stay in the table until a test removes them. `Head` has both.
+Silent executors stay in the table until a test removes them. `Head` has real files, and all of a heartbeat.
 """
 
 from __future__ import annotations
 
 import itertools
-import math
 import random
 from collections.abc import Mapping, Sequence
 from typing import Any
-from unittest import mock
 
 from ray_sched.core.calls.call import Header
 from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.placement.executor import Status
 from ray_sched.core.placement.limits import LimitSettings
 from ray_sched.core.runs.requests import RunRequest
-from ray_sched.ingress import handler
 from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -43,8 +40,7 @@ class Group(World):
             self.join(tid)
 
     def _start(self) -> None:
-        with mock.patch.object(handler, "SHELVED_S", math.inf):  # the owner then has no ledger
-            self.build(random.Random(next(self._numbers)), self)
+        self.build(random.Random(next(self._numbers)), self)
         self.handler.on_supply({})  # no executor starts by itself
         for name, settings in self.limits.items():
             self.owner.rules.set_limit(name, settings)
@@ -56,7 +52,7 @@ class Group(World):
         """Kill the Ingress, and begin with its journal."""
         if from_snapshot:
             self.files.journal.rewrite()
-        self.files = files.in_memory(self.files.journal)
+        self.files = files.in_memory(self.files.journal, self.files.jobs)
         self._start()
         self._learn()
         return self.flush() + [run for tid in self.nodes for run in self.report(tid)]
@@ -74,6 +70,7 @@ class Group(World):
         while self.now < until:
             self.now = min(self.now + 1.0, until)
             self.owner.tick(self.now)
+            self.handler.jobs.tick(self.now)
             runs += self.flush()
             for tid, node in self.nodes.items():
                 node.outcomes.tick(self.now)
@@ -86,6 +83,10 @@ class Group(World):
         self, shared: Header, *ids: str, given: bytes = b"", inputs: Sequence[Sequence[str]] = ()
     ) -> list[RunRequest]:
         """Raises the first refusal. `inputs` has those of each call."""
+        ledger = self.handler.jobs.ledger
+        if shared.is_kept:
+            ledger.prepare(shared, ids, self.now)
+        ledger.recall_ids(itertools.chain(*inputs), self.now)
         refusals = self.owner.submit(shared, [*ids], [given] * len(ids), self.now, b"", inputs)
         runs = self.flush()
         for _, error in refusals:
@@ -123,10 +124,15 @@ class Group(World):
         self.owner.results.callers.confirm(confirmation, self.now)
         self.flush()
 
-    def store(self, error: str = "") -> dict[str, bytes]:
-        """Let the store answer all writes, and return them by key."""
-        writes = self.answer_writes(lambda: error)
+    def commit(self) -> None:
+        """Write the changed rows now, without the usual delay."""
+        self.handler.jobs.after_commit(lambda error, now: None)
         self.flush()
+
+    def store(self, error: str = "") -> dict[str, bytes]:
+        """Let the store answer all writes, and commit the rows. Return the writes by key."""
+        writes = self.answer_writes(lambda: error)
+        self.commit()
         return {write.key: write.content for write in writes}
 
     # --- executors ---

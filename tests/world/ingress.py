@@ -11,6 +11,7 @@ from unittest import mock
 
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import Program
+from ray_sched.core.catalog.dag_plans import Plan, plan_of
 from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address, Status
@@ -23,6 +24,12 @@ from ray_sched.wire import cloudburst_pb2 as cb
 
 _load_policy = functools.cache(load_policy)
 """Loading a policy takes longer than most tests. The built-in ones have no state."""
+
+
+@functools.lru_cache(maxsize=100)
+def _plan_of(dag: bytes) -> Plan:
+    """Each start of an Ingress learns the same DAGs, and plans never change."""
+    return plan_of(cb.Dag.FromString(dag))
 
 
 def _fail(message: str) -> None:
@@ -109,7 +116,10 @@ class Ingress:
         """Answer for the Scheduler and the Policy. The handler then restores the calls of its journal."""
         serialized = {each.name: each.SerializeToString() for each in dags}
         update = Update(1, 0, True, serialized, settings={} if settings is None else settings)
-        with mock.patch.object(handler.log, "exception", _fail):  # the handler would go on without some calls
+        with (
+            mock.patch.object(handler.log, "exception", _fail),  # the handler would go on without some calls
+            mock.patch.object(handler, "plan_of", lambda dag: _plan_of(dag.SerializeToString())),
+        ):
             self.handler.learn(update, now)
             self.handler.learn_executors((executors, {}), now)
 

@@ -25,6 +25,7 @@ def group() -> Group:
 def expire(group: Group) -> None:
     group.now += REMEMBERED_S + 1
     group.owner.results.expire(group.now)
+    group.handler.jobs.tick(group.now)
 
 
 @pytest.mark.parametrize("name", ["f", CHAIN, DIAMOND])

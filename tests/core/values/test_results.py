@@ -10,6 +10,7 @@ from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.world.group import Group
+from tests.world.head import FOR_STORE
 from tests.world.messages import ADDRESS, CLIENT, value
 
 
@@ -49,19 +50,19 @@ def test_a_result_without_any_address_is_stored_at_its_id_for_a_limited_time(gro
 
 
 def test_a_detached_call_is_answered_at_once_and_stays_until_it_is_stored(group: Group) -> None:
-    group.finish(*group.call(id="1", detached=True), 5)
-    assert group.answers == {"1": [value(5)]}
+    group.finish(*group.call(id="1", detached=True), FOR_STORE)
+    assert group.answers == {"1": [value(FOR_STORE)]}
     group.confirm()
     assert [*group.calls] == ["1"]
-    assert (group.store(), group.calls) == ({ONCE + "1": value(5)}, {})
+    assert (group.store(), group.calls) == ({ONCE + "1": value(FOR_STORE)}, {})
 
 
 def test_a_detached_call_is_repeated_and_stored_without_its_program(group: Group) -> None:
     (run,) = group.call(id="1", detached=True, retries=1)
     group.owner.results.callers.depart(CLIENT, group.now)
     group.end(run)
-    group.finish(*group.later(1.0), 5)
-    assert (group.store(), group.calls, group.answers) == ({ONCE + "1": value(5)}, {}, {})
+    group.finish(*group.later(1.0), FOR_STORE)
+    assert (group.store(), group.calls, group.answers) == ({ONCE + "1": value(FOR_STORE)}, {}, {})
 
 
 @pytest.mark.parametrize("run_s", [0.0, LONG_CALL_S])
