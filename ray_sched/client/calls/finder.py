@@ -200,16 +200,20 @@ class Finder:
                 self._connection.call_later(ASK_AGAIN_S, partial(self._resume, names))
                 return
             found = parse(pb.CallStates, reply[0])
+            unsure = []
             for name, (call, was_accepted, sent_at) in calls.items():
                 if sent.get(name) is not call or call.sent_at != sent_at:
                     continue
-                if isinstance(call, OpenBlock):
+                if call.is_accepted and not was_accepted and name not in found.states:
+                    unsure.append(name)  # either it came after this request, or it was accepted and lost
+                elif isinstance(call, OpenBlock):
                     for item in call.all_but(found.items):
                         self._on_unknown(item.future.id, item, was_accepted)
                 elif name in found.states:
                     call.is_accepted = True
                 else:
                     self._on_unknown(name, call, was_accepted)
+            self._resume(unsure)
 
         wanted = [name for name in names if name in calls or name in self._large_results.held]
         with contextlib.suppress(NotRunningError):

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from ray_sched.client.calls import answer_stream
+from ray_sched.client.calls.finder import Finder
+from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.future import Future
 from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.errors import ExecutionError, NotRunningError
@@ -82,6 +85,20 @@ def test_a_lost_stream_is_not_sent_again_after_an_item_has_come(ingress: FakeIng
     assert not ingress.has_calls
     with pytest.raises(NotRunningError, match="no longer knows this call"):
         next(stream)
+
+
+def test_a_call_that_is_accepted_and_lost_during_a_look_up_is_not_sent_again() -> None:
+    table, channel, sender, other = mock.Mock(), mock.Mock(), mock.Mock(), mock.Mock(held={})
+    call = OpenCall(mock.Mock(), b"header", b"", WAIT_S, None)
+    table.sent = {"1": call}
+
+    def reply(names: list[str], on_reply: Any) -> None:
+        call.is_accepted = True
+        on_reply([b""])
+
+    channel.resume = reply
+    Finder(other, table, channel, sender, other, other, other, other).resume_all()
+    assert table.finish.called and not sender.send_again.called
 
 
 def test_an_accepted_call_that_the_ingress_has_lost_is_sent_again_only_with_a_key(
