@@ -402,6 +402,10 @@ _EXPIRED: Final = (
 
 def _write_rows(writer: sqlite3.Connection, changes: Commit) -> None:
     """Write the rows of a commit, and the jobs that follow new failures."""
+    for id in changes.promoted:  # no trigger counts this change
+        state = "SELECT state FROM jobs WHERE id = ? AND NOT is_job"
+        writer.execute(f"UPDATE job_counts SET jobs = jobs + 1 WHERE state = ({state})", (id,))
+        writer.execute("UPDATE jobs SET is_job = 1 WHERE id = ?", (id,))
     failed = f"SELECT {_COLUMNS} FROM jobs WHERE id = ? AND +state = 'failed'"
     failing = [id for id in changes.after_failures if not writer.execute(failed, (id,)).fetchall()]
     for rows in _chunks(changes.rows, ROWS_AT_ONCE):

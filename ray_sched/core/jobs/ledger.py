@@ -14,6 +14,7 @@ One commit is under way at a time, and has all that has changed since the one be
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
@@ -167,7 +168,7 @@ class Ledger:
             self._hold(call)
         if call.header.is_job and call in self._only_keys:  # a job has joined it
             self._only_keys.remove(call)
-            self.changes.removed.add(call.id)
+            self.changes.promoted.add(call.id)
             self._new.add(call)
         if call.inputs:
             self._inputs.update(call, now)
@@ -245,6 +246,7 @@ class Ledger:
         owner, failed, changes = self.owner, self._written, self.changes
         self._dirty = {call: None for call in (*self._writing, *self._dirty) if call in self._held}
         changes.removed |= failed.removed
+        changes.promoted |= failed.promoted
         changes.starts[:0] = [start for start in failed.starts if self._is_in_window(start, now)]
         changes.limits = failed.limits | changes.limits
         changes.schedules, changes.uses = failed.schedules | changes.schedules, failed.uses | changes.uses
@@ -572,7 +574,23 @@ class Ledger:
         self.note_changes(now)
         self._gated.clear()  # these runs have left, or will be missed
         self.gates.clear()
+        in_journal, with_locks = {*self._held}, []
         for row in self.rows.unshelved():
             self._recall([row], now)
+            call = self._table.calls.get(row.id)
+            if call is not None and call.header.lock and not (call.header.is_delayed or call in in_journal):
+                with_locks.append(call)
             yield 1
+        _date_in_order(with_locks)
         self._load_due(now)
+
+
+def _date_in_order(calls: list[Call]) -> None:
+    """Make the times of each lock's calls ascend, because the lock sorts by them.
+
+    The calls are in the order of their rows. Their times differ from that if the clock was set back.
+    """
+    next_at: dict[str, float] = {}
+    for call in reversed(calls):
+        latest = math.nextafter(next_at.get(call.header.lock, math.inf), -math.inf)
+        call.came_at = next_at[call.header.lock] = min(call.came_at, latest)

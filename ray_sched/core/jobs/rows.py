@@ -80,6 +80,8 @@ class Commit:
 
     removed: set[str] = field(default_factory=set)
     """Ids whose rows are deleted before `rows` are written."""
+    promoted: set[str] = field(default_factory=set)
+    """Ids of calls that have become jobs. Their rows keep their places in the order of acceptance."""
     rows: list[Row] = field(default_factory=list)
     """The rows to write. New ones are in the order of their acceptance."""
     after_failures: dict[str, pb.FailureHandler] = field(default_factory=dict)

@@ -357,6 +357,27 @@ def test_jobs_keep_their_order_and_a_delayed_one_joins_when_it_is_due(head, fail
     assert head.finish_all() == ["a", "b", "late", "c"]
 
 
+def test_jobs_keep_their_order_although_the_clock_was_set_back(head):
+    head.submit("running")
+    head.submit("a", lock="x", key="k", detached=False)
+    head.submit("b", lock="x")
+    head.unix_s -= 3600
+    head.restart_ingress()
+    head.submit("c", lock="x")
+    head.lose_power()
+    assert head.finish_all() == ["a", "b", "c"]
+
+
+def test_a_call_that_becomes_a_job_keeps_its_place(head):
+    head.submit("running")
+    head.submit("a", lock="x", key="k", detached=False)
+    head.submit("b", lock="x")
+    assert head.submit("joins", lock="x", key="k") == "a"
+    assert head.files.jobs.counts()["waiting"] == 2
+    head.lose_power()
+    assert head.finish_all() == ["a", "b"]
+
+
 def test_a_job_with_a_long_pause_keeps_its_lock(head):
     head.submit("a", lock="x", retries=20)
     head.submit("b", lock="x")
