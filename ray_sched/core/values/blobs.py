@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -117,6 +117,13 @@ def _has_reader(call: Call) -> bool:
 def _was_just_refused(blob: Blob, now: float) -> bool:
     state = blob.state
     return isinstance(state, UploadFailed) and bool(state.error) and now - state.at < REFUSED_S
+
+
+def _executor_for_order(sessions: Collection[ExecutorSession]) -> ExecutorSession:
+    """Return the least busy executor that stays, or else the last to report: the others may have left."""
+    if staying := [each for each in sessions if not each.is_departing]:
+        return min(staying, key=lambda each: len(each.calls))
+    return max(sessions, key=lambda each: each.reported_at)
 
 
 class Written(NamedTuple):
@@ -329,7 +336,7 @@ class Blobs:
             return
         order = self._orders[blob]
         if order.executor is None or order.executor not in sessions:
-            order.executor = min(sessions, key=lambda each: (each.is_departing, len(each.calls)))
+            order.executor = _executor_for_order(sessions)
         order.sent_at = now
         if not isinstance(blob.state, Writing):
             self._order(order.executor, pb.BlobOrders(keep=[blob.name]))

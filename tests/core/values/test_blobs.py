@@ -223,6 +223,18 @@ def test_a_machine_that_has_to_leave_hands_over_its_results_also_the_last_ones()
     assert group.ordered(0, "keep") == ["a", "b"]
 
 
+def test_the_last_result_is_not_left_to_an_executor_that_has_gone() -> None:
+    group = Pipelines()
+    group.join(1, ip=ip(0))
+    runs = {group.tid(run): run for run in group.needs("a") + group.needs("b")}
+    group.nodes[0].is_departing = group.nodes[1].is_departing = True
+    group.finish(runs[0])
+    group.nodes[0].is_cut = True
+    group.later(1)
+    group.finish_large(runs[1])
+    assert group.ordered(1, "keep") == [runs[1].id]
+
+
 def test_nothing_is_handed_over_while_another_executor_of_the_machine_stays() -> None:
     group = Pipelines()
     group.make("a")
