@@ -20,6 +20,7 @@ from ray_sched.core.calls.states import Ended, Paused
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.cloudburst.original_messages import OriginalCall, split
 from ray_sched.core.jobs.input_aliases import NamedInputs
+from ray_sched.core.jobs.kept_inputs import is_stand_in
 from ray_sched.core.lifecycle.acceptance import Refusals
 from ray_sched.core.lifecycle.options import check_options
 from ray_sched.core.lifecycle.owner import CallOwner
@@ -294,6 +295,8 @@ class CallRequests:
                 for part in parts:
                     owner.results.watch(part, (lookup.caller, lookup.reply_to), part.id, now, resumes=True)
             elif (call := self._ledger.find(name, now)) is not None and not call.header.is_step:
+                if not lookup.caller and is_stand_in(call):  # its program would keep the call's files
+                    continue
                 states[name] = owner.dag_runs.phase_of(call)
                 if lookup.depth:
                     owner.depths.require(owner.alone(call, name, now), lookup.depth)

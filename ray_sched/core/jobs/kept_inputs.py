@@ -25,6 +25,11 @@ from ray_sched.wire import cloudburst_pb2 as cb
 _STAND_IN: Final = pb.CallHeader(name="input").SerializeToString()
 
 
+def is_stand_in(call: Call) -> bool:
+    """Return whether a record has only the result of a call that is no longer known."""
+    return call.has_ended and call.header.raw == _STAND_IN
+
+
 class KeptInputs:
     """Collects the results of each job's inputs, for its row.
 

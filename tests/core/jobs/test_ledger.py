@@ -570,3 +570,13 @@ def test_only_one_of_two_failed_jobs_with_one_key_runs_again(head: Head) -> None
     assert head.submit("c", key="k") == "a" and head.finish_all() == ["a"]
     head.down_and_up()
     assert head.submit("d", key="k") == "a"
+
+
+def test_a_lost_call_is_not_listed_although_a_job_has_kept_its_result(head: Head) -> None:
+    head.submit("plain", detached=False)
+    head.submit("job", inputs=["plain"], retries=1)
+    head.finish()
+    head.lose_power()
+    assert "plain" in head.calls
+    reply = head.ask(head.handler.requests.on_lookup, pb.Lookup(names=["plain", "job"]))
+    assert [*pb.CallStates.FromString(reply).states] == ["job"]
