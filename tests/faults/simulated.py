@@ -396,6 +396,7 @@ class Simulation:
             yield self.world.jobs
         if not ingress.is_up or not ingress.handler.startup.serving.is_set() or ingress.unwritten:
             yield ingress
+        yield from table.being_stored(ingress.handler.owner)
         yield from (link for link in self.world.links.values() if link.messages)
         in_table = dict(table.open_calls(ingress.handler.owner))
         for id, state in in_table.items():

@@ -226,6 +226,8 @@ class Future:
         if self.large is not None:
             if (stored := self._program.world.store.values.get(ONCE + self.id)) is not None:
                 return stored
+            if self.id in self._program.world.ingress.calls:  # a real future fetches it
+                return self._program.world.contents[self.ref.name]
             self._program.check_unknown(self.work)
             self._error = ExecutionError(UNKNOWN)
             raise self._error

@@ -146,6 +146,11 @@ def open_calls(owner: CallOwner) -> Iterator[tuple[str, object]]:
             yield from ((id, call.state) for id in blocks.ids_from(call.id, call.count))
 
 
+def being_stored(owner: CallOwner) -> list[str]:
+    """Return the calls whose large results a machine has yet to store. They may still fail or run again."""
+    return [call.id for call in owner.blobs.copies]
+
+
 def without_holders(owner: CallOwner) -> list[str]:
     """Return the calls that should have left the table."""
     return unheld(owner)
