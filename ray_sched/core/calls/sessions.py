@@ -105,6 +105,7 @@ class Sessions:
         self.by_address: dict[Address, ExecutorSession] = {}
         self._timeout_s = config.scheduler.executor_timeout_s
         self._silent_s = max(config.scheduler.silent_call_timeout_s, self._timeout_s)
+        self._answer_s = min(PROBE_S, self._timeout_s / 4)
         self._effects = effects
         self.unix_offset_s = unix_offset_s
         self._checked_at = math.inf
@@ -187,6 +188,9 @@ class Sessions:
             if pause_s > MAX_PAUSE_S:  # this process was suspended or busy, and has not read their messages
                 session.alive_at = min(session.alive_at + pause_s, now)
                 session.gone_at = max(session.gone_at, now + PROBE_S)
+            if session.calls and session.probed_at <= session.alive_at:
+                # It was not probed while it was idle. Its first probe needs time for an answer.
+                session.alive_at = max(session.alive_at, now - self._timeout_s + self._answer_s)
             is_silent = now - session.alive_at > self._timeout_s or now - session.reported_at > self._silent_s
             if now >= session.gone_at or is_silent:
                 del self.by_address[session.address]

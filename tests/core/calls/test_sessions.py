@@ -109,6 +109,16 @@ def test_calls_fail_soon_after_ray_reports_the_death_of_their_process(
     assert ENDED in group.error("1") if is_gone else not group.answers
 
 
+def test_an_executor_that_gets_a_call_just_before_its_time_out_is_probed_first(group: Group) -> None:
+    group.nodes[0].is_cut = True
+    group.later(TIMEOUT_S)
+    group.call(id="1")
+    group.later(1.0)
+    assert group.effects.probes == [A] and not group.answers
+    group.later(2.0)
+    assert SILENT in group.error("1")
+
+
 def test_the_first_status_of_a_process_may_come_after_its_death(group: Group) -> None:
     node = group.nodes[0]
     node.restart()
