@@ -18,7 +18,7 @@ LIMITS: Final = {
     "both": LimitSettings(2, 3, 4.0),
 }
 LOCKS: Final = ("a", "a", "b")
-TIMER_S: Final = 0.001
+TIMER_S: Final = 1e-6
 """A delayed call joins its lock so much later at most."""
 
 

@@ -155,6 +155,10 @@ def test_a_busy_machine_keeps_its_results_through_a_restart_of_the_ingress(seed:
     simulate(seed, features=Features.of(seed)._replace(has_fold=True, is_durable=False))
 
 
+def test_a_late_refusal_does_not_count_for_a_call_that_was_sent_again() -> None:
+    simulate(133743)
+
+
 def test_a_seed_always_gives_the_same_run() -> None:
     first, second = (simulate(SEED, features=Features(*[True] * len(Features._fields))) for _ in range(2))
     assert (first.world.seen, first.world.now) == (second.world.seen, second.world.now)

@@ -34,6 +34,7 @@ MAX_UNACCEPTED: Final = 10_000
 SLOWED_S: Final = 0.01
 """How long back-pressure delays a call at most. Its thread may hold a lock that the receiver needs."""
 _header: Final = attrgetter("header")
+_sending: Final = attrgetter("future.id", "sent_at")
 _id: Final = attrgetter("future.id")
 _arguments: Final = attrgetter("sent_arguments")
 _inputs: Final = attrgetter("inputs")
@@ -139,7 +140,7 @@ class Batches:
             # Only now: another thread must not find the list empty, and overtake them.
             self._calls, self._bytes, self._may_be_sent = [], 0, False
         if failure is not None:
-            self._on_reply(calls, [*map(_id, calls)], failure)
+            self._on_reply(calls, [*map(_sending, calls)], failure)
 
     def send_alone(self, call: OpenCall, on_reply: Callable[[list[bytes] | RaySchedError], None]) -> None:
         """Send a call in a message of its own. `on_reply` gets its acceptance or refusal."""
@@ -187,7 +188,9 @@ class Batches:
         what = f"call {first.future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
         self._unaccepted.update(calls)
         try:
-            self._request(message, first.timeout_s, what, partial(self._on_reply, calls, [*map(_id, calls)]))
+            self._request(
+                message, first.timeout_s, what, partial(self._on_reply, calls, [*map(_sending, calls)])
+            )
         except BaseException:
             self._unaccepted.difference_update(calls)
             raise
@@ -203,17 +206,20 @@ class Batches:
         timeout_s += len(body) // SLOWEST_BYTES_PER_S
         self._connection.send_request(ports.FUNCTION_CALL, [body, SUBMIT], what, timeout_s, on_reply)
 
-    def _on_reply(self, calls: list[OpenCall], ids: list[str], reply: list[bytes] | RaySchedError) -> None:
+    def _on_reply(
+        self, calls: list[OpenCall], sendings: list[tuple[str, float]], reply: list[bytes] | RaySchedError
+    ) -> None:
         self._unaccepted.difference_update(calls)
         if self._is_slowed and len(self._unaccepted) < MAX_UNACCEPTED:
             self._is_slowed = False
             self._has_room.set()
         refusals, joined = _NO_VERDICTS if reply == _ALL_ACCEPTED else _verdicts(reply)
-        for call, id in zip(calls, ids, strict=True):
+        for call, (id, sent_at) in zip(calls, sendings, strict=True):
             if call.future.id != id:  # its error came first, and it is made again with another id
                 continue
             if refusals and (refusal := refusals.get(id) or refusals.get("")):
-                self._on_refused(call, refusal)
+                if call.sent_at == sent_at:  # otherwise it was sent again, and that reply decides
+                    self._on_refused(call, refusal)
             else:
                 call.is_accepted = True
                 if joined:
