@@ -109,7 +109,7 @@ def take_message(socket: Socket) -> list[bytes] | None:
 
 def take_request(socket: Socket) -> list[bytes] | None:
     """As `take_message`, for a ROUTER socket."""
-    return receive_request(socket) if has_message(socket) else None
+    return receive(socket, receive_part(socket, DONTWAIT)) if has_message(socket) else None
 
 
 def receive_batch(socket: Socket, most: int = BATCH, most_bytes: float = float("inf")) -> list[bytes]:

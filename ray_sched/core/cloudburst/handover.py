@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from operator import attrgetter
 from typing import Final
 
-from ray_sched.core.calls.call import MAX_CACHED_BYTES, Call
+from ray_sched.core.calls.call import MAX_CACHED_BYTES, Call, Header
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.states import HAND_OVER, HandedOver
@@ -20,6 +20,7 @@ from ray_sched.core.cloudburst import original_messages
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
 from ray_sched.core.cloudburst.original_executors import (
     OriginalExecutors,
+    are_sole_holders,
     check_arguments,
     check_dag_arguments,
     has_our_fields,
@@ -41,6 +42,17 @@ MAX_KEPT_FUNCTIONS: Final = 50
 
 _address_of: Final = attrgetter("address")
 _sizes_of: Final = attrgetter("sizes")
+
+
+class _Way:
+    """What the DAG calls with one header on the same executors have in common."""
+
+    def __init__(self, plan: Plan, header: Header, executors: list[Executor], state: HandedOver) -> None:
+        self.plan = plan
+        self.executors = executors
+        self.holders = [*zip(plan.names, executors, strict=True)]
+        self.messages = DagMessages(plan, header, executors)
+        self.state = state
 
 
 class Handover:
@@ -65,12 +77,15 @@ class Handover:
         self._effects = effects
         self._policy = policy
         self._rng = rng
-        self._ways: dict[tuple[object, ...], tuple[DagMessages, HandedOver]] = {}
-        """What DAG calls have in common, by their header, their executors, and the sizes of the pools."""
+        self._ways: dict[tuple[object, ...], _Way] = {}
+        """The latest ways, by their header, the sizes of the pools, and their executors."""
+        self._sole_ways: dict[Header, _Way] = {}
+        """The ways for which the policy had no choice."""
 
     def forget_ways(self) -> None:
         """Let go of the DAGs, headers and executors of earlier calls. Call this at each heartbeat."""
         self._ways.clear()
+        self._sole_ways.clear()
 
     def send_call(self, call: Call, executor: Executor, now: float) -> None:
         """Send the call of a function, which is in no queue. Raises BadMessageError."""
@@ -91,30 +106,48 @@ class Handover:
 
         Returns False if it has to wait until executors start. Raises RaySchedError.
         """
-        executors, header, given = self._executors, call.header, given_to_functions(call.arguments)
+        header, given = call.header, parse(cb.DagCall, call.arguments).function_args
+        way = self._sole_ways.get(header)
+        if way is None or way.plan is not plan or not are_sole_holders(self._executors, way.holders):
+            way = self._choose_way(plan, call, given, now)
+            if way is None:
+                return False
+        if header.is_continued or has_our_fields(given):
+            check_dag_arguments(plan, given, header.fields.continuation, way.executors)
+        if not header.is_original:
+            for each in given.values():
+                original_messages.rename_arrays(each)
+        unix_s = call.came_at + self._sessions.unix_offset_s
+        way.messages.add(self._effects.to_originals, call.id, given, unix_s)
+        self._note(call, way.executors, way.state, now)
+        return True
+
+    def _choose_way(
+        self, plan: Plan, call: Call, given: Mapping[str, cb.Arguments], now: float
+    ) -> _Way | None:
+        """Let the policy pick an executor for each function. Returns None if the call has to wait."""
+        executors, header = self._executors, call.header
         requests = {}
         if may_refer(call.arguments):
             requests = {name: Request(name, references_of(each.values)) for name, each in given.items()}
         picked = pick_holders(executors, self._policy, self._rng, plan, requests)
         if len(picked) < len(plan.names):
             self._check_may_wait(plan, plan.names[len(picked)], now)
-            return False
-        if header.is_continued or has_our_fields(given):
-            check_dag_arguments(plan, given, header.fields.continuation, picked)
-        if not header.is_original:
-            for each in given.values():
-                original_messages.rename_arrays(each)
+            return None
         sizes = (*map(_sizes_of, map(executors.functions.__getitem__, plan.names)),)
         way = self._ways.get(key := (header, sizes, *picked))
-        if way is None or way[0].plan is not plan:
-            way = DagMessages(plan, header, picked), HandedOver((*map(_address_of, picked),), sizes)
-            if len(self._ways) >= MAX_WAYS:
-                self._ways.clear()
+        if way is None or way.plan is not plan:
+            way = _Way(plan, header, picked, HandedOver((*map(_address_of, picked),), sizes))
             if len(picked) <= MAX_KEPT_FUNCTIONS and len(header.raw) <= MAX_CACHED_BYTES:
-                self._ways[key] = way
-        way[0].add(self._effects.to_originals, call.id, given, call.came_at + self._sessions.unix_offset_s)
-        self._note(call, picked, way[1], now)
-        return True
+                self._keep(key, header, way)
+        return way
+
+    def _keep(self, key: tuple[object, ...], header: Header, way: _Way) -> None:
+        if len(self._ways) >= MAX_WAYS:
+            self.forget_ways()
+        self._ways[key] = way
+        if getattr(self._policy, "prefers_code", False) and are_sole_holders(self._executors, way.holders):
+            self._sole_ways[header] = way
 
     def _check_may_wait(self, plan: Plan, function: str, now: float) -> None:
         """Raise RaySchedError unless an executor may come for a function of a DAG."""

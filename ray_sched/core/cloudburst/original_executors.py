@@ -202,6 +202,15 @@ def pick_holders(
     return picked
 
 
+def are_sole_holders(table: ExecutorTable, holders: Iterable[tuple[str, Executor]]) -> bool:
+    """Return whether each of these functions has only that executor, which can take calls."""
+    for name, executor in holders:
+        pool = table.functions.get(name)
+        if pool is None or pool.sizes != ONE or pool.available.items[0] is not executor or _may_end(executor):
+            return False
+    return True
+
+
 def _may_end(executor: Executor) -> object:
     return executor.unpinned or executor.is_draining or executor.is_cut_off
 

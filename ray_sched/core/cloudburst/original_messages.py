@@ -182,7 +182,6 @@ class DagMessages:
     """Builds the schedules and the first triggers for the calls with one header on the same executors."""
 
     def __init__(self, plan: Plan, header: Header, picked: Sequence[Executor]) -> None:
-        self.plan = plan
         self._header = header
         self._names_key = header.is_kept and not header.to.key
         places = map(_location, plan.names, [executor.address for executor in picked])
