@@ -6,14 +6,16 @@ if in doubt, a function keeps state, and then runs only where it is pinned. A fu
 1. it came with its code, so it has no module whose variables it could change,
 2. it does not use the library, because calls that use the store may rely on running one after the other,
 3. its variables and defaults hold only constants, modules of `PURE_MODULES`, and other such functions,
-4. it assigns to no attribute and to no variable outside of its call, and
-5. it uses no name of `IMPURE_NAMES`, and none that begins with an underscore.
+4. it assigns to no attribute and to no variable outside of its call,
+5. it uses no name of `IMPURE_NAMES`, and none that begins with an underscore, and
+6. it names no dictionary, list or set of a pure module.
 """
 
 from __future__ import annotations
 
 import builtins
 import dis
+import importlib
 import inspect
 import sys
 from collections.abc import Iterator
@@ -110,9 +112,22 @@ def _is_closed(function: FunctionType) -> bool:
                 step.opname in _CELL_STORES and step.argval in outer.co_freevars
             ):
                 return False
-            if step.opname == "IMPORT_NAME" and not _is_pure_path(step.argval):
+            if step.opname == "IMPORT_NAME" and not _import_if_pure(step.argval):
                 return False
-    return True
+    return not _names_container({name for code in codes_in(outer) for name in code.co_names})
+
+
+def _import_if_pure(module: str) -> bool:
+    """Import a pure module, so that `_names_container` sees it. Return False for all others."""
+    try:
+        return _is_pure_path(module) and bool(importlib.import_module(module))
+    except ImportError:
+        return False
+
+
+def _names_container(names: set[str]) -> bool:
+    pure = [getattr(each, "__dict__", {}) for path, each in sys.modules.copy().items() if _is_pure_path(path)]
+    return any(isinstance(variables.get(name), (dict, list, set)) for variables in pure for name in names)
 
 
 def _values_of(function: FunctionType) -> Iterator[Any]:
