@@ -140,8 +140,11 @@ class Guard:
             for path in ended:
                 _note(path, self._used[path], self.room().total)
         self._kernel_kills = kills
+        # A dying process has no size, and version 1 of control groups shows it in the topmost group.
         self._used = {
-            path: _size(pid) for path, pid in living.items() if _group_of(self._root, pid) == self._own_group
+            path: _size(pid) or self._used.get(path, 0)
+            for path, pid in living.items()
+            if path in self._used or _group_of(self._root, pid) == self._own_group
         }
         return living
 

@@ -145,6 +145,21 @@ def test_a_small_executor_is_not_the_cause_unless_the_kernel_killed_it(
     assert re.search(r"memory ran out: its executor used 0\.\d GB of 2\.1 GB$", path.read_text())
 
 
+def test_a_dying_executor_keeps_its_guard_and_its_size(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen = {"_kernel_kills": 0, "_start_of": 7, "_size": 10**9, "_group_of": ("job",)}
+    for name in seen:
+        monkeypatch.setattr(memory_guard, name, lambda *given, name=name: seen[name])
+    monkeypatch.setattr(Guard, "room", lambda guard: Room(GIB, 2 * GIB))
+    changes = iter([{"_kernel_kills": 1, "_size": 0, "_group_of": ()}, {"_start_of": 0}])
+    clock = SimpleNamespace(sleep=lambda seconds: seen.update(next(changes)), monotonic=float)
+    monkeypatch.setattr(memory_guard, "time", clock)
+    play(tmp_path, {"a.memory": "12345 7\n"})
+    Guard(str(tmp_path)).run()
+    assert (tmp_path / "a.memory").read_text().endswith("its executor used 1.0 GB of 2.1 GB")
+
+
 @pytest.fixture
 def limited() -> Iterator[list[str]]:
     with memory_limit(SIZE) as command:
