@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 import urllib.request
+import uuid
 from pathlib import Path
 
 import pytest
@@ -120,11 +121,12 @@ def test_the_counts_are_those_of_a_known_load(page: Page, client: Client, tmp_pa
         return page.get_by_role("figure").filter(has_text=title).locator("strong")
 
     gate, held = tmp_path / "open", client.function(wait_for, name="held")
-    inverse = client.function(lambda x: 1 / x, name="known_load")
+    name = f"load_{uuid.uuid4().hex[:8]}"  # the history may have the calls of earlier tests
+    inverse = client.function(lambda x: 1 / x, name=name)
     assert len([*client.map(inverse, range(1, 501))]) == 500
     assert inverse.options(retries=2, retry_delay_s=0.01)(0).exception(WAIT_S)
     page.get_by_role("link", name="Functions").click()
-    cells = page.get_by_role("row", name="known_load").get_by_role("cell")
+    cells = page.get_by_role("row", name=name).get_by_role("cell")
     expect(cells.nth(1)).to_have_text("500")
     expect(cells.nth(3)).to_have_text("3")
     page.get_by_role("link", name="History").click()
