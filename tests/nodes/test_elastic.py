@@ -68,13 +68,19 @@ def test_a_call_over_http_starts_a_node(client: Client) -> None:
     assert httpx.post(url, json=[4], headers=headers, timeout=START_S).json() == 8
 
 
-def test_many_calls_start_all_nodes_and_none_is_refused(client: Client) -> None:
+def test_many_calls_start_all_nodes_and_none_is_refused(client: Client, tmp_path) -> None:
+    go = tmp_path / "go"
+
     def work(number: int) -> int:
-        time.sleep(0.5)
+        while not go.exists():  # or the first node may do all the work before the second one starts
+            time.sleep(0.1)
         return number
 
     calls = [client.submit(work, number) for number in range(20)]
-    eventually(lambda: nodes() == 2, "all nodes start", START_S)
+    try:
+        eventually(lambda: nodes() == 2, "all nodes start", START_S)
+    finally:
+        go.touch()
     assert [call.result(timeout=START_S) for call in calls] == list(range(20))
     eventually(is_quiet, "everything is gone", START_S)
 
