@@ -215,11 +215,10 @@ class Batches:
             self._has_room.set()
         refusals, joined = _NO_VERDICTS if reply == _ALL_ACCEPTED else _verdicts(reply)
         for call, (id, sent_at) in zip(calls, sendings, strict=True):
-            if call.future.id != id:  # its error came first, and it is made again with another id
+            if call.future.id != id or call.sent_at != sent_at:  # it is sent again, and that reply decides
                 continue
             if refusals and (refusal := refusals.get(id) or refusals.get("")):
-                if call.sent_at == sent_at:  # otherwise it was sent again, and that reply decides
-                    self._on_refused(call, refusal)
+                self._on_refused(call, refusal)
             else:
                 call.is_accepted = True
                 if joined:

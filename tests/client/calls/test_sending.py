@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 
 from ray_sched.client.calls import batches
+from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.client import Client
 from ray_sched.client.future import Future
 from ray_sched.client.request_builders import Continuation
@@ -264,6 +265,21 @@ def test_a_call_that_is_sent_again_for_two_reasons_is_only_once_in_a_message() -
     waiting.send()
     [request] = connection.send_request.call_args_list
     assert [[*batch.ids] for batch in pb.Submit.FromString(request.args[1][0]).batches] == [["again"]]
+
+
+@pytest.mark.parametrize("reply", [[OK], TimedOutError("no reply")], ids=["acceptance", "time-out"])
+def test_only_the_latest_reply_counts_for_a_call_that_was_sent_again(reply: Any) -> None:
+    connection, on_refused = mock.Mock(), mock.Mock()
+    call = OpenCall(mock.Mock(id="again"), b"header", b"", WAIT_S, None)
+    waiting = batches.Batches(connection, on_refused, is_for_server=False)
+    for sent_at in 1.0, 2.0:
+        call.sent_at = sent_at
+        waiting.add(call, in_flight=1)
+    on_first, on_second = (request.args[-1] for request in connection.send_request.call_args_list)
+    on_first(reply)
+    assert not (call.is_accepted or on_refused.called)
+    on_second(reply)
+    assert call.is_accepted or on_refused.called
 
 
 def test_a_program_slows_down_while_its_calls_are_not_accepted(
