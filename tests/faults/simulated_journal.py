@@ -240,10 +240,13 @@ class Rules:
     def _check_lost_step(self, work: Work, step: str, end: Change) -> None:
         world = self._world
         world.seen["a DAG fails with the large result of a step"] += 1
+        source = world.named[step.partition("/")[0]]
+        if source is not work:  # it fails with its input, which frees its key
+            require(work.needs(source), "an error names an input of its call", work, source)
+            work.renewals += bool(work.options.key)
         if NOT_STORED in end.error:
             require(world.store.had_faults, "an error has a cause", work, end.error)
             return
-        source = world.named[step.partition("/")[0]]
         is_lost = any(machine.may_have_lost_results for machine in source.step_makers)
         require(is_lost, "a large result is lost only with its machine", source)
         require(source is not work or not end.may_repeat, "a call gets all its retries", work, end.error)

@@ -19,6 +19,7 @@ from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.client.values.large_results import LargeResults
 from ray_sched.client.values.stored_results import StoredResults
 from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.values.idempotency_keys import names_input
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError, RefusedError
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
@@ -210,7 +211,7 @@ class AnswerReader:
                 return False
             if isinstance(refused, FunctionNotFoundError) and self._sender.renew(call, is_new=True):
                 return True
-            if value.error.input_id and self._sender.repeat_with_own_inputs(call):
+            if names_input(value.error, call.future.id) and self._sender.repeat_with_own_inputs(call):
                 return True
             return not isinstance(result, bytes) and self._retry(call, value, refused)
         except BadMessageError:  # the future reports it

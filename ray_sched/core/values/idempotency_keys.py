@@ -181,7 +181,12 @@ def _compare(holder: Call, new: Header) -> None:
 def has_failed_with_input(call: Call) -> bool:
     if not call.inputs or call.has_succeeded or not answer_forms.is_result(call.result.answer):
         return False
-    return bool(parse(cb.Value, call.result.answer).error.input_id)
+    return names_input(parse(cb.Value, call.result.answer).error, call.id)
+
+
+def names_input(error: cb.RemoteError, call_id: str) -> bool:
+    """Return whether a call's error is that of an input. A DAG that has lost a step's result has run."""
+    return bool(error.input_id) and not error.input_id.startswith(f"{call_id}/")
 
 
 def identity(header: Header) -> tuple[str, str]:

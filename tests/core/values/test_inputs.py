@@ -412,6 +412,20 @@ def test_the_loss_of_a_large_result_of_a_step_ends_the_attempt_at_its_dag(retrie
         assert runs == [] and LOST in group.error("dag") and "retries" in group.error("dag")
 
 
+def test_a_dag_that_has_lost_the_result_of_a_step_keeps_its_key() -> None:
+    group = Pipelines()
+    group.finish(*group.needs("input"))
+    fields: dict[str, Any] = {"name": DIAMOND, "key": "k", "hashes": {"": pb.ArgumentHashes(call="dag")}}
+    [b] = group.finish_large(*group.needs("dag", "input", **fields))
+    [step] = [id for id in b.arguments().inputs if id != "input"]
+    [c] = group.miss(b, step)
+    group.kept(0, "dag", is_missing=True)
+    group.miss(c, step)
+    group.later(1)
+    assert LOST in group.error("dag")
+    assert group.needs("again", "input", **fields) == [] and LOST in group.error("again")
+
+
 def test_a_dag_does_not_wait_for_an_earlier_input_that_needs_its_lock() -> None:
     group = Pipelines()
     group.make("a", retries=2, lock="lock")
