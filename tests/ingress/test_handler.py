@@ -90,6 +90,18 @@ def test_a_loop_takes_turns_with_other_programs(ingress: Ingress, loop: Any) -> 
     assert sorted(sent) == sorted([*IDS, "b-1", "b-2"])
 
 
+def test_a_call_that_comes_back_from_behind_a_slow_one_keeps_its_turn(ingress: Ingress, loop: Any) -> None:
+    ingress.request(loop(*IDS[:2]))
+    ingress.request(loop("b-1", reply_to="tcp://10.0.0.9:2"))
+    ingress.request(loop(*IDS[2:]))
+    _, *behind = ingress.node.open
+    assert "b-1" in [run.id for run in behind]
+    before = len(ingress.runs)
+    ingress.node.outcomes.give_back(behind)
+    ingress.report()
+    assert ingress.finish_all()[before:] == ["b-1", *IDS[1:]]
+
+
 def test_only_the_calls_of_a_loop_are_refused_that_find_no_room_in_the_queue(
     tmp_path: Path, loop: Any
 ) -> None:

@@ -95,6 +95,8 @@ class Queue(Protocol):
 
     kind: str
 
+    def restore_turn(self, call: Call) -> None: ...
+
 
 class Target(NamedTuple):
     """What a call is for. Calls with one target have one route, and are counted together."""

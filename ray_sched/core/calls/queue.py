@@ -3,7 +3,7 @@
 1. The deepest nested calls come first, because functions wait for their results.
 2. Among these, the highest priority comes first. But every eighth call is the oldest one of a lower priority.
 3. Clients take turns, and so do the functions and DAGs of each client. So one with many calls does not hold
-   up the others.
+   up the others. A call that comes back from behind another's slow call has not used its turn.
 
 Each kind of executor has a lane with two queues: one for calls that any executor can run, and one for DAGs,
 which only our executors take from a queue. If both queues can go on, the one with the deepest call is next,
@@ -122,6 +122,14 @@ class _Order(dict[int, _Priorities]):
         if priorities.ranking is not None:
             priorities.on_changed(priority)
 
+    def move_to_front(self, key: LineKey) -> None:
+        depth, priority, client, name = key
+        priorities = self[depth]
+        turns = priorities[priority]
+        turns.move_to_end(client, last=False)
+        turns[client].move_to_end(name, last=False)
+        priorities.on_changed(priority)
+
     def lines(self) -> Iterator[deque[Call]]:
         for priorities in self.values():
             for turns in priorities.values():
@@ -178,6 +186,11 @@ class CallQueue:
         for other in others:
             other.queue = self
         self.count += len(others)
+
+    def restore_turn(self, call: Call) -> None:
+        """Let the client and the function of a waiting call come next within their priority."""
+        if self._order is not None:
+            self._order.move_to_front(_line_key(call))
 
     def first(self) -> Call:
         """Return the call whose turn it is. The queue must not be empty."""

@@ -14,7 +14,7 @@ from typing import Final
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, CallerId, Header
 from ray_sched.core.calls.effects import Effects
-from ray_sched.core.calls.notices import Notices, StepEnded, ToAdmit, ToPause, ToPlace, Unsendable
+from ray_sched.core.calls.notices import Notices, StepEnded, ToAdmit, ToPause, ToPlace, TurnUnused, Unsendable
 from ray_sched.core.calls.sessions import ExecutorSession, Sessions
 from ray_sched.core.calls.states import NeedsArguments, Queued
 from ray_sched.core.calls.table import CallTable
@@ -140,6 +140,8 @@ class CallOwner:
                     self._step_ends.on_ended(step, now)
                 case ToPlace(call, first, has_begun) if isinstance(call.state, Queued):
                     self._admission.place(call, now, first=first, has_begun=has_begun)
+                case TurnUnused(call) if call.queue is not None:
+                    call.queue.restore_turn(call)
                 case ToAdmit(step) if isinstance(step.state, Queued):
                     self._admission.admit(step, now)
                 case ToPause(call, until) if isinstance(call.state, Queued):

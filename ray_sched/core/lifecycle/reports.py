@@ -133,6 +133,7 @@ class RunReports:
 
     def _on_outcomes(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         returned = []
+        oldest = next(iter(session.calls.values()), None)
         for outcome in report.outcomes:
             if (call := self._splitter.of_run(session, outcome.run, now)) is None:
                 continue
@@ -144,7 +145,7 @@ class RunReports:
         if report.missed:
             returned += self._take_missed(session, report, now)
         for call in reversed(returned):  # each goes to the front of its queue
-            self._attempts.give_back(call, now)
+            self._attempts.give_back(call, now, keeps_turn=_has_waited_behind(call, oldest))
 
     def _on_answers(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         """End the runs that have succeeded with nothing but an answer. Most runs do."""
@@ -210,6 +211,11 @@ class RunReports:
             self._attempts.ask_for_arguments(call, now)
         elif (error := self._inputs.on_missed(call, outcome.error, outcome.value, now)) is not None:
             self._attempts.fail(call, error.kind, error.text, error.value, now)
+
+
+def _has_waited_behind(call: Call, oldest: Call | None) -> bool:
+    """Return whether an executor's oldest call was that of another client or function."""
+    return oldest is not None and (call.turn != oldest.turn or call.header.name != oldest.header.name)
 
 
 def _judged(outcome: pb.Outcome, header: Header) -> pb.Outcome.Kind:
