@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from ray_sched.core.calls.call import Call, Header, header_of
 from ray_sched.core.calls.destination import ONCE
-from ray_sched.core.calls.programs import is_program
+from ray_sched.core.calls.programs import Programs, is_program
 from ray_sched.core.calls.states import Ended, Paused
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.cloudburst.original_messages import OriginalCall, split
@@ -83,6 +83,7 @@ class CallRequests:
         self,
         owner: CallOwner,
         jobs: JobHandler,
+        programs: Programs,
         work: LongWork,
         max_name_bytes: int,
         counts: Counts,
@@ -91,6 +92,7 @@ class CallRequests:
         self.maps = OpenMaps()
         self._owner = owner
         self._jobs = jobs
+        self._programs = programs
         self._ledger = jobs.ledger
         self._work = work
         self.cancelling = CancelRequests(jobs.ledger, work)
@@ -126,7 +128,7 @@ class CallRequests:
         for batch in parse(pb.Submit, body).batches:
             ids, arguments = batch.ids[:], batch.arguments[:]
             try:
-                header = self._header_of(batch, ids, len(body))
+                header = self._header_of(batch, ids, len(body), now)
                 if batch.replaces:
                     for id, each in zip(ids, arguments, strict=True):
                         self._owner.replace_arguments(header, id, each, now)
@@ -150,7 +152,7 @@ class CallRequests:
             return self._reply_to(refusals, kept or _Kept())
         return self._accept_later(peer, "")
 
-    def _header_of(self, batch: pb.Batch, ids: list[str], size: int) -> Header:
+    def _header_of(self, batch: pb.Batch, ids: list[str], size: int, now: float) -> Header:
         """Check a batch, and return its header. `size` is that of the request. Raises BadMessageError."""
         if not 0 < len(ids) == len({"", *ids}) - 1 == len(batch.arguments):
             raise BadMessageError("a batch needs an id of its own and arguments for each call")
@@ -159,7 +161,15 @@ class CallRequests:
         if size > self._max_name_bytes:
             check_names(self._max_name_bytes, max(ids, key=len))
         header = header_of(batch.header)
-        return header if header.is_checked or batch.replaces else self._checked(header)
+        if not (header.is_checked or batch.replaces):
+            self._note_program(self._checked(header), now)
+        return header
+
+    def _note_program(self, header: Header, now: float) -> None:
+        """Note the program of a new header. One that only enqueues jobs neither reports nor says goodbye."""
+        will_report = header.fields.caller_reports and is_program(header.caller) and not header.is_job
+        if will_report and not self._owner.results.callers.has_departed(header.caller):
+            self._programs.add(header.caller, header.reply_to, now)
 
     def _new_jobs(
         self, header: Header, ids: list[str], arguments: list[bytes], size: int, now: float

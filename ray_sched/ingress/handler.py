@@ -173,7 +173,7 @@ class CallHandler:
         self._ledger = self.jobs.ledger
         self._journal = JournalWriter(files.journal, owner.table, self.work, counts.warn)
         self.requests = CallRequests(
-            owner, self.jobs, self.work, config.constants.max_name_bytes, counts, outside.reply
+            owner, self.jobs, self.programs, self.work, config.constants.max_name_bytes, counts, outside.reply
         )
         self.executors = ExecutorUpdates(config, self.table, owner, self.startup, out, events, counts)
         self._effects = effects = owner.effects

@@ -29,7 +29,6 @@ from ray_sched.client.peers import in_program
 from ray_sched.client.values import stored_results
 from ray_sched.config import Config
 from ray_sched.core import clock
-from ray_sched.core.calls import call as call_module
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.programs import GONE_S
 from ray_sched.core.jobs import ledger
@@ -163,7 +162,6 @@ class Simulation:
 
     @contextlib.contextmanager
     def _simulated_modules(self) -> Iterator[None]:
-        call_module._cached_header.cache_clear()  # batches depend on it, and so would a seed's course
         with contextlib.ExitStack() as patches:
             for module, name, stand_in in (
                 *((each, "time", self.world) for each in (handler, sender, answer_stream, stored_results)),

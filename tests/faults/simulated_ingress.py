@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from ray_sched.config import Config
+from ray_sched.core.calls import call
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Sends, Write
 from ray_sched.core.calls.programs import Program
@@ -60,6 +61,7 @@ class Ingress(Process, ingress.Ingress):
         super().start()
         world = self.world
         world.clocks.on_ingress_started()
+        call._cached_header.cache_clear()  # a new process has checked no header
         self.build(world.rng, world)
         self.dispatcher.to_add[kinds.CPU] = ""  # executors start by themselves
         self.unwritten = 0

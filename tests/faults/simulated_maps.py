@@ -21,7 +21,7 @@ class Block(OpenBlock):
         root, first = f"{program.id}-{next(program._numbers)}", works[0]
         header = pb.CallHeader(
             name=first.name, options=first.options.message(), caller=program.id, reply_to=program.reply_to,
-            chunk_size=chunk_size,
+            chunk_size=chunk_size, caller_reports=True,
         )  # fmt: skip
         items = [arguments_of(work, False).SerializeToString() for work in works]
         super().__init__(

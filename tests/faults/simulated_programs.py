@@ -275,7 +275,7 @@ class Program(Process):
         future = Future(self, work, f"{detached(id) if work.is_kept else id}-{next(self._numbers)}", True)
         header = pb.CallHeader(
             name=work.name, is_dag=work.name in DAGS, options=work.options.message(), caller=self.id,
-            reply_to=self.reply_to, result_key=work.result_key, stream=work.is_stream,
+            reply_to=self.reply_to, result_key=work.result_key, stream=work.is_stream, caller_reports=True,
             has_files=work.has_files, keeps_files=True, depth=parent.header.depth + 1 if parent else 0,
         )  # fmt: skip
         header.has_futures = bool(work.inputs)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import uuid
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from ray_sched.core.calls.programs import GONE_S, ID_LENGTH
 from ray_sched.core.calls.sessions import SUCCESSOR_S
 from ray_sched.errors import BadMessageError
 from ray_sched.serialization.values import loads
@@ -74,6 +76,25 @@ def test_a_call_does_not_wait_for_an_executor_that_an_earlier_ray_cluster_had_pl
         following.handler.tick(following.now)
     call = following.handler.owner.table.calls["a-1"]
     assert call.has_ended == is_gone
+
+
+@pytest.mark.parametrize("end", ["death", "goodbye", "early goodbye"])
+def test_a_program_may_end_before_its_first_report_arrives(
+    ingress: Ingress, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    handler, program = ingress.handler, uuid.uuid4().hex[:ID_LENGTH]
+    monkeypatch.setattr(ingress, "check_programs", lambda _: handler.programs.refused(program, ingress.now))
+    shared = header(caller=program, caller_reports=True).raw
+    if end == "early goodbye":
+        handler.on_goodbye(program, ingress.now)
+    ingress.request(pb.Submit(batches=[pb.Batch(header=shared, ids=[f"{program}-1"], arguments=[b""])]))
+    if end == "goodbye":
+        handler.on_goodbye(program, ingress.now)
+    for _ in range(int(GONE_S) + 2):
+        ingress.now += 1
+        ingress.report()
+        handler.tick(ingress.now)
+    assert [run.is_cancelled for run in ingress.node.open] == [end == "death"]
 
 
 def test_a_client_of_0_2_is_told_to_send_the_items_of_a_map_one_by_one(ingress: Ingress) -> None:

@@ -139,6 +139,7 @@ class Calls:
         connection, peer = contact.connection, contact.peer
         in_each_header = pb.CallHeader(
             caller=self.channel.caller,
+            caller_reports=contact.is_program,
             stay_bytes=peer.stay_bytes(self._is_near),
             takes_kept_blobs=True,
             keeps_files=True,

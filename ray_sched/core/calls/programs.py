@@ -7,6 +7,9 @@ A client reports its program to the Ingress with its first call, and again every
 results. At a normal end it says goodbye, and its calls go on. If its connection closes without a goodbye, its
 process has died: its calls are cancelled after `GONE_S`, unless it comes back. That includes running calls,
 but not detached ones. A program that is only silent keeps its calls, because its computer may sleep.
+
+The first report has another connection than the first call, and a program may die between the two. So its
+call makes a program known, too. Without a report in `GONE_S`, it has died if its address refuses connections.
 """
 
 from __future__ import annotations
@@ -79,7 +82,7 @@ class CountsByProgram(dict[str, int]):
 
 
 class Program(NamedTuple):
-    """A program that has reported, and has not said goodbye."""
+    """A program that has reported or called, and has not said goodbye."""
 
     id: str
     address: str
@@ -97,12 +100,14 @@ class ProgramFile(Protocol):
 
 
 class _Known:
-    def __init__(self, number: int, program: Program) -> None:
+    def __init__(self, number: int, program: Program, now: float) -> None:
         self.number = number
         """The number of the program's record in the file."""
         self.program = program
         self.connection = -1
         self.heard_at = 0.0
+        self.check_at = now + GONE_S
+        """When the program counts as missing, unless it has reported to this process."""
         self.rounds = 0
         """How often the program's calls were cancelled."""
 
@@ -112,8 +117,7 @@ class Programs:
 
     def __init__(self, file: ProgramFile, now: float) -> None:
         self._file = file
-        self._check_at = now + GONE_S
-        self._known = {program.id: _Known(number, program) for number, program in file.all().items()}
+        self._known = {program.id: _Known(number, program, now) for number, program in file.all().items()}
         self._last_number = max((known.number for known in self._known.values()), default=0)
         self._connections: dict[int, str] = {}
         """The program of each open connection."""
@@ -121,19 +125,24 @@ class Programs:
         """The names of the latest programs, also of ended ones, by their ids without the last character."""
 
     def is_running(self, id: str) -> bool:
-        """Return whether a program has reported, and has neither ended nor been taken for dead."""
+        """Return whether a program is known, and has neither ended nor been taken for dead."""
         return id in self._known
 
-    def reported(self, id: str, address: str, name: str, connection: int, now: float) -> None:
-        known = self._known.get(id)
-        if known is None:
+    def add(self, id: str, address: str, now: float) -> None:
+        """Note a program, which may not have reported yet. Raises BadMessageError."""
+        if id not in self._known:
             check_names(MAX_NAME_BYTES, id, address)
-            known = self._known[id] = _Known(0, Program(id, address))
+            known = self._known[id] = _Known(0, Program(id, address), now)
             self._save(known, 0.0)
+
+    def reported(self, id: str, address: str, name: str, connection: int, now: float) -> None:
+        self.add(id, address, now)
+        known = self._known[id]
+        if known.connection < 0:
             self.names[id[:-1]] = name[:MAX_NAME_BYTES]
             if len(self.names) > MAX_NAMES:
                 self.names.popitem(last=False)
-        elif known.program.closed_at:
+        if known.program.closed_at:
             self._save(known, 0.0)
         known.connection, known.heard_at, known.rounds = connection, now, 0
         self._connections[connection] = id
@@ -154,21 +163,14 @@ class Programs:
                 self._save(known, now)
 
     def missing(self, now: float) -> list[Program]:
-        """Return the programs that have not reconnected to a restarted Ingress in time.
+        """Return the programs that have not reported in time after their first call, or after a restart.
 
-        This happens only once.
-
-        Such a program sleeps, or has died before it could report again. If it has died, its address refuses
-        connections.
+        Each is returned once. It sleeps, or has died. If it has died, its address refuses connections.
         """
-        if now < self._check_at:
-            return []
-        self._check_at = math.inf
-        return [
-            known.program
-            for known in self._known.values()
-            if known.connection < 0 and not known.program.closed_at
-        ]
+        due = [known for known in self._known.values() if now >= known.check_at]
+        for known in due:
+            known.check_at = math.inf
+        return [known.program for known in due if known.connection < 0 and not known.program.closed_at]
 
     def refused(self, id: str, now: float) -> None:
         """Take a missing program for dead, because its address refuses connections."""
