@@ -256,12 +256,11 @@ class Rules:
         self._world.seen["a call fails with its input"] += 1
         work.renewals += bool(work.options.key)
         require(work.needs(source), "an error names an input of its call", work, source)
-        may_have_expired = source.is_kept and source.endings and self._world.clocks.may_have_expired_rows
         if remote.cause != cb.RemoteError.RESULT_LOST:
             require(source.has_failed, "an error names the call that has caused it", work, source)
         elif UNKNOWN in error and work in self._came_back:
             self._world.seen["a refused job comes back without its input"] += 1
-        elif UNKNOWN in error and (source.is_lost or may_have_expired):
+        elif UNKNOWN in error and source.is_lost:
             self._world.seen["a job fails with an input that was lost with the head"] += 1
             require(source not in work.ready_inputs, "a job keeps the results that are there", work, source)
         elif NOT_STORED in error:

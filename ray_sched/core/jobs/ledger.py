@@ -4,6 +4,7 @@ One commit is under way at a time, and has all that has changed since the one be
 
 - A call's end is written with its result, or after that is in the store (see `core/values/results.py`). The
   call stays in the table until its end is committed.
+- The jobs that need its result get it in the same commit, up to a slice of them. So its row may expire first.
 - If rows are durable, a run must not leave before the commit that has its call as running (`gates`).
 - If that commit fails, the runs are taken back, and the calls whose callers have no reply yet are refused.
 - A job that is not nearly due is *shelved*: it is only a row. It comes back when it is nearly due, and for a
@@ -179,6 +180,8 @@ class Ledger:
         else:
             self.unstored.pop(call, None)
             self._dirty[call] = None
+            if Holder.CALL in call.holders and call.has_ended:  # a large result has a store key only now
+                self.owner.inputs.ended.append(call)
 
     def write_cancels(self) -> None:
         """Add the cancelled calls to the next commit, although the store does not have their errors yet."""
@@ -197,6 +200,8 @@ class Ledger:
             self.note_history(now)
             self._inputs.poll()
             self._dirty.update(dict.fromkeys(self._inputs.grown(now)))
+        elif self._inputs.due:
+            self._note_inputs(now)
         calls = {**self._dirty, **self.unstored} if is_last else self._dirty
         self._writing = {
             call: self._row_of(call)
@@ -554,9 +559,15 @@ class Ledger:
                     changed[call] = True
             yield len(some)
         for call in [each for each in self._table.calls.values() if each.inputs]:
-            # ended inputs may have been dropped above, and are now only rows
-            self.recall_ids(call.inputs, now)
+            self._recall_inputs(call, now)
             yield len(call.inputs)
+
+    def _recall_inputs(self, call: Call, now: float) -> None:
+        """Load the inputs that `reconcile` has dropped. A call holds them even if their rows have expired."""
+        self.recall_ids(call.inputs, now)
+        if not call.has_ended and (expired := [id for id in call.inputs if id not in self._table.calls]):
+            for row in self.rows.by_ids(expired):
+                self._keep_recalled(self._call_of(row, now), now)
 
     def _has_ended(self, call: Call, row: Row) -> bool:
         """Return whether a call's row has ended since the call came, perhaps on another machine."""

@@ -357,6 +357,31 @@ def test_a_job_keeps_the_inputs_that_are_there_and_waits_for_other_jobs(head: He
     assert head.finish() == "second"
 
 
+def test_a_job_keeps_an_input_whose_row_expires_while_the_ingress_is_away(head: Head) -> None:
+    head.submit("first")
+    head.submit("second", inputs=["first"], delay_s=DAY)
+    head.finish(7)
+    head.now += 30 * DAY
+    head.restart_ingress()
+    head.later(1)
+    assert head.running == ["second"] and inputs_of_last_run(head) == {"first": value(7)}
+
+
+def test_a_job_gets_an_input_in_the_commit_that_ends_the_input(head: Head) -> None:
+    head.submit("first")
+    head.submit("second", inputs=["first"], delay_s=DAY)
+
+    def refuse_later_commits(changes: object) -> None:
+        head.is_disk_full = bool(head.files.jobs.by_ids(["first"])[0].ended_at)
+
+    head.before_commit = refuse_later_commits
+    head.finish(7)
+    head.before_commit, head.is_disk_full = lambda changes: None, False
+    head.lose_power(30 * DAY)
+    head.later(1)
+    assert head.running == ["second"] and inputs_of_last_run(head) == {"first": value(7)}
+
+
 def test_a_large_input_of_a_job_goes_to_the_store(head: Head) -> None:
     head.submit("plain", **PLAIN)
     head.submit("job", inputs=["plain"], delay_s=HOUR)
