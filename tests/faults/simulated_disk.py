@@ -28,6 +28,8 @@ class Disk(JobsInMemory):
         """The rows that outlive the machine, by id. Those that have expired are still here."""
         self.full_until = self.broken_until = self.slow_until = 0.0
         """Until then commits are not written, are written but not synced, or take long."""
+        self.errors: dict[float, str] = {}
+        """Those of commits, by the time at which the Ingress got them."""
         self.threads: list[Thread] = []
         """Those of the latest process."""
         self._world = world
@@ -124,6 +126,8 @@ class Thread:
 
     def _finish(self, result: Future[Any], commits: int) -> None:
         self._disk.sync(commits)
+        if error := result.exception():
+            self._disk.errors[self._world.now] = str(error)
         _, done = self.waiting.popleft()
         if self.waiting:
             self._later(self._work)

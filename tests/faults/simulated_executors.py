@@ -283,8 +283,8 @@ class Executor(_AnyExecutor):
             require(len(works) <= BATCH_SIZE, "a batch is not larger than its size", works)
             kinds = {(each.header.depth, each.header.time_limit_s) for each in run.requests}
             require(len(kinds) == 1, "a batch has one depth and one time limit", works)
-            given_up = self.world.ingress.rules.given_up  # a first attempt may arrive after the second
-            current = [each for each in run.requests if (each.owner.session, each.number) not in given_up]
+            late = self.world.ingress.rules.late_first_attempts
+            current = [each for each in run.requests if (each.owner.session, each.number) not in late]
             repeated = [each for each in map(self._work_of, current) if each.starts and not each.renewals]
             require(not repeated, "a repeated call runs in a batch of its own", repeated)
 

@@ -20,6 +20,7 @@ from ray_sched.ingress.request_ports import Peer
 from ray_sched.ingress.startup import EXECUTORS
 from ray_sched.wire import kinds
 from ray_sched.wire.codec import Reply, refusal
+from ray_sched.wire.internal_pb2 import ThreadStatus
 from tests.faults import simulated_table as table
 from tests.faults.simulated_executors import Executor
 from tests.faults.simulated_journal import Journal, Killed, Rules
@@ -67,6 +68,8 @@ class Ingress(Process, ingress.Ingress):
         self.unwritten = 0
         self._wakes_at = self._sweeps_at = self._restored_at = math.inf
         self._heard_at: dict[Address, float] = {}
+        self.staying: set[Executor] = set()
+        """The executors whose latest status to this process did not say that they leave."""
         self._verdicts: dict[Address, tuple[int, float]] = {}
         self.after(world.rng.choice([DELAY_S, 0.3]), self._learn)
         self.every(self.config.constants.heartbeat_s, self._tick)
@@ -146,6 +149,10 @@ class Ingress(Process, ingress.Ingress):
 
     def on_status(self, executor: Executor, body: bytes) -> None:
         self._heard_at[executor.address] = self.world.now
+        if ThreadStatus.FromString(body).is_departing:
+            self.staying.discard(executor)
+        else:
+            self.staying.add(executor)
         self.handler.executors.on_status(body, self.world.now)
 
     def on_continuation(self, body: bytes) -> None:

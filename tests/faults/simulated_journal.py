@@ -99,6 +99,9 @@ class Rules:
         self.sent_at: dict[str, float] = {}
         self.given_up: set[tuple[int, int]] = set()
         """The sessions and numbers of the runs whose executors have counted as gone."""
+        self.late_first_attempts: set[tuple[int, int]] = set()
+        """Those among them that were first attempts. They may still arrive, after the second."""
+        self._repeated: set[str] = set()
         self._came_back: set[Work] = set()
         self._world = world
 
@@ -112,6 +115,8 @@ class Rules:
                 self._on_come_back(change)
             case table.REFUSED:
                 self.works.pop(id, None)
+            case table.REPEATED:
+                self._repeated.add(id)
             case table.SENT_OFF:
                 self._on_sent(id, change.at)
             case table.HANDED_OVER if work:
@@ -134,15 +139,15 @@ class Rules:
             case table.ENDED if work:
                 self._check_end(work, change)
             case table.FORGOTTEN if work and work.is_kept and self._world.jobs:
-                self._check_row(id, work)
+                self._check_row(id, work, change.at)
 
-    def _check_row(self, id: str, work: Work) -> None:
+    def _check_row(self, id: str, work: Work, now: float) -> None:
         """A kept call leaves the table. If it ended before its first commit, only this shows a refusal."""
         disk = self._world.jobs.disk
-        if id not in disk.synced and disk.has_failed:
+        if id not in disk.synced and now in disk.errors:
             self._world.seen["a job is refused after its end"] += 1
             self._forget(id)
-            work.is_lost |= bool(disk.broken_until)
+            work.is_lost |= disk.errors[now] == NOT_SYNCED
 
     def _check_unanswered(self, id: str, work: Work) -> None:
         """A result for the store is lost on its way. No program may have seen that end of its call."""
@@ -207,6 +212,8 @@ class Rules:
         if (run := change.run) is not None and change.error in (ENDED, SILENT):
             self._world.seen[f"an executor is {'silent' if change.error == SILENT else 'gone'}"] += 1
             self.given_up.add((run.session, run.number))
+            if change.id not in self._repeated:
+                self.late_first_attempts.add((run.session, run.number))
             executor = self._world.executors[run.executor]
             is_well = executor.is_up and executor.session == run.session and not self._world.clocks.spread_s
             was_well = executor.troubled_until + SUCCESSOR_S + LATE_S + 1 < self.sent_at[change.id]

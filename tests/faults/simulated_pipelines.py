@@ -156,7 +156,7 @@ class Pipelines:
         if machine.was_away or not all(each.is_departing for each in machine.executors):
             return
         drained = [each for each in machine.executors if each in self._drained and each is not executor]
-        if any(table.seems_to_stay(self._ingress.handler.owner, each.address) for each in drained):
+        if not self._ingress.staying.isdisjoint(drained):
             return  # the machine does not leave idle: Ray drains it, and that news is still on its way
         for program in [each for each in self._programs if each.is_up and not each.was_taken_for_dead]:
             for future in [each for each in program.futures if each.large and each.work.makers == [machine]]:

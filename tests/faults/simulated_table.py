@@ -133,12 +133,6 @@ def runs(owner: CallOwner) -> dict[str, Run]:
     }
 
 
-def seems_to_stay(owner: CallOwner, executor: Address) -> bool:
-    """Return whether an executor has reported, but not that it leaves."""
-    session = owner.sessions.by_address.get(executor)
-    return session is not None and bool(session.origin) and not session.is_departing
-
-
 def open_calls(owner: CallOwner) -> Iterator[tuple[str, object]]:
     """Yield each open call's id and state."""
     for call in owner.table.calls.values():
