@@ -110,6 +110,10 @@ class IngressActor:
         """Return the store keys of each DAG's latest results: see `HandedOverCalls.latest_keys`."""
         return self._in_loop(lambda now: self._loop.calls.owner.handed_over.latest_keys(dags))
 
+    def drained_dags(self, dags: list[str]) -> dict[str, set[str]]:
+        """Return which of these deleted DAGs have no open calls: see `DrainSearch.run`."""
+        return self._report(lambda now: self._loop.calls.drained_dags(dags))
+
     def ready(self) -> dict[str, Any]:
         """Wait until the executors and DAGs are known. Raises TimedOutError."""
         if not self._loop.calls.startup.serving.wait(self._config.start_timeout_s):

@@ -80,6 +80,7 @@ class SchedulerActor:
         self._handle = HandleMethods(config, self._kvs)
         self._requests = Threads("scheduler", _THREADS)
         self._worker = Worker("scheduler-clean-up")
+        self._drainer = Worker("scheduler-drain", waiting=1)
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=run_or_exit, args=(self._run,), name="scheduler", daemon=True)
         self._thread.start()
@@ -102,6 +103,7 @@ class SchedulerActor:
             self._catalog.publish_if_behind()
             if self._stopping.wait(self._config.constants.heartbeat_s):
                 return
+            self._drainer.run(self._catalog.draining.advance)
             if time.monotonic() >= next_sync:
                 next_sync = time.monotonic() + self._config.constants.sync_period_s
                 self._catalog.reconcile()
@@ -112,6 +114,7 @@ class SchedulerActor:
         self._metrics.stop()
         self._thread.join(self._config.threads_stop_timeout_s)
         self._worker.close()
+        self._drainer.close()
         self._requests.close()
         self._handle.close()
 

@@ -439,12 +439,13 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         )
 
     def delete_dag(self, name: str, *, timeout_s: float = 60.0) -> None:
-        """Delete a DAG and unpin its functions.
+        """[Delete a DAG](dags.md#delete-a-dag). Its earlier calls finish, and then its pins are released.
 
         Raises:
             NoSuchDagError: No DAG of that name exists.
         """
         check_name("a DAG", name)
+        self.calls.shutdown.flush_dag(name, timeout_s)  # the request could overtake these calls
         self._request(ports.DAG_DELETE, name.encode(), f"delete DAG {name!r}", timeout_s)
         self.calls.renewals.by_name.pop(name, None)
 

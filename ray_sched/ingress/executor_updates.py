@@ -320,8 +320,7 @@ class ExecutorUpdates:
         if executor is None or address not in self._unpins or executor.takes_runs:
             self._send_unpins(address, now)
             return
-        others = executor.functions.difference(map(bytes.decode, self._unpins[address]))
-        is_draining = others and self._owner.handed_over.has_sent(address, since=now - DRAIN_S)
+        is_draining = self._owner.handed_over.has_sent_dag(address, since=now - DRAIN_S)
         self._table.will_be_unpinned(address)
         if not (is_draining or self._table.is_booked(address)):
             self._send_unpins(address, now)

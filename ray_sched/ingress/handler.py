@@ -47,6 +47,7 @@ from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
 from ray_sched.core.stats.history import Ring
 from ray_sched.ingress import call_reports, earlier_files
 from ray_sched.ingress.call_requests import CallRequests
+from ray_sched.ingress.dag_drain import DrainSearch
 from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.executor_updates import ExecutorUpdates
 from ray_sched.ingress.forwarding import EventForwarding
@@ -428,6 +429,7 @@ class CallHandler:
                 self.owner.books.arrivals.forget_dag(name)
             else:
                 plans[name] = plan_of(parse(cb.Dag, dag))
+        self._dispatcher.draining = update.draining
         self._functions.learn(update.settings, update.kinds, update.versions)
         self.owner.deployed_options = update.options
         self._dispatcher.codes.update(update.functions)
@@ -500,13 +502,17 @@ class CallHandler:
 
     def status(self, now: float) -> dict[str, Any]:
         return {
-            "dags": len(self._dispatcher.plans),
+            "dags": len(self._dispatcher.plans) - len(self._dispatcher.draining),
             **call_reports.status(self.owner, now),
             **self.jobs.status(now),
             "maps": self.requests.maps.shown(now),
             "takes_calls": self.takes_calls,
             "program_names": dict(self.programs.names),
         }
+
+    def drained_dags(self, dags: Sequence[str]) -> Work[dict[str, set[str]]]:
+        """Return which of these deleted DAGs have no open calls: see `DrainSearch.run`."""
+        return DrainSearch(self._ledger, self.work, dags if self.startup.is_restored else ()).run()
 
     def one_call(self, name: str, now: float) -> call_reports.CallReport | None:
         """Return the report of a call, also of a job that is only a row: see `call_reports.one_call`."""

@@ -219,6 +219,10 @@ class JobFile:
         sql = "SELECT id FROM jobs WHERE id > ? AND id < ? AND +state = 'waiting' AND is_shelved ORDER BY id"
         return [id for (id,) in self._read(f"{sql} LIMIT ?", after or f"{program}-", f"{program}.", most)]
 
+    def waiting(self, after: int, most: int) -> list[tuple[int, str, str]]:
+        sql = "SELECT number, id, function FROM jobs INDEXED BY jobs_by_state WHERE state = 'waiting'"
+        return self._read(f"{sql} AND number > ? ORDER BY number LIMIT ?", after, most)
+
     def open_job_of(self, schedule: str) -> str:
         sql = "SELECT id FROM jobs WHERE schedule = ? AND schedule != '' AND ended_at = 0"
         return next((id for (id,) in self._read(f"{sql} ORDER BY number DESC LIMIT 1", schedule)), "")

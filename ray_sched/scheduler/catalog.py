@@ -44,6 +44,7 @@ from ray_sched.core.catalog.registry import (
     LASTING_PROGRAM,
     Registry,
     check_new_name,
+    dag_of_arguments,
     is_private,
     private_functions_of,
 )
@@ -64,6 +65,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.logs import entry_logger
 from ray_sched.observe.metrics import Histogram, Sample
 from ray_sched.scheduler.catalog_store import CatalogStore
+from ray_sched.scheduler.draining_dags import DrainingDags
 from ray_sched.scheduler.setups import Setups
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
@@ -106,6 +108,9 @@ class Catalog:
         self._history = Ring(config.constants.remembered)
         self._history.report_to(entry_logger(log, logging.INFO))
         self._unnamed = UnnamedDags()
+        self.draining = DrainingDags(config, self._store, self._ingress, self._on_drained)
+        self._foreign: set[str] = set()
+        """The draining DAGs that other schedulers have created and deleted. These release the pins."""
         self._has_scarce_pins = bool(config.functions_per_executor)
         self._renew_at = 0.0
         self._create_time, self._pin_time = Histogram("create"), Histogram("pin")
@@ -123,6 +128,7 @@ class Catalog:
             self._store.store_program(function.name, function.body)
             return
         self._check_not_deployed(function.name)
+        self.draining.wait_for(dag_of_arguments(function.name))  # the old DAG's calls need the old code
         if function.kind and function.kind not in self._kinds:
             raise BadMessageError(kinds.unknown(function.kind, self._kinds))
         settings = checked(function.name, function.batch_size, function.batch_wait_s, function.replicas)
@@ -182,6 +188,8 @@ class Catalog:
         dag.ClearField("program")
         try:
             self._wait_until_loaded()
+            self.draining.advance()  # this may free executors
+            self.draining.wait_for(dag.name)
             for function in dag.functions:
                 if not function.kind and not function.gpu and function.name not in self._deployed:
                     function.kind = self._updates.kinds.get(function.name, "")
@@ -190,7 +198,7 @@ class Catalog:
             if replace and not is_private(dag.name) and self._registry.has_dag(dag.name):
                 self.setups.check_loaded(dict(zip(dag.callees, dag.callee_kinds, strict=False)))
             self._unpin_abandoned()
-            self._create_dag(dag, replicas, replace)
+            self._create_dag(dag, replicas, replace, began)
         except BaseException as error:
             # Messages of other errors may contain user data.
             reason = str(error) if isinstance(error, RaySchedError) else type(error).__name__
@@ -204,7 +212,7 @@ class Catalog:
             self._unnamed.on_registered(dag.name, program, time.monotonic())
             return self._registry.own_dags().get(dag.name) == (dag, replicas)
 
-    def _create_dag(self, dag: cb.Dag, replicas: int, replace: bool) -> None:
+    def _create_dag(self, dag: cb.Dag, replicas: int, replace: bool, asked_at: float) -> None:
         if replace or not self._registry.has_dag(dag.name):
             self._look_up_functions(dag)
         with self._lock:
@@ -213,7 +221,7 @@ class Catalog:
         try:
             if exists:
                 self._release_pins(dag.name, self._only_in(self._registry.dag(dag.name), besides=dag))
-            pins = self._pin(dag, replicas)
+            pins = self._pin(dag, replicas, asked_at)
             self._store.store_dag(dag)
             is_stored = True
             self._store.add_to_index(dag.name, replicas)
@@ -235,9 +243,9 @@ class Catalog:
             unknown = {f.name for f in dag.functions if f.name and not self._registry.has_function(f.name)}
         self._add_functions(self._store.stored_functions(unknown))
 
-    def _pin(self, dag: cb.Dag, replicas: int) -> tuple[Pin, ...]:
+    def _pin(self, dag: cb.Dag, replicas: int, asked_at: float) -> tuple[Pin, ...]:
         began = time.monotonic()
-        deadline = began + self._timeout_s * 0.8  # the Policy gives up in time to answer
+        deadline = asked_at + self._timeout_s * 0.8  # the Policy gives up in time to answer
         requests = pin_requests(dag, replicas, self._updates.traits)
         try:
             result: PinResult = self._policy.get(
@@ -329,7 +337,7 @@ class Catalog:
         self._note(name, "function {} is removed")
 
     def delete_dag(self, name: str) -> None:
-        """Delete a DAG and release its pins.
+        """Delete a DAG. Its pins are released when its calls have ended: see `draining_dags.py`.
 
         The DAG is deleted once it is not in the index. Errors after that are only logged: `reconcile`
         releases the pins, and `clean_up` erases the stored DAG.
@@ -349,18 +357,34 @@ class Catalog:
         self._note(name, "DAG {} is deleted")
         try:
             self._store.erase_dag(name)  # other schedulers find out from this
-            self._release_pins(name, self._only_in(dag))
         except RaySchedError as error:
             log.warning("dag=%s is deleted, but not completely yet: %s", name, error)
         finally:
-            with self._lock:
-                self._registry.end_delete(name)
-        self._publish()
+            self._drain(dag)
 
     def _remove_dag(self, name: str) -> None:
         self._registry.remove(name)
         self._unnamed.forget(name)
-        self._updates.set_dag(name, None)
+        self._updates.draining |= {name}
+
+    def _drain(self, dag: cb.Dag) -> None:
+        """Let a removed DAG drain. If it has no calls, its deletion ends at once."""
+        self.draining.add(dag, self._registry.replicas(dag.name))
+        self._publish()
+        self.draining.advance()
+
+    def _on_drained(self, dag: cb.Dag) -> None:
+        try:
+            if dag.name not in self._foreign:
+                self._release_pins(dag.name, self._only_in(dag))
+        except RaySchedError as error:
+            log.warning("dag=%s is deleted, but not completely yet: %s", dag.name, error)
+        with self._lock:
+            self._foreign.discard(dag.name)
+            self._registry.end_delete(dag.name)
+            self._updates.draining -= {dag.name}
+            self._updates.set_dag(dag.name, None)
+        self._publish()
 
     # --- share with other schedulers ---
 
@@ -376,26 +400,35 @@ class Catalog:
         """Read the functions and DAGs from before a restart. Raises KvsError, TimedOutError."""
         self._add_indexed_functions()
         self._read_settings()
+        draining = self.draining.read()
+        self._read_traits({function.name for dag, _ in draining for function in dag.functions})
         if loaded := self._load_dags(self._store.read_dag_index()):
             log.info("dags=%d were read back from the key-value store", loaded)
+        for dag, replicas in draining:
+            if self._add_stored(dag, replicas):
+                with self._lock:
+                    self._remove_dag(dag.name)
+                self.draining.add(dag, replicas)
         self.is_loaded.set()
 
     def _load_dags(self, replicas: Mapping[str, int | None]) -> int:
         """Add stored DAGs, and return how many. Those without a number belong to other schedulers."""
-        loaded, dags = 0, self._store.load_dags(replicas)
+        dags = self._store.load_dags(replicas)
         self._read_traits({function.name for dag in dags.values() for function in dag.functions})
-        for name, dag in dags.items():
-            try:
-                with self._lock:
-                    self._registry.begin_create(dag, lambda function: True)
-                    self._registry.commit(dag, replicas[name])
-                    if replicas[name] is not None:
-                        self._unnamed.on_registered(name, "", time.monotonic())
-                    self._updates.set_dag(name, dag.SerializeToString())
-                loaded += 1
-            except RaySchedError as error:
-                log.warning("dag=%s is stored but cannot be called: %s", name, error)
-        return loaded
+        return sum(self._add_stored(dag, replicas[name]) for name, dag in dags.items())
+
+    def _add_stored(self, dag: cb.Dag, replicas: int | None) -> bool:
+        try:
+            with self._lock:
+                self._registry.begin_create(dag, lambda function: True)
+                self._registry.commit(dag, replicas)
+                if replicas is not None:
+                    self._unnamed.on_registered(dag.name, "", time.monotonic())
+                self._updates.set_dag(dag.name, dag.SerializeToString())
+        except RaySchedError as error:
+            log.warning("dag=%s is stored but cannot be called: %s", dag.name, error)
+            return False
+        return True
 
     def _wait_until_loaded(self) -> None:
         if not self.is_loaded.wait(self._timeout_s):
@@ -407,13 +440,8 @@ class Catalog:
         """Send the Policy all DAGs that need pins, in case it missed a message. Does not wait."""
         as_of = time.monotonic()
         with self._lock:
-            own_dags, changing_dags = self._registry.own_dags(), self._registry.changing_dags()
-        traits = self._updates.traits
-        dags = {
-            name: pin_requests(dag, replicas, traits)
-            for name, (dag, replicas) in own_dags.items()
-            if replicas
-        }
+            pinned, changing_dags = self._registry.pinned_dags(), self._registry.changing_dags()
+        dags = {dag.name: pin_requests(dag, replicas, self._updates.traits) for dag, replicas in pinned}
         self._policy.notify("reconcile", dags, changing_dags, as_of)
 
     def clean_up(self) -> None:
@@ -437,11 +465,14 @@ class Catalog:
                 return
             is_own = self._registry.is_own(name)
             self._remove_dag(name)
-        self._publish()
-        if is_own:
-            self._note(name, "DAG {} was deleted by another scheduler")
-            self._store.remove_from_index(name)
-            self._release_pins(name, self._only_in(dag))
+        try:
+            if is_own:
+                self._note(name, "DAG {} was deleted by another scheduler")
+                self._store.remove_from_index(name)
+            else:
+                self._foreign.add(name)
+        finally:
+            self._drain(dag)
 
     def keep_dags(self, names: Sequence[str]) -> None:
         """Restart the time to live of these DAGs. Other names are ignored."""
@@ -471,7 +502,7 @@ class Catalog:
             return []
         # An original executor ends at an unpin, so its calls must have their results.
         keys = self._ingress.get("handed_over_keys", abandoned, timeout_s=self._answer_timeout_s)
-        return [name for name in abandoned if self._store.has_all(keys[name])]
+        return [name for name in abandoned if not self._store.missing(keys[name])]
 
     def _unpin(self, name: str) -> None:
         with self._lock:

@@ -4,7 +4,7 @@ The original Cloudburst uses the same store keys for functions (`funcs/NAME`), f
 (`funcs/index-allfuncs`), and for DAGs (the DAG's name). It forgets its DAGs when it restarts. To read them
 back, this scheduler has an index of its own DAGs. It is spread over the store keys
 `ray_sched/dags/GROUP/NUMBER`, so that a change writes few entries. Each key has a `StringSet` with "REPLICAS
-NAME" for each DAG.
+NAME" for each DAG. Deleted DAGs that still have calls are at `ray_sched/draining/GROUP`.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ log = logging.getLogger(__name__)
 
 FUNCTION_INDEX: Final = "funcs/index-allfuncs"
 DAG_INDEX: Final = "ray_sched/dags/"
+DRAINING: Final = "ray_sched/draining/"
 INDEX_KEYS: Final = 256
 MAX_UNERASED: Final = 100_000
 SIGNATURES_AT_ONCE: Final = 500
@@ -63,6 +64,7 @@ class CatalogStore:
         self._max_replicas = config.constants.max_executors
         self._is_causal = config.kvs.consistency == "causal"
         self._index_key = DAG_INDEX + config.group_name
+        self._draining_key = DRAINING + config.group_name
         self._index_lock = threading.Lock()
         self._index: list[dict[str, int]] = [{} for _ in range(INDEX_KEYS)]
         self._changes = ChangeCounters(config.kvs_host)
@@ -236,8 +238,9 @@ class CatalogStore:
     def has_function(self, name: str) -> bool:
         return FUNCTIONS + name != FUNCTION_INDEX and bool(self.stored_functions([name]))
 
-    def has_all(self, keys: Collection[str]) -> bool:
-        return not keys or len(self._kvs.existing(keys)) == len(keys)
+    def missing(self, keys: set[str]) -> set[str]:
+        """Return which of these store keys have no value."""
+        return keys.difference(self._with_key("", keys))
 
     # --- DAGs ---
 
@@ -316,6 +319,24 @@ class CatalogStore:
         deleted = self._kvs.deleted(changed)
         self._counts = counts
         return deleted
+
+    def draining_dags(self) -> list[tuple[cb.Dag, int]]:
+        """Return the deleted DAGs that may still have calls, with their replicas."""
+        try:
+            stored = parse(cb.Arguments, self._kvs.get_bytes(self._draining_key) or b"")
+            dags = [parse(cb.Dag, value.body) for value in stored.values]
+        except (BadMessageError, LatticeMismatchError) as error:
+            log.error("key=%s holds no DAGs: %s", self._draining_key, error)
+            return []
+        return [(dag, min(dag.num_replicas, self._max_replicas)) for dag in dags]
+
+    def set_draining_dags(self, dags: Iterable[tuple[cb.Dag, int]]) -> None:
+        stored = cb.Arguments()
+        for dag, replicas in dags:  # concatenated messages merge
+            stored.values.add(
+                body=dag.SerializeToString() + cb.Dag(num_replicas=replicas).SerializeToString()
+            )
+        self._kvs.put_bytes(self._draining_key, stored.SerializeToString())
 
     # --- the index of this scheduler's DAGs ---
 

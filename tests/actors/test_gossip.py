@@ -12,6 +12,8 @@ from tests.waiting import eventually
 from tests.wire.fakes import LegacyClient, Pusher, messages
 
 FIRST, SECOND, STRANGER, NODE = (f"127.0.39.{number}" for number in range(1, 5))
+WRITTEN = "funcs/f"
+"""A store key with a value. The fake executor writes no result, and a deleted DAG would wait for one."""
 
 
 def test_a_group_uses_the_functions_and_dags_of_another_one(tmp_path: Path) -> None:
@@ -39,9 +41,14 @@ def test_a_group_uses_the_functions_and_dags_of_another_one(tmp_path: Path) -> N
         assert other.create_dag("of_nothing", ["nowhere"]).error == messages.FUNC_NOT_FOUND
         for _ in range(2):  # a DAG that is created again is learned again
             assert client.create_dag("dag", ["f"]).success
-            eventually(lambda: other.call_dag("dag").success, "the other group learns the DAG")
+            eventually(
+                lambda: other.call_dag("dag", output_key=WRITTEN).success, "the other group learns the DAG"
+            )
             assert client.delete_dag("dag").success
-            eventually(lambda: other.call_dag("dag").error == messages.NO_SUCH_DAG, "it forgets the DAG")
+            eventually(
+                lambda: other.call_dag("dag", output_key=WRITTEN).error == messages.NO_SUCH_DAG,
+                "it forgets the DAG",
+            )
 
 
 def test_only_groups_with_the_same_store_are_peers(tmp_path: Path) -> None:

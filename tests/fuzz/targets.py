@@ -182,7 +182,8 @@ class Group(Target):
             return request().success
 
         eventually(lambda: succeeds(lambda: self._client.create_dag(name, [function])), "a DAG is created")
-        eventually(lambda: succeeds(lambda: self._client.call_dag(name)), "a DAG is called")
+        written = f"funcs/{name}"  # the executor writes no result, and the deleted DAG would wait for one
+        eventually(lambda: succeeds(lambda: self._client.call_dag(name, output_key=written)), "it is called")
         self._executor.wait_for("schedule", where=lambda schedule: schedule.dag.name == name)
         self._peer.wait_for(where=lambda update: name in update.dags)
         assert self._client.delete_dag(name).success

@@ -80,6 +80,16 @@ def test_calls_wait_from_an_unpin_until_their_function_is_pinned_again(traits: A
     assert sorted(group.handed_over) == ["before", "while it drains", "while it ends", "while it is gone"]
 
 
+def test_an_unpin_also_waits_for_the_latest_call_of_its_own_dag() -> None:
+    group = Originals()
+    group.status("d")
+    group.call("deleted", "with a direct response", response_address=ADDRESS)
+    group.handler.executors.send(((*A, "unpin", b"d"),), group.now)
+    assert group.unpins == []
+    group.wait(2 * DRAIN_S)
+    assert group.unpins == [b"d"]
+
+
 def test_calls_fail_if_no_executor_takes_the_function() -> None:
     group = Originals()
     group.port(BROKEN, GONE)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 from ray_sched.wire import ports
-from tests.wire.fakes import LegacyClient, Stage, Verdict, dag
+from tests.wire.fakes import AnnaClient, LegacyClient, Stage, Verdict, dag
 from tests.wire.fakes import messages as m
 
 
@@ -91,7 +93,10 @@ def test_a_deleted_dag_is_unpinned_and_can_be_created_again(stage: Stage) -> Non
         assert stage.client.delete_dag(name).error == m.NO_SUCH_DAG
         executor.wait_for("unpin", number)
         stage.create_dag([shared, alone], [(shared, alone)], name=name)
-        assert stage.client.call_dag(name).success
+        reply = stage.client.call_dag(name)
+        assert reply.success
+        with closing(AnnaClient(stage.client.connect(), stage.node(), stage.pusher)) as anna:
+            anna.put(reply.response_id, m.LWW, m.LWWValue(timestamp=1, value=b"the unpin waits for it"))
     assert {unpin.name for unpin in executor.received("unpin")} == {alone}
     assert stage.client.call_dag(other).success
 

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import os
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from ray_sched.client.calls.channel import Channel
-from ray_sched.client.calls.open_call import OpenCalls, SentArguments
+from ray_sched.client.calls.open_call import OpenCall, OpenCalls, SentArguments
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import at_exit, ends_normally
 from ray_sched.client.values.large_arguments import LargeArguments, fits_in_message
+from ray_sched.core.calls.call import header_of
 from ray_sched.errors import RaySchedError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 
@@ -78,7 +80,7 @@ class ClientShutdown:
         """Return when the scheduler has accepted all calls, and none of them needs a file of this program."""
         self._channel.batches.send()
         with_files = self._replace_files()
-        self._wait_until_accepted(waits_for_room)
+        self._wait_until_accepted((self._table.unfinished if waits_for_room else self._table.sent).values())
         for large in with_files:
             if (call := self._table.sent.get(large.id)) is not None:
                 reading_s = large.timeout_s + large.size / SLOWEST_BYTES_PER_S
@@ -100,15 +102,29 @@ class ClientShutdown:
                 with_files.append(large)
         return with_files
 
-    def _wait_until_accepted(self, waits_for_room: bool) -> None:
-        calls = (self._table.unfinished if waits_for_room else self._table.sent).values()
-        while unaccepted := [call for call in [*calls] if call.sent_at and not call.is_accepted]:
-            if self._connection.is_closed or self._connection.is_in_callback():
+    def flush_dag(self, name: str, timeout_s: float) -> None:
+        """Wait until the scheduler has accepted or refused the sent calls of a DAG, or for `timeout_s`."""
+        self._channel.batches.send()
+        calls = [call for call in [*self._table.unfinished.values()] if name in header_of(call.header).dags]
+        self._wait_until_accepted(calls, time.monotonic() + timeout_s)
+
+    def _wait_until_accepted(self, calls: Iterable[OpenCall], deadline: float = math.inf) -> None:
+        while unaccepted := [call for call in [*calls] if _awaits_acceptance(call)]:
+            if (
+                self._connection.is_closed
+                or self._connection.is_in_callback()
+                or time.monotonic() >= deadline
+            ):
                 break
             size = sum(len(call.sent_arguments) for call in unaccepted)
-            self._channel.confirm(unaccepted[0].timeout_s + size / SLOWEST_BYTES_PER_S)
+            wait_s = unaccepted[0].timeout_s + size / SLOWEST_BYTES_PER_S
+            self._channel.confirm(min(wait_s, max(0.0, deadline - time.monotonic())))
             if not all(call.is_accepted or call.future.has_ended() for call in unaccepted):
                 time.sleep(PAUSE_S)
+
+
+def _awaits_acceptance(call: OpenCall) -> bool:
+    return bool(call.sent_at) and not call.is_accepted and not call.future.has_ended()
 
 
 @functools.cache

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Final, NamedTuple, Protocol
 
 from ray_sched.core.calls.destination import ONCE, Destination
@@ -166,6 +166,17 @@ class Header:
         self.is_checked = False
         self.derived: dict[tuple[bytes, int, bool], Header] = {}
         """A cache of the headers of the call's steps: see `DagRun.header_of`."""
+
+    @cached_property
+    def dags(self) -> tuple[str, ...]:
+        """The DAGs that the calls need: their own, and those of their continuations."""
+        if not self.is_dag:
+            return (self.target.step_of,) if self.is_step else ()
+        names, continuation = [self.name], self.fields.continuation
+        while continuation.name:
+            names.append(continuation.name)
+            continuation = continuation.call.continuation
+        return tuple(names)
 
     def key_of(self, call_id: str) -> str:
         """Return the store key for a call's result."""

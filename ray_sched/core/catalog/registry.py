@@ -2,7 +2,8 @@
 
 The name of a DAG is reserved while the DAG is being created. So if two clients create a DAG of the same name,
 one of them succeeds, and a failed creation leaves nothing behind. It is also reserved while the DAG is being
-deleted, so that the deletion cannot destroy a new DAG of that name.
+deleted, so that the deletion cannot destroy a new DAG of that name. A removed DAG *drains* until the end of
+its deletion: it no longer exists, but its calls still need its functions and pins.
 
 Own DAGs were created here, and have a number of replicas. Learned DAGs were created by another scheduler,
 which pins their functions. An own DAG with a generated name has 0 replicas after its programs have ended.
@@ -60,6 +61,12 @@ def arguments_of(dag: str) -> str:
     return f"{dag}/arguments{GENERATED_MARK}"
 
 
+def dag_of_arguments(function: str) -> str:
+    """Return the DAG for which `arguments_of` gives this name; "" if there is none."""
+    dag = function.rpartition("/")[0]
+    return dag if function == arguments_of(dag) else ""
+
+
 def check_new_name(what: str, name: str) -> None:
     """Raise BadMessageError for control characters and line ends, which break tables, logs and URLs."""
     if bad := [character for character in name if unicodedata.category(character) in ("Cc", "Zl", "Zp")]:
@@ -76,6 +83,7 @@ class Registry:
         self._replicas: dict[str, int] = {}
         self._creating: set[str] = set()
         self._deleting: set[str] = set()
+        self._draining: dict[str, cb.Dag] = {}
 
     def counts(self) -> tuple[int, int]:
         """Return the numbers of functions and DAGs."""
@@ -102,12 +110,12 @@ class Registry:
     def dags_with(self, function: str) -> list[str]:
         """Return the DAGs that have a function."""
         return sorted(
-            name for name, dag in self._dags.items() if any(each.name == function for each in dag.functions)
+            name for name, dag in self._in_use() if any(each.name == function for each in dag.functions)
         )
 
     def lasting_callees(self) -> set[str]:
         """Return the private functions that the DAGs with public names call."""
-        return {callee for name, dag in self._dags.items() if not is_private(name) for callee in dag.callees}
+        return {callee for name, dag in self._in_use() if not is_private(name) for callee in dag.callees}
 
     def functions(self, prefix: str = "") -> list[str]:
         return sorted(name for name in self._functions if name.startswith(prefix))
@@ -155,17 +163,30 @@ class Registry:
         self._deleting.add(name)
 
     def remove(self, name: str) -> None:
-        """Remove a DAG. If it is being deleted, its name stays reserved. Raises NoSuchDagError."""
-        self.dag(name)
+        """Remove a DAG, which drains until `end_delete`. Its name is reserved. Raises NoSuchDagError."""
+        self._draining[name] = self.dag(name)
+        self._deleting.add(name)
         del self._dags[name]
-        self._replicas.pop(name, None)
 
     def end_delete(self, name: str) -> None:
         """Free the name, whether the DAG was deleted or not."""
         self._deleting.discard(name)
+        if self._draining.pop(name, None) is not None:
+            self._replicas.pop(name, None)
+
+    def _in_use(self) -> list[tuple[str, cb.Dag]]:
+        return [*self._dags.items(), *self._draining.items()]
 
     def is_own(self, name: str) -> bool:
         return name in self._replicas
+
+    def replicas(self, name: str) -> int:
+        """Return how often this scheduler pins each function of a DAG."""
+        return self._replicas.get(name, 0)
+
+    def pinned_dags(self) -> list[tuple[cb.Dag, int]]:
+        """Return the DAGs that need pins, with their replicas. Draining DAGs are among them."""
+        return [(dag, self.replicas(name)) for name, dag in self._in_use() if self.replicas(name)]
 
     def own_dags(self) -> dict[str, tuple[cb.Dag, int]]:
         """Return the own DAGs with their replicas, except those that are being deleted."""
@@ -188,7 +209,7 @@ class Registry:
     def only_in(self, dag: cb.Dag) -> set[str]:
         """Return the functions of a DAG that no DAG with another name needs pinned."""
         functions = {function.name for function in dag.functions}
-        for name, other in self._dags.items():
+        for name, other in self._in_use():
             if name != dag.name and self._replicas.get(name) != 0:
                 functions.difference_update(function.name for function in other.functions)
         return functions

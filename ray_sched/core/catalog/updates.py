@@ -42,6 +42,8 @@ class Update:
     """All deployed functions, and the serialized `CallOptions` that their release gives their calls."""
     versions: Mapping[str, FunctionVersions] | None = None
     """The nameless releases of functions with `setup`; None if the group runs these on any executor."""
+    draining: frozenset[str] = frozenset()
+    """All deleted DAGs that may still have calls. They leave `dags` only afterwards."""
 
 
 class Publisher:
@@ -59,6 +61,8 @@ class Publisher:
         """The value for `Update.options`. The dict is replaced, and never changed in place."""
         self.versions: Mapping[str, FunctionVersions] | None = None
         """The value for `Update.versions`. The dict is replaced, and never changed in place."""
+        self.draining: frozenset[str] = frozenset()
+        """The value for `Update.draining`."""
         self.traits: dict[str, Traits] = {}
         """Read-only: see `set_traits`."""
         self._changed_traits: dict[str, Traits] = {}
@@ -95,6 +99,7 @@ class Publisher:
             traits,
             self.options,
             self.versions,
+            self.draining,
         )
 
     def snapshot(self) -> Update:
@@ -113,6 +118,7 @@ class Publisher:
             traits,
             self.options,
             self.versions,
+            self.draining,
         )
 
 

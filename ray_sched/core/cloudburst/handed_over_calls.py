@@ -77,10 +77,10 @@ class HandedOverCalls:
     def on_executor_ended(self, address: Address, now: float) -> None:
         self._fail(lambda call: address in _executors_of(call), EXECUTOR_ENDED, now)
 
-    def has_sent(self, address: Address, since: float) -> bool:
-        """Return whether an executor was handed a call after that time."""
+    def has_sent_dag(self, address: Address, since: float) -> bool:
+        """Return whether an executor was handed a DAG call after that time."""
         latest = takewhile(lambda call: self._calls[call] > since, reversed(self._calls))
-        return any(address in _executors_of(call) for call in latest)
+        return any(call.header.is_dag and address in _executors_of(call) for call in latest)
 
     def on_between_calls(self, address: Address, now: float, sent_until: float) -> None:
         """Fail the one-shot calls that were handed over to an executor up to a time.

@@ -48,7 +48,7 @@ from ray_sched.core.placement.reserve import Reserves
 from ray_sched.core.placement.scaling import ToAdd
 from ray_sched.core.policies import CallPolicy, Request, Rng
 from ray_sched.core.values.inputs import Inputs
-from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
+from ray_sched.errors import BadMessageError, NoResourcesError, NoSuchDagError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import kinds
 from ray_sched.wire.codec import advised
@@ -93,6 +93,8 @@ class Dispatcher:
         self.waiting = WaitingCalls()
         self.splitter = BlockSplitter(table, self.waiting, sessions)
         self.plans: dict[str, Plan] = {}
+        self.draining: frozenset[str] = frozenset()
+        """The deleted DAGs, whose `plans` stay for the calls that were accepted before."""
         self.codes: dict[str, int] = {}
         """When each function was registered, in Unix microseconds. Calls from then on run that code."""
         self.traits: dict[str, Traits] = {}
@@ -136,8 +138,10 @@ class Dispatcher:
         """Raise BadMessageError if a new call would go to original executors, and lose a guarantee there.
 
         Raise UnknownInputError if the call can go there only after its client has replaced its futures with
-        values.
+        values. Raise NoSuchDagError if its DAG was deleted.
         """
+        if self.draining:
+            self.check_not_deleted(header)
         if not self._executors.originals:
             return
         if not header.is_dag:
@@ -148,6 +152,12 @@ class Dispatcher:
         if header.fields.can_send_values and self._lacks_ours(header, now):
             raise advised("original executors read no inputs", NEEDS_VALUES)
 
+    def check_not_deleted(self, header: Header) -> None:
+        """Raise NoSuchDagError if a new call needs a DAG that drains."""
+        for name in header.dags:
+            if name in self.draining:
+                raise NoSuchDagError(f"no DAG {name!r} exists: it was deleted")
+
     def is_for_originals(self, call: Call, now: float) -> bool:
         """Return whether original executors have an open call, or will get it."""
         if isinstance(call.state, HandedOver):
@@ -157,11 +167,7 @@ class Dispatcher:
     def _lacks_ours(self, header: Header, now: float) -> bool:
         if not header.is_dag:
             return not self._originals.has_ours(self.routes[header.target].kind, now)
-        names, continuation = [header.name], header.fields.continuation
-        while continuation.name:
-            names.append(continuation.name)
-            continuation = continuation.call.continuation
-        plans = [self.plans[name] for name in names if name in self.plans]
+        plans = [self.plans[name] for name in header.dags if name in self.plans]
         return not all(self._originals.runs_on_ours(plan, now) for plan in plans)
 
     def has_room(self, header: Header, now: float) -> bool:

@@ -47,7 +47,7 @@ from ray_sched.core.values.blobs import Blobs
 from ray_sched.core.values.holds import Holds
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.core.values.results import Results
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import BadMessageError, NoSuchDagError
 from ray_sched.wire import blocks
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -303,8 +303,13 @@ class CallOwner:
     # --- from the ledger of jobs ---
 
     def admit(self, call: Call, now: float) -> None:
-        """Let a call wait for its inputs, lock, limit and executor. See `Admission.admit`."""
-        self._admission.admit(call, now)
+        """Let a new job wait for its inputs, lock, limit and executor. See `Admission.admit`."""
+        try:
+            self.dispatcher.check_not_deleted(call.header)
+        except NoSuchDagError as error:
+            self.attempts.on_unsendable(call, error, now)
+        else:
+            self._admission.admit(call, now)
         self._pass_on(now)
 
     def interrupt(self, call: Call, kind: int, error: str, answer: bytes, now: float) -> None:

@@ -1,0 +1,64 @@
+"""Finds the open calls of deleted DAGs, in slices. `scheduler/draining_dags.py` asks for them."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from typing import Final
+
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.states import GIVE_UP, Ended, Forgotten, HandedOver, Paused
+from ray_sched.core.cloudburst.handed_over_calls import LATEST_CALLS
+from ray_sched.core.jobs.ledger import Ledger
+from ray_sched.core.slices import SLICE, LongWork, Work
+from ray_sched.serialization.values import failure
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.calls_pb2 import Outcome
+
+LONGEST_PAUSE_S: Final = 60.0
+"""A call that would wait longer for its time fails, because it would block its DAG's name and pins."""
+
+
+class DrainSearch:
+    """One search for the calls of these DAGs. A DAG that still accepts calls here has not drained."""
+
+    def __init__(self, ledger: Ledger, work: LongWork, dags: Iterable[str]) -> None:
+        self._ledger = ledger
+        self._owner = ledger.owner
+        self._work = work
+        self._dags = self._owner.dispatcher.draining.intersection(dags)
+        self._drained = {*self._dags}
+        self._keys: dict[str, deque[str]] = defaultdict(lambda: deque(maxlen=LATEST_CALLS))
+
+    def run(self) -> Work[dict[str, set[str]]]:
+        """Return the DAGs without open calls. Raises KvsError.
+
+        Original executors do not report the end of a call. So each DAG comes with the store keys at which
+        they write its latest results.
+        """
+        for call in [*self._owner.table.calls.values()]:
+            self._look_at(call)
+            yield 1
+        last = 0
+        while self._drained and (rows := self._ledger.rows.waiting(last, SLICE)):  # shelved jobs
+            for _, id, name in rows:
+                if name in self._dags and (job := self._ledger.recall_id(id, self._work.now)):
+                    self._look_at(job)
+            last = rows[-1][0]
+            yield len(rows)
+        return {dag: {*self._keys[dag]} for dag in self._drained}
+
+    def _look_at(self, call: Call) -> None:
+        header, now = call.header, self._work.now
+        for dag in filter(self._dags.__contains__, header.dags):
+            match call.state:
+                case Ended() | Forgotten():
+                    pass
+                case HandedOver():
+                    if not header.to.address and GIVE_UP not in call.marks:
+                        self._keys[dag].append(header.key_of(call.id))
+                case Paused(until) if until > now + LONGEST_PAUSE_S:
+                    reason = f"DAG {dag!r} was deleted before this call was due"
+                    self._owner.interrupt(call, Outcome.NOT_RUN, reason, failure(reason, cb.NO_SUCH_DAG), now)
+                case _:
+                    self._drained.discard(dag)
