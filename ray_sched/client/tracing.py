@@ -43,7 +43,14 @@ class _Placeholder:
     __bool__ = __iter__ = __len__ = __getitem__ = __call__ = __int__ = __float__ = _unknown
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _unknown
     __lt__ = __le__ = __gt__ = __ge__ = __eq__ = __ne__ = __hash__ = _unknown  # type: ignore[assignment]
-    __str__ = __repr__ = __format__ = __reduce__ = _unknown  # type: ignore[assignment]
+    __str__ = __repr__ = __format__ = _unknown  # type: ignore[assignment]
+
+    def __reduce__(self) -> NoReturn:
+        raise InvalidDagError(
+            f"{self.name} is not known yet, and is inside another object, such as a named tuple, an "
+            "OrderedDict or a closure: pass it as an argument, or in a plain list, tuple or dict, and make "
+            "that object in a remote function"
+        )
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # Python asks for these

@@ -23,7 +23,7 @@ from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
 from ray_sched.code.source_lines import lines_of
 from ray_sched.core.catalog.registry import LASTING_PROGRAM, PROGRAM, RUN
-from ray_sched.errors import BadMessageError, OtherPythonError
+from ray_sched.errors import BadMessageError, InvalidDagError, OtherPythonError
 from ray_sched.serialization.values import PROTOCOL
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import check_name
@@ -63,7 +63,7 @@ def build_function(
         names = {} if expires else names_in(annotated or body)
         signature = "" if expires else signature_of(body, names)
         value.annotation_names.update(_pickles_of(names))
-    except OtherPythonError:
+    except (OtherPythonError, InvalidDagError):  # the second comes from a placeholder of a DAG
         raise
     except Exception as error:
         raise BadMessageError(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import pickle
 import sys
+from collections import OrderedDict, deque, namedtuple
 from collections.abc import Callable, Iterable
 from types import SimpleNamespace
 from typing import Any
@@ -13,9 +14,11 @@ import pytest
 
 from ray_sched import pickling
 from ray_sched.client import tracing
+from ray_sched.client.client import Client
 from ray_sched.errors import InvalidDagError
 
 UNSET = object()
+Pair = namedtuple("Pair", "left right")
 
 
 def same(value: Any) -> Any:
@@ -89,6 +92,24 @@ def test_other_tests_are_refused(test: Callable[[Any], Any]) -> None:
     with pytest.raises(InvalidDagError, match="is not known yet"):
         run(lambda y: same(test(y)), 5)
     assert sys.gettrace() is before
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda y: OrderedDict(y=y),
+        lambda y: Pair(1, y),
+        lambda y: [deque([y])],
+        lambda y: SimpleNamespace(y=y),
+        lambda y: lambda: y,
+    ],
+)
+def test_a_placeholder_inside_another_object_is_refused(client: Client, wrap: Callable[[Any], Any]) -> None:
+    show = client.function(repr)
+    with pytest.raises(InvalidDagError, match=r"^the argument y .* plain list, tuple or dict"):
+        client.dag(lambda y: show(wrap(y)))(1)
+    with pytest.raises(InvalidDagError, match=r"^the result of 'repr' .* plain list, tuple or dict"):
+        client.dag(lambda y: wrap(show(y)))(1)
 
 
 def test_a_dag_in_an_installed_package_is_checked_too() -> None:
