@@ -1,7 +1,7 @@
 """The Scheduler actor, which owns the functions, DAGs and apps of a group.
 
-The Ingress forwards the requests of clients to it (`request_function` etc.). `scheduler/catalog.py` does the
-work. It waits in the caller's thread. Python programs can also call the actor through its handle: see
+The Ingress forwards the requests of clients to it (`request_function` etc.). The parts in `scheduler/` do the
+work. They wait in the caller's thread. Python programs can also call the actor through its handle: see
 `scheduler/handle_methods.py`.
 
 Those methods make it an async actor. They have an event loop of their own, so other requests do not queue
@@ -69,13 +69,17 @@ class SchedulerActor:
         from ray_sched.kvs.client import KvsClient
         from ray_sched.scheduler.apps import Apps  # see `group.PARTS`
         from ray_sched.scheduler.catalog import Catalog
+        from ray_sched.scheduler.dag_catalog import DagCatalog
+        from ray_sched.scheduler.function_catalog import FunctionCatalog
         from ray_sched.scheduler.handle_methods import HandleMethods
 
         prepare_process(config, "scheduler")
         self._config = config
         self._kvs = KvsClient.of_group(config)
         self._catalog = Catalog(config, self._kvs)
-        self._apps = Apps(config, self._kvs, self._catalog)
+        self._functions = FunctionCatalog(config, self._kvs, self._catalog)
+        self._dags = DagCatalog(config, self._catalog, self._functions)
+        self._apps = Apps(config, self._kvs, self._catalog, self._functions)
         self._ingress = ActorClient(config.group_name, names.INGRESS)
         self._handle = HandleMethods(config, self._kvs)
         self._requests = Threads("scheduler", _THREADS)
@@ -89,9 +93,9 @@ class SchedulerActor:
     def _run(self) -> None:
         while not self._catalog.is_loaded.is_set():
             try:
-                self._catalog.setups.load()
+                self._functions.setups.load()
                 self._apps.load()
-                self._catalog.load()
+                self._dags.load()
             except RaySchedError as error:
                 log.warning("waiting for the key-value store: %s", error)
                 if self._stopping.wait(LOAD_RETRY_S):
@@ -103,11 +107,11 @@ class SchedulerActor:
             self._catalog.publish_if_behind()
             if self._stopping.wait(self._config.constants.heartbeat_s):
                 return
-            self._drainer.run(self._catalog.draining.advance)
+            self._drainer.run(self._dags.draining.advance)
             if time.monotonic() >= next_sync:
                 next_sync = time.monotonic() + self._config.constants.sync_period_s
-                self._catalog.reconcile()
-                self._worker.run(self._catalog.clean_up)
+                self._dags.reconcile()
+                self._worker.run(self._dags.clean_up)
 
     def stop(self) -> None:
         self._stopping.set()
@@ -156,20 +160,21 @@ class SchedulerActor:
         if port == ports.FUNCTION_CREATE:
             function = parse(cb.Function, body)
             check_texts(function, self._config.constants.max_name_bytes)
-            self._catalog.create_function(function)
+            self._dags.wait_until_replaceable(function.name)
+            self._functions.create_function(function)
             return OK._replace(registered="" if function.expires else function.name)
         elif port == ports.LIST:
             prefix = parse_text("prefix", body)
-            listed = self._catalog.list_functions(prefix)
+            listed = self._functions.list_functions(prefix)
             return Reply(shared_pb2.StringSet(keys=listed).SerializeToString())
         elif port == ports.DAG_CREATE:
             dag = parse(cb.Dag, body)
             replicas, replace = dag.num_replicas, dag.replace
             dag.ClearField("num_replicas")
             dag.ClearField("replace")
-            self._catalog.create_dag(dag, replicas, replace)
+            self._dags.create_dag(dag, replicas, replace)
         elif port == ports.DAG_DELETE:
-            self._catalog.delete_dag(parse_text("DAG name", body))
+            self._dags.delete_dag(parse_text("DAG name", body))
         elif port == ports.FUNCTION_CALL:
             return Reply(self._apps.carry_out(parse(AppRequest, body)).SerializeToString())
         else:
@@ -199,18 +204,18 @@ class SchedulerActor:
 
     def keep_dags(self, names: Sequence[str]) -> None:
         """From the Ingress: jobs or schedules need these functions and DAGs."""
-        self._catalog.keep_dags(names)
+        self._dags.keep_dags(names)
 
     async def make_releases(self, called: Mapping[str, str]) -> None:
         """From the Ingress: calls of these functions with `setup` wait, each for a kind of executor."""
         if self._catalog.is_loaded.is_set():  # the Ingress asks again
-            await self._requests.run("apps", self._catalog.setups.add_private, called)
+            await self._requests.run("apps", self._functions.setups.add_private, called)
 
     def dag_functions(self) -> dict[str, Sequence[str]]:
         return {name: [each.name for each in dag.functions] for name, dag in self._catalog.dags().items()}
 
     async def learn_dags(self, candidates: Sequence[str]) -> None:
-        await self._requests.run("peers", self._catalog.learn_dags, candidates)
+        await self._requests.run("peers", self._dags.learn_dags, candidates)
 
     # --- status ---
 
@@ -240,4 +245,4 @@ class SchedulerActor:
         return self._catalog.why(name)
 
     def samples(self) -> Sequence[Sample]:
-        return [*self._catalog.samples()]
+        return [*self._catalog.samples(), *self._dags.samples()]

@@ -30,6 +30,7 @@ from ray_sched.errors import BadMessageError, LatticeMismatchError, NoResourcesE
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.scheduler.catalog import Catalog
+from ray_sched.scheduler.function_catalog import FunctionCatalog
 from ray_sched.scheduler.release_store import ReleaseStore
 from ray_sched.wire import kinds
 from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, DeployedFunction
@@ -43,10 +44,11 @@ STARTING_PERIOD_S: Final = 0.03
 class Apps:
     """The releases of all apps. Thread-safe. Methods wait for the key-value store, except for `shown`."""
 
-    def __init__(self, config: Config, kvs: KvsClient, catalog: Catalog) -> None:
+    def __init__(self, config: Config, kvs: KvsClient, catalog: Catalog, functions: FunctionCatalog) -> None:
         self._config = config
         self._kvs = kvs
         self._catalog = catalog
+        self._functions = functions
         self._key = releases.table_key(config.kvs.host, config.group_name)
         self._store = ReleaseStore(kvs, self._key)
         self._policy = ActorClient(config.group_name, names.POLICY)
@@ -62,7 +64,7 @@ class Apps:
         self._left_to_lender: dict[str, int] = {}
         """For each starting release without room: how many executors the serving one keeps meanwhile."""
         self._changed = threading.Event()
-        self._setups = catalog.setups
+        self._setups = functions.setups
         self._setups.on_change = self._changed.set
         self._warnings = RateLimitedWarnings(log)
 
@@ -140,7 +142,7 @@ class Apps:
         with self._lock:
             table = ReleaseTable(self._table.serialized())
             if not table.has_app(name):
-                self._catalog.remove_function(name)
+                self._functions.remove_function(name)
                 return
             table.remove(name)
             self._save(table)
@@ -255,7 +257,7 @@ class Apps:
     def _switch(self, table: ReleaseTable, release: AppRelease, functions: list[DeployedFunction]) -> None:
         try:
             for function in functions:
-                self._catalog.check_deployable(function.name)
+                self._functions.check_deployable(function.name)
         except BadMessageError as error:
             table.fail(release, str(error))
         else:
@@ -280,7 +282,7 @@ class Apps:
         if table is not self._published:
             serving = {each.name: (kind_of(release), each) for release, each in table.functions(SERVING)}
             dropped = {each.name for _, each in table.functions(DRAINING)} - serving.keys()
-            self._catalog.serve(serving, dropped)
+            self._functions.serve(serving, dropped)
             self._published = table
 
 

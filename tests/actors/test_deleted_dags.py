@@ -28,7 +28,7 @@ def neighbours(tmp_path: Path) -> Iterator[Neighbours]:
 
 
 def draining(neighbours: Neighbours) -> Any:
-    return neighbours.actors[names.SCHEDULER]._catalog.draining
+    return neighbours.actors[names.SCHEDULER]._dags.draining
 
 
 def test_calls_keep_their_state_also_if_the_scheduler_restarts(
@@ -58,7 +58,7 @@ def test_calls_keep_their_state_also_if_the_scheduler_restarts(
     scheduler = in_process._start(PARTS[names.SCHEDULER], neighbours.config, names.SCHEDULER)
     actors[names.SCHEDULER] = scheduler
     assert scheduler.ready()["dags"] == 0
-    scheduler._catalog.reconcile()
+    scheduler._dags.reconcile()
     actors[names.INGRESS].learn(scheduler.whole_update())
     assert isinstance(client.call_dag("count").exception(WAIT_S), ray_sched.NoSuchDagError)
 

@@ -1,0 +1,229 @@
+"""Register, deploy, remove and look up functions."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import threading
+import time
+from collections.abc import Iterable, Mapping, Sequence
+
+from ray_sched.client.options import by_name
+from ray_sched.code.signatures import traits_in
+from ray_sched.config import Config
+from ray_sched.core.calls.programs import ID_LENGTH
+from ray_sched.core.catalog.function_settings import (
+    NO_SETTINGS,
+    NO_TRAITS,
+    OUR_FUNCTION,
+    FunctionSettings,
+    checked,
+)
+from ray_sched.core.catalog.nameless_releases import FunctionVersions
+from ray_sched.core.catalog.registry import (
+    GENERATED_MARK,
+    LASTING_PROGRAM,
+    check_new_name,
+    is_private,
+)
+from ray_sched.errors import (
+    BadMessageError,
+    FunctionNotFoundError,
+    RaySchedError,
+)
+from ray_sched.kvs.client import KvsClient
+from ray_sched.scheduler.catalog import Catalog
+from ray_sched.scheduler.setups import Setups
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import kinds
+from ray_sched.wire.answer_forms import stored_key
+from ray_sched.wire.apps_pb2 import DeployedFunction
+from ray_sched.wire.codec import check_names
+
+log = logging.getLogger(__name__)
+
+
+class FunctionCatalog:
+    """Changes the functions of a `Catalog`. Thread-safe. Methods may wait for the store."""
+
+    def __init__(self, config: Config, kvs: KvsClient, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._lock, self._registry, self._updates = catalog.lock, catalog.registry, catalog.updates
+        self._store = catalog.store
+        self._max_name_bytes = config.constants.max_name_bytes
+        self._kinds = tuple(config.kinds)
+        self.setups = Setups(config, kvs, self._set_versions)
+        self._settings_lock = threading.Lock()
+        self.deployed: Mapping[str, tuple[str, DeployedFunction]] = {}
+        """The kind of executor and the description of each deployed function, from the latest `serve`."""
+        self._stored_deployed: dict[str, DeployedFunction] = {}
+        self._switch_lock = threading.Lock()
+
+    def load(self) -> None:
+        """Read the functions from before a restart. Raises KvsError, TimedOutError."""
+        self._add_indexed_functions()
+        self.read_settings()
+
+    # --- register and remove ---
+
+    def create_function(self, function: cb.Function) -> None:
+        """Store a function. The Ingress learns from the reply that its calls run new code from now on."""
+        check_new_name("a function", function.name)
+        self._catalog.wait_until_loaded()  # a deployed function may have this name
+        if function.expires:  # its name depends on its content, so no executor has older code
+            self._store.store_expiring(function.name, function.body)
+            return
+        if function.name.startswith(LASTING_PROGRAM):
+            self._store.store_program(function.name, function.body)
+            return
+        self._check_not_deployed(function.name)
+        if function.kind and function.kind not in self._kinds:
+            raise BadMessageError(kinds.unknown(function.kind, self._kinds))
+        settings = checked(function.name, function.batch_size, function.batch_wait_s, function.replicas)
+        with self._lock:
+            self._registry.check_room_for_function(function.name)
+        if key := stored_key(function.body):  # the client has uploaded it, because it is large
+            function.body = self._store.take_upload(key)
+        traits, earlier = (
+            traits_in(function.signature.encode()),
+            self._updates.traits.get(function.name, NO_TRAITS),
+        )
+        self._store.store_function(function, had_signature=earlier.is_ours)
+        with self._lock:
+            self._registry.add_function(function.name)
+            self._updates.set_function(function.name, time.time_ns() // 1000)
+            if not is_private(function.name):
+                self._updates.set_traits(function.name, traits)
+        before = self._updates.settings.get(function.name, NO_SETTINGS)
+        if settings.replicas:  # the same code is not loaded again
+            settings = settings._replace(digest=hashlib.sha256(function.body).hexdigest()[:16])
+        if has_other_kind := function.kind != self._updates.kinds.get(function.name, ""):
+            self._store.set_kind(function.name, function.kind)
+        if settings != before:
+            self._store.set_settings(function.name, settings)
+        if has_other_settings := has_other_kind or settings != before or settings.replicas:
+            self.read_settings()
+        if settings.replicas:
+            self.setups.add_owner(function.name, function.owner[:ID_LENGTH])
+        if has_other_settings or traits != earlier:
+            self._catalog.publish()
+        self._catalog.note(function.name, "function {} is registered")
+
+    def remove_function(self, name: str) -> None:
+        """Remove a registered function. Raises FunctionNotFoundError, BadMessageError."""
+        self._check_not_deployed(name)
+        if is_private(name) or not self._store.has_function(name):
+            raise FunctionNotFoundError(
+                f"there is no app or function {name[:100]!r}: `ray-sched apps` and `status` list them"
+            )
+        with self._lock:
+            dags = self._registry.dags_with(name)
+        if dags:
+            raise BadMessageError(f"DAG {dags[0]!r} needs function {name!r}: delete the DAG first")
+        self._erase_function(name)
+        self._publish_all()
+
+    def _erase_function(self, name: str) -> None:
+        self._stored_deployed.pop(name, None)
+        self._store.erase_function(name)
+        with self._lock:
+            self._registry.remove_function(name)
+            self._updates.set_function(name, time.time_ns() // 1000)  # executors drop the loaded code
+        self._catalog.note(name, "function {} is removed")
+
+    # --- settings ---
+
+    def read_settings(self) -> None:
+        """Read the kinds and settings of all functions from the store."""
+        with self._settings_lock:  # so that an older answer does not replace a newer one
+            found, updates = (self._store.kinds(), self._store.settings()), self._updates
+            for name, (kind, function) in self.deployed.items():
+                found[0][name] = kind
+                # Each executor of a release has run the function's `setup`, so it needs no other release.
+                found[1][name] = FunctionSettings(function.batch_size, function.batch_wait_s)
+            self.setups.follow(found[1], found[0])
+            if found != (updates.kinds, updates.settings):
+                (updates.kinds, updates.settings), self._catalog.is_behind = found, True
+
+    def _set_versions(self, versions: Mapping[str, FunctionVersions]) -> None:
+        self._updates.versions, self._catalog.is_behind = versions, True
+
+    def _publish_all(self) -> None:
+        """Send the Ingress a snapshot, with the present kinds and settings. Wait until it is applied."""
+        self.read_settings()
+        self._catalog.publish_snapshot()
+
+    # --- deployed functions ---
+
+    def serve(self, deployed: Mapping[str, tuple[str, DeployedFunction]], dropped: Iterable[str]) -> None:
+        """Send the calls of all deployed functions to these kinds of executors, with one update.
+
+        `dropped` are functions that only earlier releases have. May be called again after an error.
+        """
+        with self._switch_lock:
+            for name in filter(self._store.is_deployed, dropped):
+                self._erase_function(name)
+            with self._lock:
+                for name in deployed.keys() - self.deployed.keys():
+                    self._registry.add_function(name)
+                    self._updates.set_function(name, time.time_ns() // 1000)
+                    self._updates.set_traits(name, OUR_FUNCTION)
+                self._updates.options = {name: by_name(each.options) for name, (_, each) in deployed.items()}
+            self.deployed = deployed
+            self._publish_all()
+            for name, (_, function) in deployed.items():
+                if self._stored_deployed.get(name) != function:
+                    self._store.store_deployed(function)
+                    self._stored_deployed[name] = function
+
+    def check_deployable(self, name: str) -> None:
+        """Raise BadMessageError if a deployed function cannot have this name."""
+        check_names(self._max_name_bytes, name)
+        check_new_name("a function", name)
+        self._store.check_function_name(name)
+        if is_private(name):
+            raise BadMessageError(f"a deployed function cannot have {GENERATED_MARK!r} in its name: {name!r}")
+
+    def _check_not_deployed(self, name: str) -> None:
+        if (deployed := self.deployed.get(name)) is not None:
+            with self._switch_lock:  # after this, the client finds the function's mark in the store
+                raise BadMessageError(
+                    f"function {name!r} is deployed, in release {deployed[0]}: change it with `ray-sched "
+                    "deploy`, or remove its app"
+                )
+
+    # --- look up ---
+
+    def list_functions(self, prefix: str = "") -> list[str]:
+        """Return the names of the registered functions, including those of other schedulers."""
+        try:
+            self._add_indexed_functions()
+        except RaySchedError as error:
+            log.warning("the list of functions may be out of date: %s", error)
+        return self._catalog.functions(prefix)
+
+    def look_up_functions(self, dag: cb.Dag) -> None:
+        """Add those of a DAG's functions that only the store has."""
+        with self._lock:
+            unknown = {f.name for f in dag.functions if f.name and not self._registry.has_function(f.name)}
+        self._add_functions(self._store.stored_functions(unknown))
+
+    def _add_indexed_functions(self) -> None:
+        """Add the new functions of the store's index. Skip removed ones, whose names stay in the index."""
+        new = [name for name in self._store.functions() if not self._registry.has_function(name)]
+        self._add_functions(self._store.without_removed(new))
+
+    def _add_functions(self, functions: Sequence[str]) -> None:
+        """Add functions that the store has to the registry."""
+        self.read_traits(functions)
+        with self._lock:
+            for name in functions:
+                self._registry.add_function(name)
+
+    def read_traits(self, functions: Iterable[str]) -> None:
+        """Read the traits of these functions from the store, unless they are known."""
+        known = self._updates.traits
+        found = self._store.traits([name for name in functions if name not in known and not is_private(name)])
+        with self._lock:
+            for name in found.keys() - known.keys():  # a registration may have come meanwhile
+                self._updates.set_traits(name, found[name])
