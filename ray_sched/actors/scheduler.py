@@ -195,6 +195,11 @@ class SchedulerActor:
     list = _direct("list")
     get = _direct("get")
     put = _direct("put")
+    enqueue = _direct("enqueue")
+    future = _direct("future")
+    cancel = _direct("cancel")
+    jobs = _direct("jobs")
+    limit = _direct("limit")
 
     # --- for the other actors ---
 

@@ -401,6 +401,14 @@ def test_a_call_with_rays_own_handle_follows_its_registration_or_names_our_handl
     assert len(overtaken) <= 4, "Ray rarely changes the order"
 
 
+def test_rays_own_handle_makes_finds_and_cancels_jobs(own: Any, scheduler: Any) -> None:
+    get([own.register.remote(lambda _, x: -x, "own_job"), own.limit.remote("own_limit", concurrency=1)])
+    assert get(own.future.remote(own.enqueue.remote("own_job", 1))) == -1
+    later = get(scheduler.enqueue.options(delay_s=3600, limit="own_limit").remote("own_job", 2))
+    assert get(own.cancel.remote(later))
+    assert later in [job.id for job in get(own.jobs.remote(function="own_job"))]
+
+
 def test_rays_own_handle_has_the_methods_of_version_0_2(own: Any) -> None:
     get([own.put.remote("own_key", 1), own.register.remote(lambda library: library.get("own_key"), "own")])
     get(own.register_dag.remote("own_dag", ["own"]))
