@@ -32,6 +32,8 @@ from tests.wire.fakes import (
 
 HOST, STORE, NODE, OTHER = "127.0.37.1", "127.0.37.2", "127.0.37.3", "127.0.37.4"
 FUNCTION = "f"
+WRITTEN = "result"
+"""A store key with a value. The fake executor writes no result, and a deleted DAG would wait for one."""
 
 Actors = dict[str, Any]
 
@@ -46,6 +48,7 @@ def pusher() -> Iterator[Pusher]:
 @pytest.fixture(scope="module")
 def anna(pusher: Pusher) -> Iterator[FakeAnna]:
     anna = FakeAnna(STORE, pusher)
+    anna.stored[WRITTEN] = messages.LWW, encode(messages.LWWValue, {"timestamp": 1, "value": b"done"})
     yield anna
     anna.close()
 
@@ -90,7 +93,7 @@ def test_calls_and_lists_work_while_the_store_does_not_answer(
 ) -> None:
     assert client.create_dag("dag", [FUNCTION]).success
     anna.silent = True
-    replies = [client.call_dag("dag"), client.call(FUNCTION)]
+    replies = [client.call_dag("dag", output_key=WRITTEN), client.call(FUNCTION)]
     listed = client.list()
     anna.silent = False
     assert all(reply.success for reply in replies) and FUNCTION in listed
@@ -113,7 +116,7 @@ def test_a_dag_that_cannot_be_written_to_the_index_leaves_nothing(
 
     assert client.create_dag("dag", [FUNCTION]).success
     assert FUNCTION.encode() in stored()
-    assert client.call_dag("dag").success
+    assert client.call_dag("dag", output_key=WRITTEN).success
     assert client.delete_dag("dag").success
 
 
@@ -125,7 +128,7 @@ def test_a_dag_whose_deletion_fails_still_exists(
     reply = client.delete_dag("dag")
     anna.silent = False
     assert (reply.success, reply.error) == (False, messages.NO_RESOURCES)
-    assert client.call_dag("dag").success
+    assert client.call_dag("dag", output_key=WRITTEN).success
     assert executor.received("unpin") == []
     assert client.delete_dag("dag").success
     assert client.call_dag("dag").error == messages.NO_SUCH_DAG
