@@ -10,11 +10,13 @@ from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.states import GIVE_UP, Ended, Forgotten, HandedOver, Paused
 from ray_sched.core.cloudburst.handed_over_calls import LATEST_CALLS
 from ray_sched.core.jobs.ledger import Ledger
-from ray_sched.core.slices import SLICE, LongWork, Work
+from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.calls_pb2 import Outcome
 
+SKIPPING_COST: Final = 25
+"""Skipping a slice of other calls counts as dealing with this many calls."""
 LONGEST_PAUSE_S: Final = 60.0
 """A call that would wait longer for its time fails, because it would block its DAG's name and pins."""
 
@@ -36,16 +38,19 @@ class DrainSearch:
         Original executors do not report the end of a call. So each DAG comes with the store keys at which
         they write its latest results.
         """
-        for call in [*self._owner.table.calls.values()]:
-            self._look_at(call)
-            yield 1
+        for calls in in_slices([*self._owner.table.calls.values()]):
+            own = [call for call in calls if not self._dags.isdisjoint(call.header.dags)]
+            for call in own:
+                self._look_at(call)
+            yield SKIPPING_COST + len(own)
         last = 0
         while self._drained and (rows := self._ledger.rows.waiting(last, SLICE)):  # shelved jobs
             for _, id, name in rows:
                 if name in self._dags and (job := self._ledger.recall_id(id, self._work.now)):
                     self._look_at(job)
+                    yield 1
             last = rows[-1][0]
-            yield len(rows)
+            yield SKIPPING_COST
         return {dag: {*self._keys[dag]} for dag in self._drained}
 
     def _look_at(self, call: Call) -> None:

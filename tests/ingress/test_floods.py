@@ -20,6 +20,8 @@ pytestmark = pytest.mark.slow
 
 HOST, NODE, STRANGER = "127.0.39.11", "127.0.39.12", "127.0.39.13"
 
+WRITTEN = "funcs/f"
+"""A store key with a value. The fake executor writes no result, and a deleted DAG would wait for one."""
 GPU_STATUS = internal_pb2.ThreadStatus(ip=STRANGER, tid=0, running=True, type=internal_pb2.GPU)
 LATE_ANSWER = cb.GenericResponse(success=True, response_id=f"{STRANGER}:0/nothing")
 FLOODS: Final[dict[int, bytes]] = {
@@ -94,7 +96,7 @@ def test_a_flood_on_one_port_starves_no_other(
         (ports.FUNCTION_CREATE, lambda: bool(client.create_function("late", b"x").success)),
         (ports.LIST, lambda: "late" in client.list("l")),
         (ports.DAG_CREATE, lambda: bool(client.create_dag("late", ["late"]).success)),
-        (ports.DAG_CALL, lambda: bool(client.call_dag("late").success)),
+        (ports.DAG_CALL, lambda: bool(client.call_dag("late", output_key=WRITTEN).success)),
         (ports.FUNCTION_CALL, lambda: bool(client.call("f").success)),
         (ports.DAG_DELETE, lambda: bool(client.delete_dag("late").success)),
     ]
