@@ -30,6 +30,7 @@ PROGRAMS: Final = {"bwrap": "bubblewrap", "ip": "iproute2", "unshare": "util-lin
 USER_ID: Final = 1000
 GROUP_ID: Final = 100
 AS_USER: Final = ("setpriv", f"--reuid={USER_ID}", f"--regid={GROUP_ID}", "--clear-groups", "--inh-caps=-all")
+OWN_TMP: Final = ("--perms", "1777", "--tmpfs", "/tmp")
 FORWARD: Final = """
 import signal, socket, sys
 from tests.one_port import Forwarder
@@ -136,7 +137,7 @@ class Pod:
         options = [
             *system.mounts(folder),
             *("--ro-bind", str(self.network.hosts), "/etc/hosts"),
-            *("--proc", "/proc", "--dev", "/dev", "--perms", "1777", "--tmpfs", "/tmp"),
+            *("--proc", "/proc", "--dev", "/dev"),
             *("--perms", "1777", "--size", str(shm_bytes), "--tmpfs", "/dev/shm"),
             *(word for path, source in (volumes or {}).items() for word in ("--bind", str(source), path)),
             *("--unshare-pid", "--unshare-ipc", "--unshare-uts", "--hostname", self.name),

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from tests.deploy.played.containers import GROUP_ID, ROOT, USER_ID
+from tests.deploy.played.containers import GROUP_ID, OWN_TMP, ROOT, USER_ID
 
 PROGRAMS: Final = ("ray", "ray-sched", "python")
 
@@ -49,6 +49,7 @@ class Image:
         read_only = dict.fromkeys((Path("/usr"), Path("/etc"), ROOT, Path(sys.prefix), Path(sys.base_prefix)))
         above = sorted({parent for path in [*read_only, self.home] for parent in path.parents} - {Path("/")})
         return [
+            *OWN_TMP,  # first, because the clone may be in that folder
             # Else only root may enter them.
             *(word for path in above for word in ("--perms", "0755", "--dir", str(path))),
             *(word for path in read_only for word in ("--ro-bind", str(path), str(path))),

@@ -16,7 +16,7 @@ from typing import Any, Final
 import yaml
 from ray.autoscaler._private.monitor import BASE_READONLY_CONFIG
 
-from tests.deploy.played.containers import GROUP_ID, ROOT, USER_ID
+from tests.deploy.played.containers import GROUP_ID, OWN_TMP, ROOT, USER_ID
 
 FOLDER: Final = ROOT / "build/machine"
 INSTALLED: Final = FOLDER / "installed"
@@ -38,7 +38,7 @@ class Machine:
     env = {"USER": USER}  # noqa: RUF012
 
     def mounts(self, folder: Path) -> Sequence[str]:
-        return ["--bind", str(FOLDER), "/"]
+        return ["--bind", str(FOLDER), "/", *OWN_TMP]
 
 
 def install() -> None:
