@@ -125,7 +125,7 @@ class CallRequests:
     def on_submit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         refusals: Refusals = []
         kept = None
-        for batch in parse(pb.Submit, body).batches:
+        for batch in parse(pb.Submit, body).batches[:]:
             ids, arguments = batch.ids[:], batch.arguments[:]
             try:
                 header = self._header_of(batch, ids, len(body), now)

@@ -162,7 +162,7 @@ class LocalChannel:
             data = self._socket.recv(READ_BYTES, _DONT_WAIT)
             if self._start or data[:8] != _as_length(len(data) - 8):
                 return bool(data) and self._split(self._start + data)
-            self.received.append([*Block.FromString(data[8:]).items])  # usually, a read is one message
+            self.received.append(Block.FromString(data[8:]).items[:])  # usually, a read is one message
             return True
         except BlockingIOError:
             return True

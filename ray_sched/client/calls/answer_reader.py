@@ -65,7 +65,8 @@ class AnswerReader:
         if kind != _ANSWERS:
             return
         answers = parse(pb.Answers, body)
-        progress, results = deque(answers.progress), deque(zip(answers.ids, answers.values, strict=True))
+        progress = deque(answers.progress[:])
+        results = deque(zip(answers.ids[:], answers.values[:], strict=True))
         if not self._channel.answers.take(answers, len(body)):
             return
         try:

@@ -241,7 +241,7 @@ def has_our_fields(given: Mapping[str, cb.Arguments]) -> bool:
     for arguments in map(given.__getitem__, given):  # the map's `values` is Python code
         if arguments.keywords:
             return True
-        for value in arguments.values:
+        for value in arguments.values[:]:
             if value.shared or value.type > cb.STRING:
                 return True
     return False

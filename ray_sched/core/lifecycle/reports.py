@@ -79,7 +79,7 @@ class RunReports:
         self._take_reports(session, status, now)
 
     def _take_reports(self, session: ExecutorSession, status: internal.ThreadStatus, now: float) -> None:
-        for report in status.reports:
+        for report in status.reports[:]:
             if session.reports.take(report.number, status.oldest_report):
                 if report.progress:
                     self._take_progress(session, report, now)
@@ -149,9 +149,10 @@ class RunReports:
 
     def _on_answers(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         """End the runs that have succeeded with nothing but an answer. Most runs do."""
-        answers: Iterable[tuple[int, bytes]] = zip(report.runs, report.values, strict=False)
+        runs, values = report.runs[:], report.values[:]
+        answers: Iterable[tuple[int, bytes]] = zip(runs, values, strict=False)
         if self._table.blocks:
-            answers = self._splitter.answers_by_block(session, report.runs[:], report.values[:], now)
+            answers = self._splitter.answers_by_block(session, runs, values, now)
         calls: list[Call] = []
         results: list[Result] = []
         for run, answer in answers:

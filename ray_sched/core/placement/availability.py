@@ -127,7 +127,7 @@ class Availability:
     def on_runs(self, executor: Executor, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
         """Process the part of the load that changes with each run: see `on_load`."""
         executor.last_seen = now
-        for run in status.run_times:
+        for run in status.run_times[:]:
             if len(run.function) <= MAX_NAME and not (run.is_first and run.function in self.run_us):
                 self.set_run_time(run.function, run.microseconds)
         runs, unfinished = executor.runs, status.open

@@ -169,7 +169,7 @@ class Outcomes:
         numbers = range(first, first + len(ids))
         if len(ids) != len(arguments) or numbers.stop > LAST_NUMBER:
             raise BadMessageError("a run needs an id and arguments for each call")
-        common = tuple(run.functions), tuple(run.codes), run.takes_blobs
+        common = tuple(run.functions[:]), tuple(run.codes[:]), run.takes_blobs
         if run.headers or run.failures:
             headers = (
                 _headers_of_batch(run, common) if run.headers else repeat(run_header(run.header, *common))
@@ -353,7 +353,7 @@ class Outcomes:
                 report, each.next, each.sent_at, each.has_news = each.next, pb.Report(), now, False
                 report.number = sent.last + 1
                 body = report.SerializeToString()
-                sent.add((body, [*report.runs, *map(_run_of, report.outcomes)]))
+                sent.add((body, [*report.runs[:], *map(_run_of, report.outcomes[:])]))
             age_us = min(int(max(0.0, now - each.received_at) * 1e6), 2**31)
             fields = internal.ThreadStatus(
                 session=each.session,
