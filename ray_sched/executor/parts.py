@@ -6,7 +6,6 @@ import contextlib
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -14,6 +13,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.runs.events import Event, KeysExist, PinArrived, TriggerArrived
 from ray_sched.core.runs.load import ExecutorLoad
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.cloudburst.original_answers import OriginalAnswers
@@ -172,7 +172,7 @@ class Components:
         self.prints = Prints(self.reports, self.place)
         self.previous_end = DIED
         """The outcome of the runs that the previous process had started."""
-        self.set_alarm: Callable[[float], None] = alarm.set_for if owns_process else lambda ends_at: None
+        self._owns_process = owns_process
         if owns_process:
             self.previous_end = previous_process.take_over(self._guarded_path).outcome()
             self.prints.capture()
@@ -212,8 +212,9 @@ class Components:
             limit=MAX_WAITING,
         )
         self.async_calls = AsyncCalls(
-            self.lock, self.load, self.programs, executor.max_async_calls, self._on_async_change
-        )
+            self.lock, self.load, self.programs, executor.max_async_calls, self._on_async_change,
+            self.queue.resume,
+        )  # fmt: skip
         missing_keys = MissingKeys(self.kvs, self._resume, self.stopping, executor.reference_timeout_s)
         self.argument_reader = ArgumentReader(
             self.cache, self.blobs, self.functions, missing_keys, self.unlocked, self.kvs
@@ -233,7 +234,7 @@ class Components:
             missing_keys=missing_keys,
             history=history,
             shows_arguments=config.web.arguments != "hidden",
-            resume=self.events.add,
+            postpone=self._postpone,
             on_start=lambda request: self.reports.progress(request, cb.Progress(is_start=True)),
             unlocked=self.unlocked,
         )
@@ -246,6 +247,18 @@ class Components:
             self.unfinished.renew()
             if self.programs is not None and not self._guarded_path.exists() and not self._closing.locked():
                 previous_process.take_over(self._guarded_path)
+
+    def _postpone(self, request: RunRequest) -> None:
+        if request.owner is not None:
+            self.reports.postpone(request)
+        self.history.request(request, "{} waits for the end of async calls")
+        self.async_calls.postpone(request)
+
+    def set_alarm(self, limits: list[float]) -> None:
+        """Set the alarm for the times at which the limits of the plain functions are over."""
+        if self._owns_process:
+            of_tasks = [call.ends_at for call in self.async_calls.all]
+            alarm.set_for(limits, of_tasks, self.config.scheduler.silent_call_timeout_s)
 
     def _on_async_change(self) -> None:
         self.reports.status()

@@ -15,7 +15,7 @@ CPU: ExecutorType
 GPU: ExecutorType
 
 class ThreadStatus(_message.Message):
-    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "kind", "serves_ours", "session", "pid", "state_number", "open", "least_depth", "takes_any", "is_late", "run_times", "busy", "last_run", "last_run_age_us", "reports", "oldest_report", "wants_receipt", "origin", "is_departing", "blobs", "kept", "reads_stored_arguments", "is_ending", "stateless")
+    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "kind", "serves_ours", "session", "pid", "state_number", "open", "least_depth", "takes_any", "is_late", "run_times", "busy", "last_run", "last_run_age_us", "reports", "oldest_report", "wants_receipt", "origin", "is_departing", "blobs", "kept", "reads_stored_arguments", "is_ending", "stopping_runs", "stateless")
     class StatelessEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -52,6 +52,7 @@ class ThreadStatus(_message.Message):
     KEPT_FIELD_NUMBER: _ClassVar[int]
     READS_STORED_ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
     IS_ENDING_FIELD_NUMBER: _ClassVar[int]
+    STOPPING_RUNS_FIELD_NUMBER: _ClassVar[int]
     STATELESS_FIELD_NUMBER: _ClassVar[int]
     ip: str
     tid: int
@@ -82,8 +83,9 @@ class ThreadStatus(_message.Message):
     kept: _containers.RepeatedCompositeFieldContainer[_calls_pb2.KeptBlob]
     reads_stored_arguments: bool
     is_ending: bool
+    stopping_runs: _containers.RepeatedScalarFieldContainer[int]
     stateless: _containers.ScalarMap[str, int]
-    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., pid: _Optional[int] = ..., state_number: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., takes_any: bool = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ..., origin: _Optional[str] = ..., is_departing: bool = ..., blobs: _Optional[_Iterable[str]] = ..., kept: _Optional[_Iterable[_Union[_calls_pb2.KeptBlob, _Mapping]]] = ..., reads_stored_arguments: bool = ..., is_ending: bool = ..., stateless: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., pid: _Optional[int] = ..., state_number: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., takes_any: bool = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ..., origin: _Optional[str] = ..., is_departing: bool = ..., blobs: _Optional[_Iterable[str]] = ..., kept: _Optional[_Iterable[_Union[_calls_pb2.KeptBlob, _Mapping]]] = ..., reads_stored_arguments: bool = ..., is_ending: bool = ..., stopping_runs: _Optional[_Iterable[int]] = ..., stateless: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class RunTime(_message.Message):
     __slots__ = ("function", "microseconds", "is_first")

@@ -371,3 +371,38 @@ def test_an_app_and_its_token_come_back_after_up(
             group.http("/functions/work.stranger", [1], token)
         refused.value.close()
         again.remove("work.stranger")
+
+
+OVERDUE = """
+import asyncio, ctypes, os, pathlib, time
+import ray_sched
+
+@ray_sched.function
+async def bystander(number):
+    pathlib.Path(f"started {number}").touch(exist_ok=False)
+    while not os.path.exists("go"):
+        await asyncio.sleep(0.02)
+    return number
+
+@ray_sched.function(time_limit_s=1)
+def hold_gil():
+    ctypes.PyDLL(None).sleep(1000)
+
+@ray_sched.function(time_limit_s=1)
+async def block_loop():
+    time.sleep(1000)
+"""
+
+
+def test_async_jobs_survive_the_time_limits_of_others_on_the_only_executor(
+    project: Project, client: Client
+) -> None:
+    project.write({"work.py": OVERDUE})
+    deploy(client, 1, executors=(1, 1))
+    jobs = [client.function("work.bystander").enqueue(number) for number in range(10)]
+    eventually(lambda: len([*project.folder.glob("started *")]) == 10, "all jobs run")
+    holding, blocking = (client.function(f"work.{name}").enqueue() for name in ("hold_gil", "block_loop"))
+    assert isinstance(blocking.exception(), ray_sched.TimeLimitError)
+    project.write({"go": ""})
+    assert [job.result() for job in jobs] == [*range(10)]
+    assert isinstance(holding.exception(), ray_sched.TimeLimitError)

@@ -57,8 +57,8 @@ class ExecutorSession:
         """The number of the latest run that the executor has received."""
         self.reports = Incoming()
         self.confirmed = 0
-        self.lingering: list[Call] = []
-        """Calls whose functions may run until the present process has ended."""
+        self.lingering: dict[int, Call] = {}
+        """Calls whose functions may go on after their outcomes, by the numbers of their runs."""
         self.origin, self.is_departing = "", False
         self.reads_stored_arguments = True
         self.pid = self.oldest_report = self.state_number = 0

@@ -485,9 +485,17 @@ class Dispatcher:
             return executor
         if header.lock and (executor := self._executor_of_lock(call, kind)):
             return executor
-        if not header.depth and (executor := self._reserves[kind].executor_for(call.turn, run_us, now)):
+        if header.depth:
+            if header.options.time_limit_ms and (executor := self._executor_without_calls(kind)):
+                return executor
+        elif executor := self._reserves[kind].executor_for(call.turn, run_us, now):
             return executor
         return self._choice.for_call(header, request, kind, queue is self.waiting.lanes[kind].any)
+
+    def _executor_without_calls(self, kind: str) -> Executor | None:
+        """Return an executor whose process may end. Beside async calls, a nested call is harder to stop."""
+        sessions, with_room = self._sessions.by_address, self._executors.room[kind].available
+        return next((each for each in with_room if not sessions[each.address].calls), None)
 
     def _most_for(self, executor: Executor, call: Call, run_us: int, now: float) -> int:
         """Return how many calls an executor gets at once. A block with more items is split."""

@@ -102,19 +102,20 @@ class RunReports:
             self._blobs.on_executor(session, not session.is_departing, now)
         if status.is_ending:
             self._executors.died(session.address)
-        if session.lingering and not status.is_ending:
-            self._on_process_ended(session, now)
-        elif status.is_ending and not session.lingering:
-            session.lingering = [self._dag_runs.whole(call) for call in session.calls.values()]
-            for call in session.lingering:
-                self._rules.linger(call)
+            self._set_lingering(session, {*session.lingering, *session.calls}, now)
+        elif session.lingering or status.stopping_runs:
+            self._set_lingering(session, {*status.stopping_runs}, now)
 
-    def _on_process_ended(self, session: ExecutorSession, now: float) -> None:
-        while session.lingering:
-            self._rules.stop_lingering(session.lingering.pop(), now)
+    def _set_lingering(self, session: ExecutorSession, runs: set[int], now: float) -> None:
+        """Let exactly these runs keep their locks and limits after their outcomes."""
+        for run in sorted((runs & session.calls.keys()) - session.lingering.keys()):
+            session.lingering[run] = self._dag_runs.whole(session.calls[run])
+            self._rules.linger(session.lingering[run])
+        for run in sorted(session.lingering.keys() - runs, reverse=True):
+            self._rules.stop_lingering(session.lingering.pop(run), now)
 
     def _on_gone(self, session: ExecutorSession, reason: str, now: float) -> None:
-        self._on_process_ended(session, now)
+        self._set_lingering(session, set(), now)
         self._blobs.on_executor_gone(session, now)
         self._on_lost([*session.calls.values()], reason, now)
 

@@ -30,7 +30,7 @@ REPORTS_AHEAD: Final = 1_000_000
 """A process numbers its reports at least this far above the last number that its predecessor has saved."""
 LAST_NUMBER: Final = 2**64 - 1
 
-SESSION, RECEIVED, STARTED, REPORTED, RESULT = range(5)
+SESSION, RECEIVED, STARTED, REPORTED, RESULT, POSTPONED = range(6)
 """The kinds of records. The session's id follows, and then a run's number."""
 Record = tuple[Any, ...]
 
@@ -107,6 +107,9 @@ class Outcomes:
                 schedulers[session].received = number
             elif kind == STARTED:
                 outcomes.setdefault((session, number), None)
+            elif kind == POSTPONED:
+                outcomes.pop((session, number), None)
+                schedulers[session].received = max(schedulers[session].received, number)
             elif kind == RESULT:
                 outcomes[session, number] = pb.Outcome(run=number, value=rest[0])
                 outcomes.update({(session, following): None for following in rest[1:]})
@@ -239,6 +242,12 @@ class Outcomes:
         request.is_started, scheduler.saved = True, request.number
         self._save((STARTED, scheduler.session, request.number))
         return request.number in scheduler.open
+
+    def postpone(self, request: RunRequest) -> None:
+        """Undo `start` for a run whose function was not called."""
+        if request.number in request.owner.open:
+            request.is_started = False
+            self._save((POSTPONED, request.owner.session, request.number))
 
     def succeed(self, request: RunRequest, value: bytes, following: RunRequest | None = None) -> None:
         """End a run with a result that needs no write to the store.

@@ -101,6 +101,8 @@ class RunRequest:
     is_cancelled = False
     is_unread = False
     """True if the caller has stopped reading the generator's items."""
+    is_stalled = False
+    """True while an async generator has long waited for its reader."""
     items: int | None = None
     """How many items of the generator were sent; None unless the call is streamed."""
     on_credit: Callable[[int], None] | None = None

@@ -108,7 +108,7 @@ class ExecutorQueue:
         """Triggers without a schedule and when the first one arrived; the oldest first."""
         self._orphan_count = 0
         self._without_keys = 0
-        """The number of requests that wait for `KeysExist`."""
+        """The number of requests that wait for `KeysExist`, or for `resume`."""
         self._departing = False
         self._now = self._leaves_at = 0.0
 
@@ -154,6 +154,11 @@ class ExecutorQueue:
     def add(self, request: RunRequest) -> None:
         """Queue a request, as `handle` does."""
         self.ready.append(request)
+
+    def resume(self, requests: Sequence[RunRequest]) -> None:
+        """Queue postponed requests again, ahead of all others."""
+        self._without_keys -= len(requests)
+        self.ready.extendleft(reversed(requests))
 
     @property
     def waiting(self) -> int:

@@ -79,6 +79,7 @@ class IoThread:
                     parts.stopping.wait(IDLE_PAUSE_S if is_idle else BUSY_S)
                 now = time.monotonic()
                 self._time_limits.check(now)
+                parts.async_calls.check_postponed(now)
                 self._return_calls(now)
                 parts.reports.tick(now)
                 if now >= next_report:

@@ -57,6 +57,7 @@ _state_of: Final = attrgetter(
     "origin",
     "is_departing",
     "is_ending",
+    "stopping_runs",
     "_stateless",
 )
 """The attributes that `Reports._serialize_state` reads, and that may change."""
@@ -93,6 +94,7 @@ class Reports:
         self.running = True
         self.origin, self.is_departing = "", False
         self.is_ending = False
+        self.stopping_runs: tuple[int, ...] = ()
         self.on_blob_orders: Callable[[pb.BlobOrders], None] = lambda orders: None
         self.last_utilization = 0.0
         self._process = random.SystemRandom().getrandbits(64) if replaces_process else 0
@@ -214,6 +216,11 @@ class Reports:
         """Note that a run starts: see `Outcomes.start`."""
         with self._lock:
             return self.outcomes.start(request)
+
+    def postpone(self, request: RunRequest) -> None:
+        """Note that a run has not started after all: see `Outcomes.postpone`."""
+        with self._lock:
+            self.outcomes.postpone(request)
 
     def end(self, request: RunRequest, outcome: pb.Outcome | bytes) -> None:
         """Report an outcome, or a result with nothing to store, with the next status."""
@@ -420,6 +427,7 @@ class Reports:
             origin=self.origin,
             is_departing=self.is_departing,
             is_ending=self.is_ending,
+            stopping_runs=self.stopping_runs,
             reads_stored_arguments=True,
             stateless=self._stateless,
         )

@@ -43,6 +43,8 @@ class RunningFunction:
     """True while its result is being sent. The time limit does not apply to that."""
     is_abandoned: bool = field(default=False, init=False)
     """True if its calls end with an error, whatever its thread still does."""
+    is_frozen: bool = field(default=False, init=False)
+    """True if it never returns from its present wait, because it has lost its lock or limit."""
     waiting_threads: int = field(default=0, init=False)
     """How many of its threads wait for other calls."""
     waits: int = field(default=0, init=False)
@@ -70,7 +72,7 @@ class RunningFunctions:
         report: Reports the load to the schedulers.
         wake: Makes a thread that waits for messages look for other work.
         work_while: Does the run thread's work while the given condition is true. Called with the lock.
-        set_alarm: Gets the time at which the first time limit is over, whenever that may have changed.
+        set_alarm: Gets the `ends_at` of all functions, whenever the alarm may have to change.
     """
 
     def __init__(
@@ -81,7 +83,7 @@ class RunningFunctions:
         wake: Callable[[], None],
         work_while: Callable[[Callable[[], bool]], None],
         programs: LoadedPrograms | None = None,
-        set_alarm: Callable[[float], None] = lambda ends_at: None,
+        set_alarm: Callable[[list[float]], None] = lambda limits: None,
     ) -> None:
         self.all: list[RunningFunction] = []
         """All running functions, including those that wait."""
@@ -97,6 +99,7 @@ class RunningFunctions:
         self._work_while = work_while
         self._programs = programs
         self._set_alarm = set_alarm
+        self._has_alarm = False
         self._changed = threading.Condition(lock)
         """Notified when a function has ended or begins to wait."""
 
@@ -122,10 +125,19 @@ class RunningFunctions:
         self.all.append(function)
         if limit_s:
             function.set_limit(function.began + limit_s)
+        elif self._has_alarm:
+            self._on_limit()
         return function
 
     def _on_limit(self) -> None:
-        self._set_alarm(min([each.ends_at for each in self.all], default=math.inf))
+        limits = [each.ends_at for each in self.all]
+        self._has_alarm = min(limits, default=math.inf) < math.inf
+        self._set_alarm(limits)
+
+    def update_alarm(self) -> None:
+        """Set the alarm again, because a call has left the process."""
+        if self._has_alarm:
+            self._on_limit()
 
     def begin_setup(self, function: str) -> RunningFunction:
         """Add the `setup` of a function, which starts now."""
@@ -150,6 +162,7 @@ class RunningFunctions:
             function.on_return()
         self._load.is_late = False
         if self.all:
+            self.update_alarm()
             self._changed.notify_all()
         if function.waiting_threads:  # it has started threads that still wait
             self._waiting_depths.remove(function.waiting_depth)
@@ -190,6 +203,8 @@ class RunningFunctions:
                     self._report()
                     self._wake()  # the thread that took over
                     self._take_back(function, before)
+            if function.is_frozen:
+                threading.Event().wait()
         if function.is_abandoned and function.thread == threading.get_ident():
             raise Abandoned
 

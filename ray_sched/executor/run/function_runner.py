@@ -13,7 +13,7 @@ from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
-from ray_sched.core.runs.events import KeysExist, Run
+from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.requests import DagRequest, RunRequest
 from ray_sched.errors import FunctionNotFoundError
@@ -50,7 +50,7 @@ class FunctionRunner:
     """Runs requests. Only the thread that holds the executor's lock may use it.
 
     Args:
-        resume: Takes a request that has to wait for async calls.
+        postpone: Takes a request that has to wait for async calls.
         on_start: Reports that the function of a call with a limit begins.
         unlocked: Releases the executor's lock while user code runs.
     """
@@ -68,7 +68,7 @@ class FunctionRunner:
         missing_keys: MissingKeys,
         history: History,
         shows_arguments: bool,
-        resume: Callable[[KeysExist], None],
+        postpone: Callable[[RunRequest], None],
         on_start: Callable[[RunRequest], None],
         unlocked: AbstractContextManager[object],
     ) -> None:
@@ -82,7 +82,7 @@ class FunctionRunner:
         self._missing_keys = missing_keys
         self._history = history
         self._shows_arguments = shows_arguments
-        self._resume = resume
+        self._postpone = postpone
         self._on_start = on_start
         self._unlocked = unlocked
 
@@ -287,7 +287,7 @@ class FunctionRunner:
     def _wait_for_keys(self, request: RunRequest, keys: Sequence[str]) -> None:
         """Let a request run again when these store keys exist."""
         if not keys:
-            self._resume(KeysExist(request))
+            self._postpone(request)
             return
         if not request.missed_at:
             request.missed_at = time.monotonic()

@@ -83,8 +83,15 @@ class Generators:
                 async for item in items:
                     self._add(stream, item)
                     await asyncio.sleep(0)  # the generator may never wait
-                    while not self._may_go_on(stream):
-                        await asyncio.sleep(PAUSE_S)
+                    if not self._may_go_on(stream):
+                        await self._pause_async(stream)
+
+    async def _pause_async(self, stream: _ItemStream) -> None:
+        stalls_at = time.monotonic() + STALLED_S
+        while not self._may_go_on(stream):
+            stream.request.is_stalled = time.monotonic() >= stalls_at
+            await asyncio.sleep(PAUSE_S)
+        stream.request.is_stalled = False
 
     @contextlib.contextmanager
     def _stream(self, request: RunRequest) -> Iterator[_ItemStream]:

@@ -103,6 +103,7 @@ class RunThread:
         self._outcomes = parts.reports.outcomes
         self._reports.open_runs = self._open_runs
         parts.async_calls.is_busy = lambda: self.running.is_busy
+        parts.async_calls.on_end = self.running.update_alarm
         self._blocks = BlockRunner(parts)
         self._history = parts.history
         self._release = parts.release if isinstance(parts.release, LoadedRelease) else None

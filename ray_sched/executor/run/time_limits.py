@@ -5,17 +5,16 @@ Before that, the run gets an error, and the queued ones are returned.
 For functions that hold the GIL, see `process/alarm.py`. An async function is cancelled first (see
 `async_calls.py`). These rules apply to it only if its task goes on.
 
-The end of the process must not interrupt other calls, such as the one that waits for this function. If there
-are any, the function is *abandoned*:
+The process never ends while it has other calls, such as the one that waits for this function. If there are
+any, the function is *abandoned*:
 
 1. Its run gets the error at once, and `Abandoned` is raised in its thread. A thread that is blocked in C code
    gets that exception when it returns to Python.
 2. The executor takes only nested calls, because the other calls may need them. The process ends when it has
    no call left.
-3. A call keeps its lock or limit until it has stopped, so its error waits for that.
-4. After `STOP_S`, the process no longer waits for calls that the function may hold up for ever. If it has a
-   lock or a limit, these are the calls that wait for calls. If it blocks the event loop, these are all tasks,
-   too.
+3. A call keeps its lock or limit until it has stopped. Its error waits for that, but only for `STOP_S`. After
+   that, the status names the run, and the Ingress keeps the lock. A function that waits for a call is frozen
+   instead, because that call may need the lock.
 """
 
 from __future__ import annotations
@@ -50,10 +49,10 @@ RAISE_AGAIN_S: Final = 1.0
 """The pause between two exceptions for an abandoned function, which may catch them."""
 
 
-@dataclass
+@dataclass(eq=False)
 class _AbandonedFunction:
     running: RunningFunction | AsyncCall
-    name: str
+    requests: tuple[RunRequest, ...]
     since: float
     answer: Callable[[], None] | None
     """Ends its calls with their error. None when that is done."""
@@ -92,16 +91,14 @@ class TimeLimits:
 
     def _check_async(self, now: float) -> None:
         parts = self._parts
-        if parts.async_calls.may_deadlock:
-            with parts.lock:
-                parts.async_calls.admit_nested_calls()
+        held_up = parts.async_calls.excuse_held_up(now)
         for call in parts.async_calls.all.copy():
             limit_s = call.request.header.time_limit_s
             if call.request.is_cancelled:
                 error = StoppedError(f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
             elif call.request.is_unread:
                 error = StoppedError(UNREAD, cb.RemoteError.CANCELLED)
-            elif limit_s and now - call.began >= limit_s:
+            elif now >= call.ends_at and call not in held_up:
                 error = StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT)
             else:
                 continue
@@ -109,7 +106,7 @@ class TimeLimits:
                 parts.async_calls.stop(call, error)
                 if parts.async_calls.is_stuck(call, now):
                     answer = parts.async_calls.abandon(call)
-                    self._abandoned.append(_AbandonedFunction(call, call.request.function, now, answer))
+                    self._abandoned.append(_AbandonedFunction(call, (call.request,), now, answer))
                     self._check_abandoned(now)
 
     def _stop(self, function: RunningFunction, requests: tuple[RunRequest, ...], error: StoppedError) -> None:
@@ -121,7 +118,7 @@ class TimeLimits:
             function.on_return()
             failed, now = Failed(error.with_traceback(traceback_of(function.thread))), time.monotonic()
             answer = partial(self._answer, requests, failed, now - function.began)
-            abandoned = _AbandonedFunction(function, function.function, now, answer)
+            abandoned = _AbandonedFunction(function, requests, now, answer)
             self._abandoned.append(abandoned)
             if len(self._run_thread.running.all) == 1 and not parts.async_calls.all:
                 self._exit()
@@ -135,41 +132,46 @@ class TimeLimits:
     def _check_abandoned(self, now: float) -> None:
         """Stop the abandoned functions, and end the process when that is due. The caller holds the lock."""
         parts = self._parts
-        if not self._has_calls_to_spare(now):
+        if not (self._run_thread.running.all or parts.async_calls.all):
             self._exit()
             return
         # The reader of a generator may wait for a call of any depth.
         parts.async_calls.set_least_depth(0 if FOR_READER in parts.load.waits else 1)
+        going_on = [each for each in self._abandoned if self._goes_on(each)]
+        ruled = [request for each in going_on for request in each.requests if request.header.is_ruled]
+        runs = tuple([request.number for request in ruled])
+        has_news, parts.reports.stopping_runs = runs != parts.reports.stopping_runs, runs
         for each in self._abandoned:
-            if self._goes_on(each):
-                thread = self._thread_of(each, now)
-                if thread is not None and now - each.raised_at >= RAISE_AGAIN_S and _raise_in(thread):
-                    each.raised_at = now
-            elif each.answer is not None:
+            self._interrupt(each, now)
+            if each.answer is not None and (each not in going_on or now - each.since > STOP_S):
                 each.end_calls()
-                parts.reports.status()
+                has_news = True
+                self._freeze_if_waiting(each.running)
+        if has_news:
+            parts.reports.status()
+
+    def _freeze_if_waiting(self, running: RunningFunction | AsyncCall) -> None:
+        if isinstance(running, RunningFunction) and running.waiting_threads:
+            running.is_frozen = running.thread not in self._parts.async_calls.awaited  # its own task goes on
 
     def _goes_on(self, function: _AbandonedFunction) -> bool:
         if isinstance(function.running, AsyncCall):
             return function.running.task is None or not function.running.task.done()
-        return function.running in self._run_thread.running.abandoned
+        return function.running in self._run_thread.running.abandoned and not function.running.is_frozen
 
-    def _thread_of(self, function: _AbandonedFunction, now: float) -> int | None:
-        if isinstance(function.running, AsyncCall):
-            return self._parts.async_calls.thread_blocked_by(function.running, now)
-        return function.running.thread
-
-    def _has_calls_to_spare(self, now: float) -> bool:
-        """Return whether the process has calls for which it waits: see rules 2 and 4."""
-        running, tasks = self._run_thread.running, self._parts.async_calls
-        overdue = [each for each in self._abandoned if now - each.since > STOP_S and self._goes_on(each)]
-        if any(isinstance(each.running, AsyncCall) and self._thread_of(each, now) for each in overdue):
-            return running.is_busy and not tasks.delays_function
-        if any(each.answer is not None for each in overdue):
-            # A generator waits for its reader, who may wait for a call.
-            may_wait = (call.may_wait_for_calls or call.request.header.fields.stream for call in tasks.all)
-            return running.is_busy or not all(may_wait)
-        return bool(running.all or tasks.all)
+    def _interrupt(self, function: _AbandonedFunction, now: float) -> None:
+        """Raise `Abandoned` in a function. If it still blocks the event loop, the loop gets a new thread."""
+        running, tasks = function.running, self._parts.async_calls
+        if now - function.raised_at < RAISE_AGAIN_S or not self._goes_on(function):
+            return
+        state = running.state if isinstance(running, AsyncCall) else tasks.awaited.get(running.thread)
+        thread = tasks.thread_blocked_by(state, now)
+        if thread is not None and now - function.since >= RAISE_AGAIN_S:
+            tasks.replace_thread()
+        if thread is None and isinstance(running, RunningFunction):
+            thread = running.thread
+        if thread is not None and _raise_in(thread):
+            function.raised_at = now
 
     def _answer(self, requests: tuple[RunRequest, ...], failed: Failed, run_s: float) -> None:
         for request in requests:
@@ -177,7 +179,7 @@ class TimeLimits:
 
     def _exit(self) -> None:
         """End the process to stop a function. The caller holds the lock, so that nothing else starts."""
-        parts, function = self._parts, self._abandoned[-1].name
+        parts, function = self._parts, self._abandoned[-1].requests[0].function
         parts.reports.is_ending = True
         while self._abandoned:
             self._abandoned.pop(0).end_calls()

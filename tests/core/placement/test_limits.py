@@ -175,6 +175,16 @@ def test_a_dag_keeps_its_lock_until_its_last_function_has_ended():
     assert ids(group.finish(right)) == ["next"]
 
 
+def test_a_stopped_call_keeps_its_lock_while_its_function_goes_on():
+    group = Group(2)
+    (run,) = group.submit(header(lock="x"), "a", "b")
+    tid = group.tid(run)
+    group.nodes[tid].outcomes.end(run, pb.Outcome(kind=pb.Outcome.FAILED))
+    assert not group.report(tid, stopping_runs=[run.number]) and "a" in group.answers
+    assert not group.report(tid, stopping_runs=[run.number])
+    assert ids(group.report(tid)) == ["b"]
+
+
 def test_a_stopped_call_keeps_its_lock_until_its_process_has_ended():
     group = Group(2)
     (run,) = group.submit(header(lock="x"), "a", "b")

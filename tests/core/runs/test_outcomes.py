@@ -263,3 +263,16 @@ def test_reports_count_on_although_the_clock_was_set_back() -> None:
     after = Outcomes("a", [].append, _numbers.__next__, 1, 0.0)
     after.recover(before.journal, DIED)
     assert after.schedulers[0].reports.oldest > before.outcomes.schedulers[0].reports.last
+
+
+@pytest.mark.parametrize("compacts", [False, True])
+def test_a_postponed_run_has_not_started(compacts: bool) -> None:
+    process = Process()
+    requests = process.run(1, 2)
+    for request in requests:
+        process.outcomes.start(request)
+        process.outcomes.postpone(request)
+    process.outcomes.start(requests[0])
+    if compacts:
+        process.compact()
+    assert values_in(Process(process).reports(), range(1, 3)) == {1: DIED.value, 2: MISSED}

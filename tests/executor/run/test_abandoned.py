@@ -29,6 +29,7 @@ def ended(bench: Bench, tmp_path: Path) -> Iterator[threading.Event]:
     """Start an executor, and return the end of its process. A function `NAME` ends at the file `NAME`."""
 
     def wait(library: Any) -> str:
+        (tmp_path / f"started {ray_sched.current_call().id}").touch()
         with nesting.waiting():
             eventually((tmp_path / "wait").exists)
         (tmp_path / "went on").touch()
@@ -154,12 +155,30 @@ def test_a_call_keeps_its_lock_until_it_has_stopped(
     ingress.cancel(locked)
     eventually(lambda: running.abandoned)
     assert ingress.result(start_nested(bench, tmp_path, "quick")) == 7 and locked not in ingress.outcomes
-    if stops:
-        (tmp_path / "spin").touch()
-    else:
+    if not stops:  # the caller gets the error, and the Ingress keeps the lock
         monkeypatch.setattr(time_limits, "STOP_S", 0.0)
-        assert ended.wait(WAIT_S)
-    assert ingress.outcome(locked).kind == pb.Outcome.CANCELLED and ended.is_set() != stops
+        ingress.outcome(locked)
+        assert bench.statuses()[-1].stopping_runs == [locked]
+    (tmp_path / "spin").touch()
+    eventually(lambda: not bench.statuses()[-1].stopping_runs)
+    assert ingress.outcome(locked).kind == pb.Outcome.CANCELLED and not ended.is_set()
+
+
+def test_a_stopped_function_that_waits_for_a_call_gives_up_its_lock(
+    bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
+    monkeypatch.setattr(time_limits, "STOP_S", 0.0)
+    ingress, waiting = bench.ingress, start_waiting(bench)
+    locked = start_nested(bench, tmp_path, "wait", pb.CallOptions(lock="a"))
+    bench.statuses(lambda status: status.least_depth == 2)
+    ingress.cancel(locked)
+    bench.statuses(lambda status: locked in status.stopping_runs)
+    eventually(lambda: not bench.statuses()[-1].stopping_runs)
+    assert ingress.outcome(locked).kind == pb.Outcome.CANCELLED and not ended.is_set()
+    (tmp_path / "wait").touch()
+    assert ingress.result(waiting) == "waited"
+    assert ended.wait(WAIT_S) and bench.executors[0]._run_thread.running.abandoned
 
 
 def cancel_beside_a_task(bench: Bench, folder: Path, name: str, lock: str = "") -> tuple[int, int]:
@@ -190,18 +209,28 @@ def test_a_function_that_goes_on_after_its_cancel_spares_the_tasks_beside_it(
         monkeypatch.setattr(time_limits, "STOP_S", -1.0)
     ingress = bench.ingress
     bystander, cancelled = cancel_beside_a_task(bench, tmp_path, name, lock)
-    bench.statuses(lambda status: status.least_depth == 1)
-    assert not ended.is_set() and not (lock and cancelled in ingress.outcomes)
+    bench.statuses(lambda status: status.least_depth == 1 and bool(status.stopping_runs) == bool(lock))
+    assert not ended.is_set()
     (tmp_path / "task").touch()
     assert ingress.result(bystander) == "spared"
     assert ended.wait(WAIT_S) and ingress.outcome(cancelled).kind == pb.Outcome.CANCELLED
 
 
-def test_the_process_ends_if_its_event_loop_stays_blocked(
-    bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("wakes", [False, True])
+def test_tasks_go_on_while_a_stopped_one_blocks_the_thread_of_their_loop(
+    bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch, wakes: bool
 ) -> None:
     monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
-    for module, name in (time_limits, "STOP_S"), (async_calls, "STOP_S"), (async_calls, "BLOCKED_S"):
+    for module, name in (time_limits, "RAISE_AGAIN_S"), (async_calls, "STOP_S"), (async_calls, "BLOCKED_S"):
         monkeypatch.setattr(module, name, 0.0)
-    cancel_beside_a_task(bench, tmp_path, "blocking")
+    first = start_nested(bench, tmp_path, "bystander")
+    blocked_thread = bench.executors[0]._parts.async_calls._thread
+    bench.ingress.cancel(start_nested(bench, tmp_path, "blocking"))
+    later = start_nested(bench, tmp_path, "bystander")
+    if wakes:
+        (tmp_path / "spin").touch()
+        eventually(lambda: not blocked_thread.is_alive())
+    assert not ended.is_set()
+    (tmp_path / "task").touch()
+    assert bench.ingress.result(first) == bench.ingress.result(later) == "spared"
     assert ended.wait(WAIT_S)

@@ -1,14 +1,20 @@
 """Stopping functions. `test_running.py` and `tests/system` have the cases with real executors."""
 
 import threading
+from math import inf
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
 
+from ray_sched.core.runs.events import Run
+from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest, run_header
-from ray_sched.executor.run.call_stack import RunningFunction
+from ray_sched.executor.process import alarm
+from ray_sched.executor.run.async_calls import AsyncCall, AsyncCalls
+from ray_sched.executor.run.call_stack import RunningFunction, RunningFunctions
 from ray_sched.executor.run.time_limits import TimeLimits
+from ray_sched.wire import calls_pb2 as pb
 
 
 @pytest.fixture
@@ -38,3 +44,44 @@ def test_no_call_can_start_between_the_error_and_the_end_of_the_process(parts):
     run_thread = MagicMock(running=SimpleNamespace(all=[overdue()]))
     TimeLimits(parts, run_thread, lambda: events.append("exit")).check(2.0)
     assert events == ["error", "exit", "unlocked"]
+
+
+@pytest.mark.parametrize(
+    ("of_functions", "of_tasks", "ends_at"),
+    [([5], [], 5), ([5, 9], [7], 9), ([5], [7], 7), ([5], [inf], 3605), ([inf, 5], [], 3605)],
+)
+def test_the_alarm_waits_for_the_other_calls(monkeypatch, of_functions, of_tasks, ends_at):
+    monkeypatch.setattr(alarm, "signal", signal := MagicMock())
+    monkeypatch.setattr(alarm, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    alarm.set_for(of_functions, of_tasks, 3600)
+    signal.setitimer.assert_called_once_with(signal.ITIMER_REAL, ends_at + alarm.GRACE_S)
+
+
+def limited(limit_s):
+    header = pb.CallHeader(name="f", options=pb.CallOptions(time_limit_ms=1000 * limit_s))
+    return RunRequest("id", run_header(header.SerializeToString()), b"")
+
+
+def test_the_alarm_follows_the_functions_that_begin_and_end():
+    alarms, mock = [], MagicMock()
+    lock = threading.Lock()
+    running = RunningFunctions(lock, ExecutorLoad(), mock, mock, mock, set_alarm=alarms.append)
+    with lock:
+        running.end(running.begin(Run((limited(0),), False)))
+        outer = running.begin(Run((limited(5),), False))
+        running.end(running.begin(Run((limited(0),), False)))
+    assert alarms == [[outer.ends_at], [outer.ends_at, inf], [outer.ends_at]]
+
+
+def test_tasks_get_the_time_back_for_which_a_stopped_one_has_blocked_them():
+    tasks = AsyncCalls(threading.Lock(), ExecutorLoad(), None, 100, MagicMock(), MagicMock())
+    blocker, other, urgent = (
+        AsyncCall(limited(limit_s), (None, {}), began, None, MagicMock())
+        for limit_s, began in [(10, 2), (10, 0), (1, 2)]
+    )
+    tasks.all = dict.fromkeys([blocker, other, urgent])
+    tasks._stepping, tasks._step_began = blocker.state, 2
+    assert tasks.excuse_held_up(11) == [other] and other.ends_at == 10
+    for now in 12, 18:
+        assert other in tasks.excuse_held_up(now) and other.ends_at == now + 8
+    assert blocker.ends_at == 12
