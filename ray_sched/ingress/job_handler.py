@@ -216,16 +216,22 @@ class JobHandler:
 
     def on_clock_step(self, now: float) -> None:
         """Update schedules and jobs. Call this at the start, and after each step of the clock."""
+        self.schedules.on_step(now)
+        self._clock_steps.on_step(now)
+        if self._committing is None:
+            self._find_misdated(now)
+        else:  # its rows have times from before the step
+            self._committing.append(lambda error, now: self._find_misdated(now))
+        self.due_at = -math.inf
+
+    def _find_misdated(self, now: float) -> None:
         unix_s = self.ledger.unix_s(now)
 
         def on_found(found: Future[list[Deadline]], now: float) -> None:
             if not self._has_failed(found):
                 self._clock_steps.deadlines = found.result()
 
-        self.schedules.on_step(now)
-        self._clock_steps.on_step(now)
         self._lists.run(lambda: deadlines(self.file.ahead_of(unix_s), unix_s, now), on_found, now)
-        self.due_at = -math.inf
 
     def _expire(self, now: float) -> None:
         def on_removed(result: Future[bool], now: float) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
 from ray_sched.core.clock import SETTLE_S
@@ -134,6 +136,20 @@ def test_what_has_ended_while_the_clock_was_ahead_expires(head: Head, how: str) 
     assert head.submit("third", key="k") == "third"
     head.later(DAY - HOUR)
     assert [*head.jobs()] == ["third"]
+
+
+def test_a_row_expires_whose_commit_is_under_way_when_the_clock_is_set_back(head: Head) -> None:
+    step(head, YEAR)
+    head.submit("first")
+    commits = head.handler.jobs._commits
+    with mock.patch.object(commits, "run") as delayed:
+        head.finish()
+        step(head, -YEAR)
+    for each in delayed.call_args_list:
+        commits.run(*each.args[:2], head.now)
+    assert [*head.jobs()] == ["first"]
+    head.later(DAY + HOUR)
+    assert not head.jobs()
 
 
 def test_starts_from_the_future_do_not_use_up_a_rate_at_each_restart(head: Head) -> None:
