@@ -292,7 +292,7 @@ def assembled(value: cb.Value, content_of: Callable[[cb.Part], Content]) -> Cont
     parts = []
     for part in value.parts:
         if not part.file:
-            parts.append(memoryview(part.content))
+            parts.append(memoryview(bytearray(part.content)))  # a function may change its arrays
         elif part.HasField("range") and (mapped := _mapped(part.range, mappings)) is not None:
             parts.append(mapped)
         else:

@@ -487,6 +487,14 @@ def size(name: str) -> int:
     return os.stat(_path(name)).st_size
 
 
+def link(name: str, path: str) -> None:
+    """Give a file a second name, which `make_spare` removes. Raises OSError."""
+    os.link(_path(name), path)
+    if not os.path.exists(_path(name)):  # `remove` may have missed the link, and made it a spare file
+        os.unlink(path)
+        raise FileNotFoundError(name)
+
+
 def remove(name: str) -> None:
     """Remove a file; for a while it is a spare file. Objects that were read from it stay valid."""
     with contextlib.suppress(FileNotFoundError):
@@ -499,7 +507,14 @@ def make_spare(path: str) -> None:
 
 
 def _rename_to_spare(path: str, name: str) -> None:
-    os.rename(path, _path(f"{name}.{os.stat(path).st_size}{SPARE}"))
+    """Remove a name of a file. Only the last name leaves a spare file, which anybody may overwrite."""
+    hidden = _path(f"{name}-")
+    os.rename(path, hidden)  # first, so that no `link` succeeds after the count
+    status = os.stat(hidden)
+    if status.st_nlink > 1:
+        os.unlink(hidden)
+    else:
+        os.rename(hidden, _path(f"{name}.{status.st_size}{SPARE}"))
 
 
 def free_spare() -> None:

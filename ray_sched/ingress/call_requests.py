@@ -88,6 +88,7 @@ class CallRequests:
         max_name_bytes: int,
         counts: Counts,
         reply: Callable[[Peer, Reply], None],
+        link: Callable[[Iterable[str]], None],
     ) -> None:
         self.maps = OpenMaps()
         self._owner = owner
@@ -99,6 +100,7 @@ class CallRequests:
         self._max_name_bytes = max_name_bytes
         self._counts = counts
         self._reply = reply
+        self._link = link
         self.accepted: dict[tuple[Any, bytes], list[bytes]] = {}
         """The numbers of accepted requests that have no reply yet, by socket and client."""
         self.paused: list[tuple[Call, Peer, Reply]] = []
@@ -199,6 +201,9 @@ class CallRequests:
     def _note_kept(self, header: Header, ids: list[str], new: list[str], kept: _Kept) -> None:
         owner = self._owner
         kept.ids += ids
+        if header.has_files:
+            for id in new:
+                self._link(owner.given.links_of(owner.table.calls.get(id)))
         if owner.mode.is_durable:
             self._ledger.unconfirmed.update(filter(None, map(owner.table.calls.get, new)))
         if header.key:

@@ -22,6 +22,7 @@ import math
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
@@ -55,6 +56,7 @@ from ray_sched.ingress.held_requests import Handle
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.job_handler import InLoop, JobHandler, JobOutside
 from ray_sched.ingress.journal_writer import JournalWriter
+from ray_sched.ingress.linked_files import LinkedFiles
 from ray_sched.ingress.request_ports import Counts, Peer, count_refusal
 from ray_sched.ingress.startup import DAGS, EXECUTORS, RESTORING, SERVING, Startup
 from ray_sched.ingress.store_journal import StoreJournal
@@ -75,6 +77,8 @@ _port_of: Final = itemgetter(1)
 
 class Outside(JobOutside, Protocol):
     """The operations that need sockets, threads or other actors."""
+
+    links: LinkedFiles
 
     def request_state(self, now: float) -> None:
         """Request the executors and DAGs that are not known, for `learn` and `learn_executors`."""
@@ -174,7 +178,14 @@ class CallHandler:
         self._ledger = self.jobs.ledger
         self._journal = JournalWriter(files.journal, owner.table, self.work, counts.warn)
         self.requests = CallRequests(
-            owner, self.jobs, self.programs, self.work, config.constants.max_name_bytes, counts, outside.reply
+            owner,
+            self.jobs,
+            self.programs,
+            self.work,
+            config.constants.max_name_bytes,
+            counts,
+            outside.reply,
+            outside.links.add,
         )
         self.executors = ExecutorUpdates(config, self.table, owner, self.startup, out, events, counts)
         self._effects = effects = owner.effects
@@ -182,6 +193,7 @@ class CallHandler:
         self._waiting = owner.dispatcher.waiting
         self._for_outside: Final = (
             effects.writes, effects.fallbacks, effects.probes, effects.closed, effects.removals,
+            effects.unlinks, effects.moves,
         )  # fmt: skip
         self._pending: Final = (
             self.work.begun, *owner.pending, owner.table.changed, owner.table.with_files,
@@ -278,12 +290,12 @@ class CallHandler:
         if now >= self.jobs.due_at:
             self.jobs.flush(now)
         if any(self._for_outside):
-            self._start_outside_work()
+            self._start_outside_work(now)
         if self._functions.lacks_release:
             self._request_releases()
 
-    def _start_outside_work(self) -> None:
-        """Carry out the effects on the store and on connections."""
+    def _start_outside_work(self, now: float) -> None:
+        """Carry out the effects on the store, on connections and on linked files."""
         effects = self._effects
         self._outside.write(_taken(effects.writes), _taken(effects.fallbacks))
         for executor in _taken(effects.probes):
@@ -292,6 +304,11 @@ class CallHandler:
             self._out.close_caller(address)
         for key in _taken(effects.removals):
             self._outside.remove(key)
+        for name in _taken(effects.unlinks):
+            if name not in self.owner.given.links:
+                self._outside.links.remove(name, now)
+        for call in _taken(effects.moves):
+            self._outside.links.move(call, partial(self.owner.on_moved, call))
 
     # --- time ---
 
@@ -487,6 +504,7 @@ class CallHandler:
         for address in self.owner.sessions.by_address:  # their statuses did not count meanwhile
             self.owner.sessions.on_alive(address, now)
         self.executors.on_restored(now)
+        self._effects.unlinks += self._outside.links.names()  # those of restored calls will stay
 
     # --- reports ---
 

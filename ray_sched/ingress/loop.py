@@ -39,6 +39,7 @@ from ray_sched.ingress.executor_sender import LINGER_MS, ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, RequestForwarding
 from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.held_requests import Handle, HeldRequests
+from ray_sched.ingress.linked_files import LinkedFiles
 from ray_sched.ingress.local_peers import LocalPeers
 from ray_sched.ingress.mailbox import Mailbox
 from ray_sched.ingress.request_ports import (
@@ -96,6 +97,7 @@ class IngressLoop:
         self.counts = Counts()
         self._on_failure = on_failure
         self.mailbox: Mailbox[Callable[[float], None]] = Mailbox()
+        self.links = LinkedFiles(config, self.mailbox.put)
 
         group = config.group_name
         self._scheduler = ActorClient(group, names.SCHEDULER)
@@ -182,6 +184,7 @@ class IngressLoop:
         if self._has_own_file:
             self._files.jobs.remove()
         self._files.programs.close(forget=True)
+        self.links.close()
 
     def is_running(self) -> bool:
         return self._thread.is_alive()
@@ -373,6 +376,7 @@ class IngressLoop:
         self.calls.tick(now)
         self._writer.retry()
         self._near.renew()
+        self.links.tick(now)
         self.calls.flush(now)
         for peer in self._held.waiting_clients(now):
             self.reply(peer, Reply(b""))
@@ -440,6 +444,8 @@ class IngressLoop:
             message_types.PARTS: True,
             str(message_types.ExecutorCounts(present, most)): True,
             message_types.GIVEN_VALUES: all(each.reads_stored_arguments for each in sessions),
+            # With `kvs.path`, such a call survives a failure of this machine, and a link does not.
+            message_types.LINKS_FILES: not config.kvs.path,
             message_types.DURABLE: bool(config.kvs.path),
             message_types.OPTIONS + ",".join(options.NAMES): True,
         }

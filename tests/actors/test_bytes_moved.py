@@ -13,6 +13,7 @@ import json
 import os
 import socket
 import struct
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -24,7 +25,7 @@ import numpy as np
 import pytest
 
 import ray_sched
-from ray_sched.blobs import shared_files
+from ray_sched.blobs import shared_files, transfers
 from ray_sched.blobs.reader import Reader
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_files import Content
@@ -92,6 +93,7 @@ class Machine:
         self.config = config = Config(host=HOST).replace(**settings)
         actors = stack.enter_context(group(config))
         policy, self.ingress = actors[names.POLICY], actors[names.INGRESS]._loop.calls
+        self.links = actors[names.INGRESS]._loop.links
         executor = ExecutorServer(config, 0)
         executor.start()
         stack.callback(executor.stop)
@@ -416,12 +418,56 @@ def test_an_argument_moves_nothing(machine: Machine) -> None:
     assert moved_by(lambda: machine.consume(VALUES)).in_all < OVERHEAD
 
 
+def test_the_argument_of_a_call_with_a_key_moves_nothing(machine: Machine) -> None:
+    assert moved_by(lambda: machine.total.options(key="once")(VALUES).result(WAIT_S)).in_all < OVERHEAD
+    eventually(lambda: not machine.links.names(), "the argument is freed")
+
+
+KILLED_AFTER_ITS_CALLS = f"""
+import os, sys, time
+import numpy as np
+import ray_sched
+from tests.waiting import eventually
+
+def wait_for(path):
+    while not os.path.exists(path):
+        time.sleep(0.01)
+
+client = ray_sched.connect("{HOST}")
+gate = client.function(wait_for).options(key="gate")(sys.argv[1])
+add = client.function(lambda _, values: int(values.__iadd__(1).sum()))
+add.options(key="function")(gate, np.ones(500_000))
+client.dag(lambda gate, values: add(gate, values)).options(key="dag")(gate, np.ones(10_000))
+eventually(lambda: all(call.is_accepted for call in [*client.calls.table.unfinished.values()]))
+os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("room", [1.0, 0.0], ids=["store", "message"])
+def test_linked_arguments_outlive_their_program(
+    machine: Machine, room: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "MAX_WITH_GIVEN", room)
+    monkeypatch.setattr(transfers, "CONNECT_S", 0.1)
+    command = [sys.executable, "-c", KILLED_AFTER_ITS_CALLS, str(tmp_path / "killed")]
+    assert subprocess.run(command, check=False).returncode == -9
+    shared_files.remove_abandoned()
+    linked = machine.links.names()
+    (tmp_path / "killed").touch()
+    assert [machine.client.future(key).result(WAIT_S) for key in ("function", "dag")] == [1_000_000, 20_000]
+    assert len(linked) == len(machine.written) == 2
+    eventually(lambda: not (machine.links.names() or machine.given_keys()), "the arguments are freed")
+
+
+@durable
 def test_the_argument_of_a_call_with_a_key_is_stored_and_read_from_its_file(machine: Machine) -> None:
     moved = moved_by(lambda: machine.total.options(key="once")(VALUES).result(WAIT_S))
     assert SIZE < moved.in_all < SIZE + OVERHEAD and moved.to_ingress < OVERHEAD
     eventually(lambda: not machine.given_keys(), "the argument is freed")
 
 
+@durable
 @pytest.mark.parametrize("fits", [True, False], ids=["message", "file"])
 def test_a_call_with_a_key_runs_although_the_store_is_full(
     machine: Machine, fits: bool, monkeypatch: pytest.MonkeyPatch
@@ -435,6 +481,7 @@ def test_a_call_with_a_key_runs_although_the_store_is_full(
     assert machine.total.options(key="once")(VALUES).result(WAIT_S) == SIZE // 8
 
 
+@durable
 def test_an_argument_keeps_its_future_when_it_moves_into_the_message(machine: Machine) -> None:
     async def in_loop() -> Any:
         return add.options(key="once")([VALUES, machine.client.submit(abs, -1)])

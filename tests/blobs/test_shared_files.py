@@ -107,3 +107,13 @@ def test_offered_bytes_are_taken_once_and_need_no_copy() -> None:
     os.unlink(path)
     assert part == b"content"
     assert [shared_files.only_part_of(each) for each in (part, part[1:], memoryview(b""))] == [path, "", ""]
+
+
+def test_a_linked_file_is_not_written_again() -> None:
+    file, link = write_file(b"a" * LARGE_BYTES), shared_files.new_name()
+    shared_files.link(file, f"{shared_files.folder()}/{link}")
+    shared_files.remove(file)
+    shared_files.remove(write_file(b"b" * LARGE_BYTES))
+    shared_files.free_spare()
+    assert read_file(link) == b"a" * LARGE_BYTES
+    shared_files.remove(link)

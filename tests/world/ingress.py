@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import functools
 import random
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from ray_sched.config import Config
+from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.catalog.dag_plans import Plan, plan_of
 from ray_sched.core.catalog.function_settings import FunctionSettings
@@ -55,6 +56,21 @@ class PlayedPorts:
         return changes
 
 
+class PlayedLinks:
+    """Stands in for `LinkedFiles`. A test ends the `moves`."""
+
+    def __init__(self) -> None:
+        self.linked: set[str] = set()
+        self.moves: dict[str, Callable[[bytes | None, float], None]] = {}
+        self.add, self.names = self.linked.update, self.linked.copy
+
+    def remove(self, name: str, now: float) -> None:
+        self.linked.discard(name)
+
+    def move(self, call: Call, then: Callable[[bytes | None, float], None]) -> None:
+        self.moves[call.id] = then
+
+
 class _Sender:
     """Passes each message to the `Ingress` at once, so no channel is ever full."""
 
@@ -80,6 +96,7 @@ class Ingress:
 
     def __init__(self, config: Config) -> None:
         self.config = config
+        self.links = PlayedLinks()
         self.events: list[object] = []
         """What the handler has for the Policy."""
 

@@ -106,7 +106,9 @@ class Calls:
             reports=contact.is_program,
             is_for_server=is_for_server,
         )
-        self._files = ArgumentFiles(self._is_near, peer.ip_for_files(contact.open_ip))
+        self._files = ArgumentFiles(
+            self._is_near, peer.ip_for_files(contact.open_ip), may_be_linked=peer.links_files
+        )
         self.large_arguments: LargeArguments = LargeArguments(
             connection, contact.kvs, peer, self.channel, self._files
         )

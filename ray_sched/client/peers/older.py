@@ -20,7 +20,15 @@ from ray_sched.core.cloudburst import original_messages
 from ray_sched.errors import BadMessageError, ConfigError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import ports
-from ray_sched.wire.message_types import BLOCKS, DURABLE, GIVEN_VALUES, OPTIONS, OWNS_CALLS, PARTS
+from ray_sched.wire.message_types import (
+    BLOCKS,
+    DURABLE,
+    GIVEN_VALUES,
+    LINKS_FILES,
+    OPTIONS,
+    OWNS_CALLS,
+    PARTS,
+)
 from ray_sched.wire.versions import ONLY_OURS
 
 ORIGINAL_OPTIONS: Final = ("retries", "retry_on", "priority", "detached")
@@ -59,6 +67,7 @@ def peer_of(about: str) -> Peer:
     peer = Peer(named[0], is_durable=DURABLE in words)
     peer.takes_stored_arguments = GIVEN_VALUES in words
     peer.takes_parts = PARTS in words
+    peer.links_files = peer.takes_stored_arguments and LINKS_FILES in words
     return peer
 
 

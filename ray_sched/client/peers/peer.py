@@ -54,6 +54,8 @@ class Peer:
     """Whether the scheduler takes the items of a map in blocks."""
     takes_parts = False
     """Whether the executors read arguments that name the files of other calls."""
+    links_files = False
+    """Whether the scheduler keeps the files of a call with an idempotency key, if they are on its machine."""
 
     def __init__(self, options: Collection[str] = NAMES, *, is_durable: bool = False) -> None:
         self.is_durable = is_durable

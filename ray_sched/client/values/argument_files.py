@@ -26,11 +26,13 @@ _BESIDE_STORE: Final = Sharing(least_bytes=STORED_BYTES)
 
 
 class ArgumentFiles:
-    def __init__(self, is_near: bool, ip: str) -> None:
+    def __init__(self, is_near: bool, ip: str, *, may_be_linked: bool = False) -> None:
         """`is_near` is True if the scheduler is on this machine. Executors connect to `ip`, if it is set."""
         self._is_near = is_near
         self._ip = ip if ip and shared_folder() is not None else ""
         self.in_files = is_near or bool(self._ip)
+        self.are_linked = is_near and may_be_linked
+        """Whether the scheduler links the files of calls with an idempotency key."""
         self.may_travel = not is_near
         """Whether the files are likely to go to another machine."""
         self.reuses = False
@@ -50,7 +52,7 @@ class ArgumentFiles:
         if options.detached:
             return False
         if is_stored or options.key is not None:
-            sharing = Sharing() if options.key is None else _BESIDE_STORE
+            sharing = Sharing() if options.key is None or self.are_linked else _BESIDE_STORE
             return sharing if self.in_files and self._is_near else False
         if self.in_files:
             return _REUSING if self.reuses else Sharing()

@@ -2,11 +2,12 @@
 
 Arguments live as long as their call. A *kept* call is a job, or has an idempotency key. It continues if its
 program dies, so the group gets its arguments first. Any other call is cancelled then. Its arguments stay in
-the program's files, which is several times as fast as the store.
+the program's files, which is several times as fast as the store. So do those of a call with an idempotency
+key, if the scheduler is on this machine and links the files.
 
 | place | when |
 | --- | --- |
-| files of the program | the call is not kept, and executors can read them; or no other place has room |
+| files of the program | they are readable, and linked if the call is kept; or no other place has room |
 | the store | otherwise; when the scheduler says so; at `close` |
 | the message | they are not very large, the store does not take them, or this thread must not wait for it |
 
@@ -102,11 +103,17 @@ class LargeArguments:
             self._keep_latest(large.files)
         if not self._stays_in_files(call, large, may_be_in_use):
             self._leave_to_group(call, large, is_on_disk)
+        elif self._gets_links(call):
+            call.change_header(link_files=True)
+
+    def _gets_links(self, call: OpenCall) -> bool:
+        return call.options.key is not None and not call.options.detached and self._files.are_linked
 
     def _stays_in_files(self, call: OpenCall, large: SentArguments, may_be_in_use: bool) -> bool:
         if not _has_readable_files(large):
             return False
-        if call.options.detached or call.options.key is not None:
+        is_kept = call.options.detached or call.options.key is not None
+        if is_kept and not self._gets_links(call):
             return any(file.size > MAX_VALUE_BYTES for file in large.files)
         return self._files.in_files or may_be_in_use or not fits_in_message(large)
 

@@ -46,6 +46,7 @@ class Holder(str, Enum):
     ROW = "its row on the disk, which is not final yet"
     JOB = "a job whose row needs its result"
     WRITE = "a write of its result to the store"
+    MOVE = "a write of its large arguments to the store"
     EXECUTOR = "an original executor"
     TIME = "a time in which programs may ask for it"
 

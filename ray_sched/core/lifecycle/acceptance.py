@@ -377,3 +377,4 @@ class Acceptance:
 
 def _drop_files(fields: pb.CallHeader, *, has_stored: bool) -> None:
     fields.has_files, fields.has_replaced_files, fields.origin = has_stored, True, ""
+    fields.link_files = False

@@ -263,7 +263,9 @@ class Attempts:
         caller = whole.header.caller
         if isinstance(call.state, Sent) and self._given.may_be_readable(whole, call, now):
             self.give_back(call, now)
-        elif self._results.callers.has_departed(caller):
+            return
+        is_moving = not into_message and self._given.move_linked(whole, now)
+        if self._results.callers.has_departed(caller) and not is_moving:
             self.fail(call, Outcome.NOT_RUN, PROGRAM_GONE, failure(PROGRAM_GONE), now)
         elif caller and not whole.has_ended:
             self._pauses.hold(call, HOLD, NeedsArguments(now + ARGUMENTS_S), now)
