@@ -211,6 +211,7 @@ class JobHandler:
             self._counts.warn("jobs cannot be read", error)
         if now >= self._renew_at:
             self._renew_at = now + USES_PERIOD_S
+            self.ledger.use_old_values(now)
             self._lists.run(file.needs, self._renew_uses, now)
         self.due_at = -math.inf
 

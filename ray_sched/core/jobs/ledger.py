@@ -50,6 +50,7 @@ from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.limits import LimitSettings, Start
 from ray_sched.core.slices import SLICE, Work, in_slices
 from ray_sched.core.values import idempotency_keys
+from ray_sched.core.values.blobs import STORED_S
 from ray_sched.errors import RaySchedError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
@@ -68,6 +69,8 @@ RECALLED_S: Final = 5.0
 """Time for which an ended call stays in memory after it was read."""
 NO_DISK_S: Final = 2.0
 """The pause of a call whose start could not be written."""
+TABLE: Final = "the table of calls"
+"""Takes the place of a program in `use`."""
 INTERRUPTED: Final = "the group ended while this call ran"
 _KINDS: Final = {states.SUCCEEDED: pb.Outcome.DONE, states.CANCELLED: pb.Outcome.CANCELLED}
 
@@ -124,6 +127,17 @@ class Ledger:
     def use(self, program: str, key: str, now: float) -> None:
         """Let the store keep a store key for as long as the jobs and schedules of a program need it."""
         self.changes.uses[key, program] = self.unix_s(now)
+
+    def use_old_values(self, now: float) -> None:
+        """Let the store keep the large results and arguments of old calls beyond their expiry, for a while.
+
+        Young calls are left out, because a use also delays the removal of a value.
+        """
+        owner, old = self.owner, now - STORED_S / 2
+        keys = [blob.key for call, blob in owner.blobs.of.items() if call.came_at < old and blob.key]
+        keys += [key for call, given in owner.given.of.items() if call.came_at < old for key in given.keys]
+        for key in keys:
+            self.use(TABLE, key, now)
 
     @property
     def has_changes(self) -> bool:

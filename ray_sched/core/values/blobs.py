@@ -65,7 +65,7 @@ BLOBS: Final = "ray_sched/blobs/"
 COPY: Final = ".copy"
 """Suffix of the name of a blob's copy."""
 STORED_S: Final = 30 * 86_400
-"""The store removes a blob after this time, if the Ingress has not removed it."""
+"""The store removes a blob after this time, unless a call holds it: see `Ledger.use_old_values`."""
 MAX_ORIGINS: Final = 3
 MAX_MAKERS: Final = 10_000
 MAKERS_S: Final = 60.0

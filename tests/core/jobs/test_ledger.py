@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.calls.destination import GIVEN, ONCE
 from ray_sched.core.jobs import ledger
 from ray_sched.core.jobs.input_aliases import NamedInputs
 from ray_sched.core.jobs.rows import Commit
 from ray_sched.core.slices import finish
-from ray_sched.core.values.blobs import BLOBS
+from ray_sched.core.values.blobs import BLOBS, STORED_S
 from ray_sched.errors import RaySchedError
 from ray_sched.journal import journal_file
 from ray_sched.kvs.lattices import LWW
@@ -492,6 +492,30 @@ def test_the_oldest_waiting_job_counts_from_its_time(head: Head) -> None:
     head.later(HOUR + 100)
     status = head.handler.status(head.now)
     assert (status["waiting_jobs"], round(status["oldest_waiting_job_s"])) == (1, 100)
+
+
+def test_the_store_keeps_large_values_while_calls_hold_them(head: Head) -> None:
+    result, argument = keys = [BLOBS + "large", GIVEN + "large"]
+    store = Store(head.files.jobs.path, clock=lambda: head.unix_s)
+    for key in keys:
+        store.put(key, LWW(1, b"x"), ttl_s=STORED_S)
+    head.submit("source", **PLAIN)
+    stored = cb.Arguments(values=[cb.Value(shared="file", blob=cb.BlobRef(key=argument))]).SerializeToString()
+    head.owner.submit(header(has_files=True), ["reader"], [stored], head.now, inputs=[["source"]])
+    reference = cb.BlobRef(name="large", size=10**7, key=result)
+    head.node.outcomes.end(head.node.open[0], pb.Outcome(value=answer_forms.of_blob(reference)))
+
+    def kept_after(seconds: float) -> list[str]:
+        head.later(seconds)
+        store.expire()
+        return store.keys()
+
+    kept = [kept_after(each) for each in (1, STORED_S - HOUR, 2 * DAY)]
+    head.finish()
+    head.owner.results.depart(CLIENT, head.now)
+    kept.append(kept_after(2 * DAY))
+    store.close()
+    assert kept == [keys, keys, keys, []]
 
 
 def test_the_store_keeps_what_open_and_failed_jobs_use(head: Head) -> None:
