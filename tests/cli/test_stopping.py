@@ -72,7 +72,7 @@ def test_a_stop_lets_running_calls_finish_and_keeps_waiting_jobs(
         assert running.result(PATIENCE_S) == -signal.SIGTERM
         assert up.wait() == 0, up.lines
     assert not (tmp_path / "second runs").exists()
-    assert [file.name for file in tmp_path.glob("store*")] == ["store"]
+    assert {file.name for file in tmp_path.glob("store*")} == {"store", "store-reserve"}
 
     up = start("backup")
     eventually((tmp_path / "second runs").exists, "the job runs after the start")
