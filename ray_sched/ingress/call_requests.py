@@ -394,7 +394,7 @@ class CallRequests:
         self, call: OriginalCall, body: bytes, counter: str, peer: Peer, now: float
     ) -> AnyReply | None:
         response_id, made = self._submit_original(call, body, counter, peer[1][0], now)
-        if call.reply_to:
+        if made is None and call.reply_to:
             return self._accept_later(peer, response_id)
         if made is not None and isinstance(made.state, Paused) and made.header.to.address:
             self.paused.append((made, peer, Reply(accepted(response_id))))
@@ -428,7 +428,7 @@ class CallRequests:
         if made is not None and isinstance(made.state, Ended) and made.state.kind == pb.Outcome.NOT_RUN:
             raise BadMessageError(made.state.error)  # its executor would misread the arguments
         holder = owner.results.keys.holder(header) if header.key else None
-        return header.fields.result_key or (header.key_of(holder.id) if holder else id), made
+        return header.result_key or (header.key_of(holder.id) if holder else id), made
 
     # --- checks and replies ---
 

@@ -357,7 +357,7 @@ class CallHandler:
     def sweep(self, now: float) -> None:
         """Do what is due several times between two heartbeats."""
         self.startup.refuse_expired(now)
-        self.owner.books.update()
+        self.owner.books.update_if_long()
         self.requests.send_acceptances()
         if self._reported and self._config.ray_address and self._dispatcher.sent == self._sent_before:
             self._report_needed(now, repeats=False)  # calls wait for nodes, or the last ones end

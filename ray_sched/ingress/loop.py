@@ -326,12 +326,14 @@ class IngressLoop:
         measured_calls, measured = 0, metrics_enabled(self._config)
         readiness, calls, dispatcher = self._readiness, self.calls, self.calls.owner.dispatcher
         timer, heartbeat_s = self._timer, self._config.constants.heartbeat_s
+        sockets: dict[Any, None] = {}
         try:
             while not self._stopping.is_set():
                 now = time.monotonic()
                 if now >= timer.next_at:  # here, the measurement delays no message
                     timer.between_turns(now)
-                wait_s = min(POLL_S if self._is_busy() else heartbeat_s, calls.due_at() - now)
+                # After messages, further ones usually follow, so the parts are asked only after a quiet turn.
+                wait_s = min(POLL_S if sockets or self._is_busy() else heartbeat_s, calls.due_at() - now)
                 sockets, woken = readiness.wait(wait_s if wait_s > 0 else 0)
                 now = time.monotonic()
                 if now >= next_tick:

@@ -147,8 +147,10 @@ def request_handler(
             reply = refusal(error)
         if reply is not None:
             replies.append((peer, reply))
-            first = min(usual / 2 - 0.1, REPLIES_TOGETHER // 2)
-            if len(replies) >= min(first + sent, REPLIES_TOGETHER):
+            count = len(replies)
+            if count - sent >= usual / 2 - 0.1 or count >= min(
+                REPLIES_TOGETHER // 2 + sent, REPLIES_TOGETHER
+            ):
                 send_replies()
 
     handle_some = _for_one_turn(take, on_request)
@@ -228,17 +230,18 @@ def _handle_taken(take: Take, handle: _OnMessage, socket: Socket, now: float) ->
 
 
 def reply_to(peer: Peer, reply: AnyReply, drop: Drop) -> None:
-    socket, envelope, wants_reason = peer
-    body, reason = (reply, "") if isinstance(reply, bytes) else reply[:2]
-    parts = [*envelope, body, reason.encode()] if wants_reason else [*envelope, body]
+    socket, parts, wants_reason = peer
+    last, reason = (reply, "") if isinstance(reply, bytes) else reply[:2]
+    if wants_reason:
+        parts, last = [*parts, last], reason.encode()
     if isinstance(socket, LocalChannel):
-        if not socket.send(parts[1:]):
+        if not socket.send([*parts[1:], last]):
             drop("reply", "the client has gone, or reads no replies")
         return
     try:
-        for part in parts[:-1]:
+        for part in parts:
             send_part(socket, part, DONTWAIT_SNDMORE)
-        send_part(socket, parts[-1], DONTWAIT)
+        send_part(socket, last, DONTWAIT)
     except zmq.ZMQError as error:
         drop("reply", error)
 

@@ -82,7 +82,11 @@ M = TypeVar("M", bound=Message)
 
 
 def parse(kind: type[M], body: bytes) -> M:
-    """Return the message of this type in the bytes. Raises BadMessageError if there is none."""
+    """Return the message of this type in the bytes. Raises BadMessageError if there is none.
+
+    On the way of a call, loop over `field[:]`. A loop over a repeated field itself ends with an IndexError,
+    which takes longer than the copy.
+    """
     try:
         return kind.FromString(body)
     except DecodeError as error:
@@ -172,6 +176,8 @@ def delimited(field: int, payload: bytes) -> bytes:
 
 # --- replies ---
 
+_RESPONSE_ID: Final = cb.GenericResponse.RESPONSE_ID_FIELD_NUMBER
+
 
 class Reply(NamedTuple):
     """The reply to a request; `reason` says why the request was refused."""
@@ -189,7 +195,7 @@ def accepted(response_id: str) -> bytes:
     """Return the `GenericResponse` to an accepted call."""
     if not response_id:
         return OK.body
-    return OK.body + delimited(cb.GenericResponse.RESPONSE_ID_FIELD_NUMBER, response_id.encode())
+    return OK.body + delimited(_RESPONSE_ID, response_id.encode())
 
 
 def code_of(error: Exception) -> cb.CloudburstError:

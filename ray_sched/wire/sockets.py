@@ -245,11 +245,11 @@ class Channels:
 
     def send_one(self, address: str, message: bytes) -> bool:
         """Send a message of one part, as `send` does."""
-        socket = self._socket(address)
-        if socket is None:
-            return False
         try:
-            send_part(socket, message, DONTWAIT)
+            self._sockets.move_to_end(address)
+            send_part(self._sockets[address][0], message, DONTWAIT)
+        except KeyError:
+            return self.send(address, message)
         except zmq.Again:
             return False
         return True

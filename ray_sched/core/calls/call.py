@@ -128,6 +128,8 @@ class Header:
         self.priority, self.key, self.kind = options.priority, options.key, options.kind
         self.retries, self.max_waiting = options.retries, options.max_waiting
         self.caller, self.reply_to = fields.caller, fields.reply_to
+        self.result_key, self.has_locations = fields.result_key, bool(fields.locations)
+        self.has_futures, self.can_send_values = fields.has_futures, fields.can_send_values
         self.is_step = fields.HasField("step")
         step = fields.step
         self.target = Target(self.name, self.is_dag, self.kind, self.is_step, step.dag, step.batching)

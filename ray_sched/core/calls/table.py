@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import groupby, islice, repeat
+from itertools import groupby, islice
 from operator import attrgetter
 from typing import Final
 
@@ -47,7 +47,6 @@ LATEST_ENDED: Final = 300
 TransitionLog = defaultdict[tuple[Target, str], list[tuple[Transition, float, int]]]
 """By target and event: the transition of each call, when the call came, and how many items it had."""
 
-_id_of: Final = attrgetter("id")
 _is_followed: Final = attrgetter("header.is_followed")
 _LEAVING: Final = FORGET, SHELVE
 _WITH_RESULT: Final = END, STORE, HAND_OVER
@@ -160,8 +159,10 @@ class CallTable:
         self, header: Header, ids: list[str], arguments: list[bytes], now: float, turn: CallerId = b""
     ) -> list[Call]:
         """Add new calls, which are `Queued`. Their ids must not be in the table."""
-        calls = [*map(Call, ids, repeat(header), arguments, repeat(now), repeat(turn))]
-        self.calls.update(zip(ids, calls, strict=True))
+        calls = []
+        for position, id in enumerate(ids):
+            call = self.calls[id] = Call(id, header, arguments[position], now, turn)
+            calls.append(call)
         self.records.append((ADD, ids, now, header.raw, arguments))
         if header.is_indexed:
             self._index(header, calls)
@@ -253,11 +254,15 @@ class CallTable:
         Raises IllegalTransitionError, and has then changed nothing.
         """
         before, after = TRANSITIONS[event]
+        ids, is_followed = [], False
         for call in calls:
             if not (isinstance(call.state, before) and isinstance(state, after)):
                 raise _illegal(call, event, state)
+            ids.append(call.id)
+            if call.header.is_followed:
+                is_followed = True
         values = runs if results is None else records.values_of(results)
-        self.records.append((event, [*map(_id_of, calls)], now, state.detail, values))
+        self.records.append((event, ids, now, state.detail, values))
         if event in _LEAVING:
             self._remove(calls, event)
         else:
@@ -268,14 +273,14 @@ class CallTable:
                 call.state, call.latest = state, entry
                 self.log[call.header.target, event].append((entry, call.came_at, call.count))
             if runs:
-                for call, run in zip(calls, runs, strict=True):
-                    call.run = run
+                for position, call in enumerate(calls):
+                    call.run = runs[position]
             elif event in _WITH_RESULT:
                 self._set_results(calls, event, results)
             elif event in (RETRY, REMAKE):
                 for call in calls:
                     call.failures, call.result, call.notes = call.failures + 1, NO_RESULT, None
-        if self.held.calls or state.phase is HELD or any(map(_is_followed, calls)):
+        if self.held.calls or state.phase is HELD or is_followed:
             self._tell_others(calls, event, state, now)
 
     def mark(self, call: Call, event: str, now: float, scope: Cancellation.Scope | None = None) -> None:
@@ -287,9 +292,9 @@ class CallTable:
         call.latest = Transition(event, now, call.state, call.latest, scope)
 
     def _set_results(self, calls: Sequence[Call], event: str, results: Sequence[Result] | None) -> None:
-        for call, result in zip(calls, results or repeat(NO_RESULT), strict=False):
+        for position, call in enumerate(calls):
             header = call.header
-            call.result, call.notes = result, None
+            call.result, call.notes = results[position] if results else NO_RESULT, None
             if not ((header.is_job or header.retries) and _needs_arguments(call, event)):
                 call.arguments = b""
                 if header.has_files:

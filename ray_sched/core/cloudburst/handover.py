@@ -106,7 +106,8 @@ class Handover:
 
         Returns False if it has to wait until executors start. Raises RaySchedError.
         """
-        header, given = call.header, parse(cb.DagCall, call.arguments).function_args
+        header, parsed = call.header, parse(cb.DagCall, call.arguments).function_args
+        given = {name: parsed[name] for name in parsed}  # each access to protobuf's map makes new objects
         way = self._sole_ways.get(header)
         if way is None or way.plan is not plan or not are_sole_holders(self._executors, way.holders):
             way = self._choose_way(plan, call, given, now)

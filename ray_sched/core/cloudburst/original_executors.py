@@ -150,7 +150,7 @@ class OriginalExecutors:
         from 0.
         """
         header = call.header
-        return bool(call.inputs or call.failures or header.promise or header.fields.has_futures)
+        return bool(call.inputs or call.failures or header.promise or header.has_futures)
 
     def _promise_of(self, header: Header, functions: Iterable[str]) -> str:
         if any(map(self._has_settings, functions)):
@@ -238,7 +238,7 @@ def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) 
 
 def has_our_fields(given: Mapping[str, cb.Arguments]) -> bool:
     """Return False if the arguments of a DAG call certainly pass `check_arguments`."""
-    for arguments in map(given.__getitem__, given):  # the map's `values` is Python code
+    for arguments in given.values():
         if arguments.keywords:
             return True
         for value in arguments.values[:]:

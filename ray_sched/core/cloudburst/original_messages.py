@@ -44,22 +44,23 @@ def split(call: OriginalCall, body: bytes = b"") -> tuple[Header, bytes]:
 
     `body` is the serialized call, if the caller has it.
     """
-    is_dag = isinstance(call, cb.DagCall)
-    given: Mapping[str, cb.Arguments]
+    extra = _about(call) if call.reply_to or call.once else b""
     if isinstance(call, cb.DagCall):
-        arguments, given = body or call.SerializeToString(), call.function_args
+        is_dag, arguments = True, body or call.SerializeToString()
+        call.ClearField("function_args")
     else:
-        arguments, given = call.arguments.SerializeToString(), {"": call.arguments}
-    extra = _about(given, call) if call.reply_to or call.once else b""
-    call.ClearField("function_args" if is_dag else "arguments")  # type: ignore[arg-type]
-    call.id = ""
+        is_dag, arguments = False, call.arguments.SerializeToString()
+        call.ClearField("arguments")
+    if call.id:
+        call.id = ""
     rest = call.SerializeToString()
     convert = _cached_header if len(rest) <= MAX_CACHED_BYTES else _header
     return convert(is_dag, rest, extra), arguments
 
 
-def _about(given: Mapping[str, cb.Arguments], call: OriginalCall) -> bytes:
+def _about(call: OriginalCall) -> bytes:
     """Return the fields of a header that a client of 0.2 has put into the arguments."""
+    given = call.function_args if isinstance(call, cb.DagCall) else {"": call.arguments}
     return pb.CallHeader(
         origin=next((each.origin for each in given.values()), ""),
         has_files=any(value.shared for each in given.values() for value in each.values),
@@ -197,9 +198,9 @@ class DagMessages:
         fields = [id_field, _START_TIME(_START_TIME_TAG, unix_s), self._common]
         if self._names_key:
             fields.append(delimited(cb.DagSchedule.OUTPUT_KEY_FIELD_NUMBER, self._header.key_of(id).encode()))
-        for name in given:
+        for name, arguments in given.items():
             if name in self._keys:
-                entry = self._keys[name] + delimited(2, given[name].SerializeToString())
+                entry = self._keys[name] + delimited(2, arguments.SerializeToString())
                 fields.append(delimited(_ARGUMENTS, entry))
         own = b"".join(fields)
         if len(own) > self._max_bytes:

@@ -149,7 +149,7 @@ class Dispatcher:
             self._originals.check_function(header, kind, now)
         elif header.name in self.plans and (header.promise or self.routes[header.target].has_settings):
             self._originals.check_dag(header, self.plans[header.name], now)
-        if header.fields.can_send_values and self._lacks_ours(header, now):
+        if header.can_send_values and self._lacks_ours(header, now):
             raise advised("original executors read no inputs", NEEDS_VALUES)
 
     def check_not_deleted(self, header: Header) -> None:

@@ -264,7 +264,7 @@ class Acceptance:
             found = self._table.calls.get(name)
             if found is None or found.header.is_step:
                 raise UnknownInputError(f"the scheduler does not have the call {name[:100]!r}")
-            if header.fields.can_send_values and self._dispatcher.is_for_originals(found, now):
+            if header.can_send_values and self._dispatcher.is_for_originals(found, now):
                 raise UnknownInputError(f"original executors do not report the end of the call {name!r}")
 
     def _fitting(self, header: Header, arguments: list[bytes], now: float, *, is_held: bool) -> int:

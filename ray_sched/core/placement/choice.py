@@ -41,7 +41,7 @@ class Choice:
 
     def for_call(self, header: Header, request: Request, kind: str, takes_originals: bool) -> Executor | None:
         """Return the executor for a call; None if it has to wait."""
-        has_places = request.references or (takes_originals and header.fields.locations)
+        has_places = request.references or (takes_originals and header.has_locations)
         last = self._last_executors.get(header.name)
         if not (last and last.has_room and last.kind == kind and not last.left_us and self._prefers_code):
             last = None

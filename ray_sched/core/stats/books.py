@@ -1,7 +1,7 @@
 """Derives all counts of calls from the table's log of transitions.
 
-The table only appends to that log, so no count delays a message. The counts follow in bulk: several times a
-second, and before anybody reads them.
+The table only appends to that log, so no count delays a message. The counts follow in bulk: at each
+heartbeat, when the log is long, and before anybody reads them.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Sen
 from ray_sched.core.calls.table import TransitionLog
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.slices import SLICE
 from ray_sched.core.stats.arrivals import MAX_NAME, Arrivals
 from ray_sched.core.stats.tallies import Logged, Tallies, count_in
 from ray_sched.wire.calls_pb2 import Outcome
@@ -52,6 +53,11 @@ class Books:
         """The counts for `ray-sched status`."""
         self.update()
         return self._counts
+
+    def update_if_long(self) -> None:
+        """Keep the log short, so that no `update` stalls the Ingress."""
+        if sum(map(len, self._log.values())) >= SLICE:
+            self.update()
 
     def update(self) -> None:
         """Count the logged transitions, and empty the log."""
