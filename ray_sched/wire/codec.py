@@ -170,8 +170,10 @@ _LENGTHS: Final = [varint(length) for length in range(1024)]
 
 def delimited(field: int, payload: bytes) -> bytes:
     """Encode a string, bytes or message field with a number from 1 to 127."""
-    length = len(payload)
-    return _TAGS[field] + (_LENGTHS[length] if length < 1024 else varint(length)) + payload
+    try:
+        return _TAGS[field] + _LENGTHS[len(payload)] + payload
+    except IndexError:
+        return _TAGS[field] + varint(len(payload)) + payload
 
 
 # --- replies ---

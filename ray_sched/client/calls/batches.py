@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from itertools import groupby
+from itertools import groupby, starmap
 from operator import attrgetter
 from typing import Final
 
@@ -24,7 +24,7 @@ from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
-from ray_sched.wire.codec import BATCH_BYTES, BATCH_CALLS, OK, parse
+from ray_sched.wire.codec import BATCH_BYTES, BATCH_CALLS, OK, delimited, parse
 from ray_sched.wire.message_types import SUBMIT
 
 ALONE: Final = 3
@@ -35,9 +35,11 @@ SLOWED_S: Final = 0.01
 """How long back-pressure delays a call at most. Its thread may hold a lock that the receiver needs."""
 _header: Final = attrgetter("header")
 _sending: Final = attrgetter("future.id", "sent_at")
-_id: Final = attrgetter("future.id")
-_arguments: Final = attrgetter("sent_arguments")
 _inputs: Final = attrgetter("inputs")
+_BATCHES: Final = pb.Submit.BATCHES_FIELD_NUMBER
+_HEADER: Final = pb.Batch.HEADER_FIELD_NUMBER
+_IDS: Final = pb.Batch.IDS_FIELD_NUMBER
+_ARGUMENTS: Final = pb.Batch.ARGUMENTS_FIELD_NUMBER
 _ALL_ACCEPTED: Final = [OK.body]
 
 
@@ -144,12 +146,9 @@ class Batches:
 
     def send_alone(self, call: OpenCall, on_reply: Callable[[list[bytes] | RaySchedError], None]) -> None:
         """Send a call in a message of its own. `on_reply` gets its acceptance or refusal."""
-        batch = pb.Batch(header=call.header, ids=[call.future.id], arguments=[call.sent_arguments])
-        if call.inputs:
-            batch.inputs.add(ids=call.inputs, aliases=call.aliases)
         what = f"call {call.future.what}"
         self._request(
-            pb.Submit(batches=[batch]),
+            _batch_field(call.header, [call]),
             call.timeout_s,
             what,
             lambda reply: on_reply(next(iter(_verdicts(reply)[0].values()), reply)),
@@ -162,7 +161,12 @@ class Batches:
         self.send()
         batch = pb.Batch(header=large.header, ids=[large.id], arguments=[large.message], replaces=True)
         what = f"send the arguments of {large.what}"
-        self._request(pb.Submit(batches=[batch]), large.timeout_s, what, partial(_refusal_to, on_reply))
+        self._request(
+            pb.Submit(batches=[batch]).SerializeToString(),
+            large.timeout_s,
+            what,
+            partial(_refusal_to, on_reply),
+        )
 
     def _plan(self) -> None:
         if (loop := asyncio._get_running_loop()) is not None:
@@ -179,12 +183,7 @@ class Batches:
         self.send()
 
     def _submit(self, calls: list[OpenCall]) -> None:
-        message, first = pb.Submit(), calls[0]
-        for header, group in groupby(calls, _header):
-            alike = [*group]
-            batch = message.batches.add(header=header, ids=map(_id, alike), arguments=map(_arguments, alike))
-            if any(map(_inputs, alike)):
-                batch.inputs.extend([pb.InputIds(ids=call.inputs, aliases=call.aliases) for call in alike])
+        message, first = b"".join(starmap(_batch_field, groupby(calls, _header))), calls[0]
         what = f"call {first.future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
         self._unaccepted.update(calls)
         try:
@@ -197,12 +196,11 @@ class Batches:
 
     def _request(
         self,
-        message: pb.Submit,
+        body: bytes,
         timeout_s: float,
         what: str,
         on_reply: Callable[[list[bytes] | RaySchedError], None],
     ) -> None:
-        body = message.SerializeToString()
         timeout_s += len(body) // SLOWEST_BYTES_PER_S
         self._connection.send_request(ports.FUNCTION_CALL, [body, SUBMIT], what, timeout_s, on_reply)
 
@@ -249,3 +247,14 @@ def _refusal_to(
 ) -> None:
     for refusal in _verdicts(reply)[0].values():
         on_refused(refusal)
+
+
+def _batch_field(header: bytes, alike: Iterable[OpenCall]) -> bytes:
+    """Return a serialized `Submit` with one batch. Message objects would take longer."""
+    calls, fields = [*alike], [delimited(_HEADER, header)]
+    for call in calls:
+        fields += delimited(_IDS, call.future.id.encode()), delimited(_ARGUMENTS, call.sent_arguments)
+    if any(map(_inputs, calls)):
+        inputs = [pb.InputIds(ids=call.inputs, aliases=call.aliases) for call in calls]
+        fields.append(pb.Batch(inputs=inputs).SerializeToString())
+    return delimited(_BATCHES, b"".join(fields))

@@ -90,6 +90,8 @@ class Outcomes:
         self.keeps_blocks = False
         """True if `on_run` may return a `RunBlock` in the place of each item of a map."""
         self._save = save
+        self._status = internal.ThreadStatus()
+        """Serializes the fields of a session. A new message would take longer."""
 
     def recover(self, records: Iterable[Record], died: pb.Outcome) -> int:
         """Continue the sessions of the previous process. Return how many runs get the outcome `died`."""
@@ -188,7 +190,8 @@ class Outcomes:
         elif not ids:
             return []
         scheduler.received, scheduler.received_at = numbers.stop - 1, now
-        scheduler.open.update(zip(numbers, requests, strict=True))
+        for request in requests:
+            scheduler.open[request.number] = request
         return requests
 
     def _add_block(self, block: RunBlock, now: float) -> list[RunRequest]:
@@ -363,13 +366,10 @@ class Outcomes:
                 report.number = sent.last + 1
                 body = report.SerializeToString()
                 sent.add((body, [*report.runs[:], *map(_run_of, report.outcomes[:])]))
-            age_us = min(int(max(0.0, now - each.received_at) * 1e6), 2**31)
-            fields = internal.ThreadStatus(
-                session=each.session,
-                last_run=each.received,
-                last_run_age_us=age_us,
-                oldest_report=sent.oldest,
-            ).SerializeToString()
+            status, age_us = self._status, int((now - each.received_at) * 1e6)
+            status.session, status.last_run, status.oldest_report = each.session, each.received, sent.oldest
+            status.last_run_age_us = min(age_us, 2**31) if age_us > 0 else 0
+            fields = status.SerializeToString()
             if each.has_to_repeat and sent.unconfirmed:
                 yield from [(each.address, fields + delimited(_REPORTS, one)) for one, _ in sent.unconfirmed]
             else:
