@@ -5,7 +5,7 @@ Before that, the run gets an error, and the queued ones are returned.
 For functions that hold the GIL, see `process/alarm.py`. An async function is cancelled first (see
 `async_calls.py`). These rules apply to it only if its task goes on.
 
-The process never ends while it has other calls, such as the one that waits for this function. If there are
+The process waits for its other calls, such as the one that waits for this function. If there are
 any, the function is *abandoned*:
 
 1. Its run gets the error at once, and `Abandoned` is raised in its thread. A thread that is blocked in C code
@@ -15,6 +15,8 @@ any, the function is *abandoned*:
 3. A call keeps its lock or limit until it has stopped. Its error waits for that, but only for `STOP_S`. After
    that, the status names the run, and the Ingress keeps the lock. A function that waits for a call is frozen
    instead, because that call may need the lock.
+4. The other calls may wait for a call that needs this lock, such as the function's own retry. Only the end of
+   the process breaks that cycle. So it ends if all of them have waited for calls for `DEADLOCK_S`.
 """
 
 from __future__ import annotations
@@ -47,6 +49,7 @@ logger = logging.getLogger(__name__)
 
 RAISE_AGAIN_S: Final = 1.0
 """The pause between two exceptions for an abandoned function, which may catch them."""
+DEADLOCK_S: Final = 30.0
 
 
 @dataclass(eq=False)
@@ -72,6 +75,8 @@ class TimeLimits:
         self._run_thread = run_thread
         self._exit_process = exit_process
         self._abandoned: list[_AbandonedFunction] = []
+        self._stalled_at = math.inf
+        """Since when the other calls may be waiting for the lock or limit of an abandoned function."""
 
     def check(self, now: float) -> None:
         """Stop what was cancelled, and what has run for too long."""
@@ -149,6 +154,13 @@ class TimeLimits:
                 self._freeze_if_waiting(each.running)
         if has_news:
             parts.reports.status()
+        self._stalled_at = min(self._stalled_at, now) if ruled and self._may_all_wait() else math.inf
+        if now - self._stalled_at > DEADLOCK_S:
+            self._exit()
+
+    def _may_all_wait(self) -> bool:
+        tasks = self._parts.async_calls.all
+        return not self._run_thread.running.is_busy and all(call.needed_depth < math.inf for call in tasks)
 
     def _freeze_if_waiting(self, running: RunningFunction | AsyncCall) -> None:
         if isinstance(running, RunningFunction) and running.waiting_threads:

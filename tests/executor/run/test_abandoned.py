@@ -164,6 +164,20 @@ def test_a_call_keeps_its_lock_until_it_has_stopped(
     assert ingress.outcome(locked).kind == pb.Outcome.CANCELLED and not ended.is_set()
 
 
+def test_the_process_ends_if_its_calls_may_wait_for_the_lock_of_a_blocked_function(
+    bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
+    start_waiting(bench)
+    locked = start_nested(bench, tmp_path, "spin", pb.CallOptions(lock="a"))
+    bench.ingress.cancel(locked)
+    bench.statuses(lambda status: locked in status.stopping_runs)
+    assert not ended.is_set()
+    monkeypatch.setattr(time_limits, "DEADLOCK_S", 0.0)
+    assert ended.wait(WAIT_S)
+    (tmp_path / "spin").touch()
+
+
 def test_a_stopped_function_that_waits_for_a_call_gives_up_its_lock(
     bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
