@@ -129,6 +129,13 @@ def is_importing() -> bool:
     return _thread.imports
 
 
+def freeze() -> None:
+    """Block the thread of a function for ever. Other threads no longer count as working for that function."""
+    if (function := caller.get()) is not None and function in _running:
+        _running.remove(function)
+    threading.Event().wait()
+
+
 def current() -> Caller | None:
     """Return the function for which this thread works."""
     if (function := caller.get()) is not None or not _running:

@@ -203,8 +203,8 @@ class RunningFunctions:
                     self._report()
                     self._wake()  # the thread that took over
                     self._take_back(function, before)
-            if function.is_frozen:
-                threading.Event().wait()
+            if function.is_frozen and function.thread == threading.get_ident():
+                nesting.freeze()
         if function.is_abandoned and function.thread == threading.get_ident():
             raise Abandoned
 

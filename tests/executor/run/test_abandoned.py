@@ -193,6 +193,8 @@ def test_a_stopped_function_that_waits_for_a_call_gives_up_its_lock(
     (tmp_path / "wait").touch()
     assert ingress.result(waiting) == "waited"
     assert ended.wait(WAIT_S) and bench.executors[0]._run_thread.running.abandoned
+    [frozen] = bench.executors[0]._run_thread.running.abandoned
+    eventually(lambda: all(each.requests != frozen.requests for each in nesting._running))
 
 
 def cancel_beside_a_task(bench: Bench, folder: Path, name: str, lock: str = "") -> tuple[int, int]:
