@@ -11,30 +11,29 @@ call. A local channel carries the same messages, and the sending thread writes t
   address over the channel.
 - As with ZeroMQ, no send waits, and messages are lost only if the connection breaks.
 
-On the socket, a message is its length in 8 bytes, and its parts in the format of `marshal`. The journals have
-that format, too. It runs no code, and is quicker than protobuf.
+On the socket, a message is its length in 8 bytes, and a `Block` message with its parts.
 """
 
 from __future__ import annotations
 
 import contextlib
-import marshal
 import os
 import socket as sockets
 import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
+from google.protobuf.message import DecodeError
+
+from ray_sched.wire.calls_pb2 import Block
 from ray_sched.wire.readiness import has_epoll
 from ray_sched.wire.sockets import HIGH_WATER_MARK
 
 LENGTH: Final = struct.Struct("<Q")
 _as_length: Final = struct.Struct("<q").pack
-MARSHAL_VERSION: Final = 2
-"""All versions of Python read it."""
 READ_BYTES: Final = 1 << 16
 """The size of one read. A larger buffer would take a system call to allocate."""
 WHOLE_BYTES: Final = 1 << 11
@@ -80,9 +79,9 @@ class LocalChannel:
 
     # --- sending ---
 
-    def send(self, parts: list[bytes] | tuple[bytes, ...]) -> bool:
+    def send(self, parts: Sequence[bytes]) -> bool:
         """Send a message without waiting. Returns False if the channel is broken, or too many wait in it."""
-        body = marshal.dumps(parts, MARSHAL_VERSION)
+        body = Block(items=parts).SerializeToString()
         frame = _as_length(len(body)) + body
         if self._unsent or len(frame) > WHOLE_BYTES:
             return self._send_in_parts(frame)
@@ -163,11 +162,11 @@ class LocalChannel:
             data = self._socket.recv(READ_BYTES, _DONT_WAIT)
             if self._start or data[:8] != _as_length(len(data) - 8):
                 return bool(data) and self._split(self._start + data)
-            self.received.append([*marshal.loads(data[8:])])  # usually, a read is one message
+            self.received.append(Block.FromString(data[8:]).items[:])  # usually, a read is one message
             return True
         except BlockingIOError:
             return True
-        except (OSError, EOFError, ValueError, TypeError):
+        except (OSError, DecodeError):
             return False
         except BaseException:  # Ctrl-C: bytes may be lost
             self._max_bytes, self._missing = -1, None
@@ -186,7 +185,7 @@ class LocalChannel:
                 buffer[: size - start] = data[start:]
                 self._missing = buffer[size - start :]
                 break
-            self.received.append([*marshal.loads(data[start:at])])
+            self.received.append(Block.FromString(data[start:at]).items[:])
         self._start = data[at:]
         return True
 
@@ -196,7 +195,7 @@ class LocalChannel:
             self._missing = missing[count:]
             return count > 0
         self._missing = None
-        self.received.append([*marshal.loads(missing.obj)])
+        self.received.append(Block.FromString(bytes(missing.obj)).items[:])
         return True
 
     # --- the end ---
