@@ -232,10 +232,11 @@ class Availability:
     def book(self, executor: Executor) -> None:
         """Send the executor no further one-shot call until its next status."""
         self._set_free(executor, False)
+        executor.is_booked = True
 
     def is_booked(self, address: Address) -> bool:
         executor = self.executors.get(address)
-        return executor is not None and not executor.free and self._is_free(executor)
+        return executor is not None and executor.is_booked and self._is_free(executor)
 
     def _is_free(self, executor: Executor) -> bool:
         # Executors that are only known from other schedulers may be gone.
@@ -247,7 +248,7 @@ class Availability:
         self._set_free(executor, self._is_free(executor))
 
     def _set_free(self, executor: Executor, free: bool) -> None:
-        executor.free = free
+        executor.free, executor.is_booked = free, False
         if free:
             self.free[executor.kind].add(executor)
         else:

@@ -79,6 +79,8 @@ class Executor:
     is_cut_off: bool = False
     """True if the connection to an original executor has broken, and it is not known yet why."""
 
+    is_booked: bool = False
+    """True from a one-shot call until the next status."""
     free: bool = False
     """True if the executor is in the table's `free` pool."""
     has_room: bool = False
