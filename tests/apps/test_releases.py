@@ -138,7 +138,8 @@ def test_deploy_says_why_a_release_does_not_get_ready(
 def test_an_executor_is_replaced_after_its_calls_or_with_its_memory(project: Project, client: Client) -> None:
     deploy(client, 1, executors=(1, 1), max_calls=3, max_memory="400MB")
     leak = client.function("work.leak")
-    pids = [future.result() for future in [leak(size) for size in (0, 0, 0, 400_000_000, 0)]]
+    pids = [future.result() for future in [leak(size) for size in (0, 0, 0, 400_000_000)]]
+    pids.append(leak(0).result())  # two calls that come back from a worn executor may change places
     assert [len([*calls]) for _, calls in itertools.groupby(pids)] == [3, 1, 1]
 
 
