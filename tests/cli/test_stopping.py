@@ -83,7 +83,7 @@ def test_a_stop_lets_running_calls_finish_and_keeps_waiting_jobs(
     up.wait_for("Waiting up to 3600 s for 1 running call")
     assert run("down", "--now", "--host", HOST).returncode == 0
     assert (down.wait(), up.wait()) == (0, 0), up.lines
-    assert [file.name for file in tmp_path.glob("backup*")] == ["backup"]
+    assert {file.name for file in tmp_path.glob("backup*")} == {"backup", "backup-reserve"}
 
 
 def test_jobs_that_outlast_the_stop_are_repeated_or_listed_as_failed(
