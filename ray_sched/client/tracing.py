@@ -48,8 +48,8 @@ class _Placeholder:
     def __reduce__(self) -> NoReturn:
         raise InvalidDagError(
             f"{self.name} is not known yet, and is inside another object, such as a named tuple, an "
-            "OrderedDict or a closure: pass it as an argument, or in a plain list, tuple or dict, and make "
-            "that object in a remote function"
+            "OrderedDict or a closure: pass it as an argument, or in a plain list, tuple or dict. For such "
+            "objects, put what looks into them into a function"
         )
 
     def __getattr__(self, name: str) -> Any:

@@ -22,9 +22,9 @@ from tests.actors.neighbours import HOST
 from tests.waiting import WAIT_S
 
 BUDGET = {
-    "call": {"client": 97, "ingress": 114, "executor": 114},
+    "call": {"client": 92, "ingress": 114, "executor": 114},
     "chain": {"client": 108, "ingress": 122, "executor": 200},
-    "job": {"client": 187, "ingress": 345, "executor": 145},
+    "job": {"client": 182, "ingress": 345, "executor": 145},
 }
 """The most functions for one call, when calls come one after the other."""
 CALLS = 101

@@ -468,7 +468,7 @@ def test_a_dag_is_a_function_that_calls_functions(client: Client) -> None:
 def test_a_dag_that_looks_into_a_result_is_refused(client: Client, look: Callable[[Any], Any]) -> None:
     remote = client.function(square)
     dag = client.dag(lambda x: look(remote(x)))
-    with pytest.raises(ValueError, match=r"put what looks into them into a function|inside another object"):
+    with pytest.raises(ValueError, match="put what looks into them into a function"):
         dag(1)
 
 

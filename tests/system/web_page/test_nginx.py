@@ -85,7 +85,9 @@ def test_a_request_without_a_body_passes_nginx(behind_nginx: str) -> None:
 def test_the_page_works_behind_nginx(browser: Browser, behind_nginx: str) -> None:
     page = browser.new_page()
     page.set_default_timeout(1000 * WAIT_S)
-    page.goto(f"{behind_nginx}/?token={CONFIG.web.token}#/functions/square")
+    page.goto(f"{behind_nginx}/?token={CONFIG.web.token}")
+    page.get_by_role("link", name="Functions").click()
+    page.get_by_role("link", name="square", exact=True).first.click()
     page.get_by_label("Arguments").fill("[1234]")
     page.get_by_role("button", name="Call").click()
     expect(page.get_by_role("status").locator("pre")).to_have_text("1522756")
