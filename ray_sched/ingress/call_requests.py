@@ -132,8 +132,7 @@ class CallRequests:
             try:
                 header = self._header_of(batch, ids, len(body), now)
                 if batch.replaces:
-                    for id, each in zip(ids, arguments, strict=True):
-                        self._owner.replace_arguments(header, id, each, now)
+                    self._replace_arguments(header, ids, arguments, now)
                     continue
                 new = self._new_jobs(header, ids, arguments, len(body), now) if header.is_kept else None
             except RaySchedError as error:
@@ -173,13 +172,19 @@ class CallRequests:
         if will_report and not self._owner.results.callers.has_departed(header.caller):
             self._programs.add(header.caller, header.reply_to, now)
 
+    def _replace_arguments(self, header: Header, ids: list[str], arguments: list[bytes], now: float) -> None:
+        self._check_stored(header, arguments)
+        for id, each in zip(ids, arguments, strict=True):
+            self._owner.replace_arguments(header, id, each, now)
+
     def _new_jobs(
         self, header: Header, ids: list[str], arguments: list[bytes], size: int, now: float
     ) -> list[str]:
         """Return what `_new_among` does. Raises KvsError, too, if their large arguments are lost."""
         new = self._new_among(header, ids, size, now)
-        if header.has_files and new:
-            self._check_stored(header, dict(zip(ids, arguments, strict=True)), new)
+        if header.has_files and new and not (header.key and self._owner.results.keys.is_taken(header)):
+            by_id = dict(zip(ids, arguments, strict=True))
+            self._check_stored(header, [by_id[id] for id in new])
         return new
 
     def _submit_with_inputs(self, header: Header, batch: pb.Batch, turn: bytes, now: float) -> Refusals:
@@ -228,13 +233,11 @@ class CallRequests:
             self._jobs.file.check_room(size)
         return new
 
-    def _check_stored(self, header: Header, arguments: dict[str, bytes], new: list[str]) -> None:
-        """Raise KvsError if the store has lost a large argument of the `new` jobs meanwhile."""
-        owner = self._owner
-        joins = header.key and owner.results.keys.is_taken(header)
-        if joins or not (header.is_job and owner.mode.is_durable):
+    def _check_stored(self, header: Header, arguments: list[bytes]) -> None:
+        """Raise KvsError if the store has lost a large argument of jobs meanwhile."""
+        if not (header.is_job and self._owner.mode.is_durable):
             return
-        for given in filter(None, [given_in(header, arguments[id]) for id in new]):
+        for given in filter(None, [given_in(header, each) for each in arguments]):
             if not all(map(self._jobs.file.has_value, given.keys)):
                 raise KvsError("the store has lost the large arguments of this job: make it again")
 

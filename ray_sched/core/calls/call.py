@@ -247,7 +247,7 @@ class Call:
         self.failures = 0
         """Attempts that count against `retries`."""
         self.marks: tuple[str, ...] = ()
-        """The events of `states.MARKS` that have happened to the call."""
+        """The events of `states.MARKS` that have happened to the call, or `states.RECALLED`."""
         self.latest: Transition | None = None
         """The last entry of the call's history."""
         self.inputs: tuple[str, ...] = ()

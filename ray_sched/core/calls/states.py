@@ -178,6 +178,8 @@ TRANSITIONS: Final = {
 }
 MARKS: Final = (CANCEL, STREAM, GIVE_UP)
 """Events that keep the state, and are noted in `Call.marks`. A call with a mark is not repeated."""
+RECALLED: Final = "recalled"
+"""The mark of an ended call that was read from its row. It lacks arguments, so it is never written back."""
 
 
 @dataclass(slots=True, eq=False)

@@ -33,14 +33,14 @@ def is_stand_in(call: Call) -> bool:
 class KeptInputs:
     """Collects the results of each job's inputs, for its row.
 
-    `use` is `Ledger.use`, and `recall` is `Ledger.recall_id`.
+    `use` is `Ledger.use`, and `recall` is `Ledger.recall_input`.
     """
 
     def __init__(
         self,
         owner: CallOwner,
         use: Callable[[str, str, float], None],
-        recall: Callable[[str, float], Call | None],
+        recall: Callable[[str, bool, float], Call | None],
     ) -> None:
         self._recall = recall
         self._owner = owner
@@ -143,7 +143,7 @@ class KeptInputs:
             return
         owner, answers = self._owner, {**cb.Arguments.FromString(serialized).inputs}
         for id, answer in answers.items():
-            is_known = self._recall(id, now) is not None
+            is_known = self._recall(id, not answer, now) is not None
             if answer and not is_known:
                 source = Call(id, header_of(_STAND_IN), b"", now)
                 owner.table.load_ended(source, 0, SUCCEEDED, Result(answer), now, now)

@@ -27,6 +27,7 @@ from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.states import (
     FORGET,
     GONE,
+    RECALLED,
     SEND,
     SENT,
     SHELVE,
@@ -108,7 +109,7 @@ class Ledger:
         """
         self._only_keys: set[Call] = set()
         """The held calls that are not jobs, and have a row only for their idempotency keys."""
-        self._inputs = KeptInputs(owner, self.use, self.recall_id)
+        self._inputs = KeptInputs(owner, self.use, self.recall_input)
         self._dirty: dict[Call, None] = {}
         self._writing: dict[Call, Row] = {}
         self._written = Commit()
@@ -412,6 +413,14 @@ class Ledger:
         self.recall_ids([id], now)
         return self._table.calls.get(id)
 
+    def recall_input(self, id: str, is_awaited: bool, now: float) -> Call | None:
+        """Return an input. If a call still waits for it, it is loaded even from an expired row."""
+        if self.recall_id(id, now) is None and is_awaited:
+            for row in self.rows.by_ids([id]):
+                if not self._is_removed(row):
+                    self._keep_recalled(self._call_of(row, now), now)
+        return self._table.calls.get(id)
+
     def find(self, name: str, now: float) -> Call | None:
         """Return a call by its id or idempotency key. A call that is only a row comes back into the table."""
         if self.owner.find(name) is None and self.recall_id(name, now) is None:
@@ -441,13 +450,12 @@ class Ledger:
             not row.ended_at or age_s < idempotency_keys.ttl_s(header_of(row.header))
         )
 
+    def _is_removed(self, row: Row) -> bool:
+        return row.id in self.changes.removed or row.id in self._written.removed
+
     def _recall(self, rows: Iterable[Row], now: float) -> None:
         for row in rows:
-            if (
-                row.id in self._table.calls
-                or row.id in self.changes.removed
-                or row.id in self._written.removed
-            ):
+            if row.id in self._table.calls or self._is_removed(row):
                 continue
             if not row.ended_at:
                 self._load(row, now)
@@ -475,6 +483,7 @@ class Ledger:
             row.id, header, b"" if row.ended_at else row.arguments, min(now, row.accepted_at - offset)
         )
         if row.ended_at:
+            call.marks = (RECALLED,)
             ended = Ended(_KINDS.get(row.state, pb.Outcome.FAILED), row.error)
             result = Result(row.answer or answer_forms.stored_at(header.key_of(row.id)))
             self._table.load_ended(call, failures_of(row), ended, result, row.ended_at - offset, now)
@@ -565,6 +574,9 @@ class Ledger:
                 if (row := rows.get(call.id)) is not None and self._has_ended(call, row):
                     self._table.drop(call.id)
                     continue
+                if RECALLED in call.marks:  # its row has expired since
+                    self._keep_recalled(call, now)
+                    continue
                 self._hold(call)
                 if row is None and not call.header.fields.schedule:  # its caller has no reply yet
                     self._new.add(call)
@@ -573,20 +585,18 @@ class Ledger:
                     changed[call] = True
             yield len(some)
         for call in [each for each in self._table.calls.values() if each.inputs]:
-            self._recall_inputs(call, now)
+            for id in call.inputs:  # they may have been dropped above
+                self.recall_input(id, not call.has_ended, now)
             yield len(call.inputs)
 
-    def _recall_inputs(self, call: Call, now: float) -> None:
-        """Load the inputs that `reconcile` has dropped. A call holds them even if their rows have expired."""
-        self.recall_ids(call.inputs, now)
-        if not call.has_ended and (expired := [id for id in call.inputs if id not in self._table.calls]):
-            for row in self.rows.by_ids(expired):
-                self._keep_recalled(self._call_of(row, now), now)
-
     def _has_ended(self, call: Call, row: Row) -> bool:
-        """Return whether a call's row has ended since the call came, perhaps on another machine."""
-        is_unstored = call.has_ended and call.latest_event != STORE
-        return row.ended_at >= self.unix_s(call.came_at) and not is_unstored
+        """Return whether a row has its call's end, or has ended since the call came, perhaps elsewhere."""
+        if isinstance(call.state, Ended):
+            if call.latest_event != STORE:
+                return False
+            if row.state == end_of(call, call.state).state:  # times mislead if the clock has stepped
+                return True
+        return row.ended_at >= self.unix_s(call.came_at)
 
     def restore_limits(self) -> list[Start]:
         """Set the limits, and return the attempts that count against their rates."""

@@ -41,8 +41,8 @@ class Schedules:
         self.by_name = {row.name: row for row in self._ledger.rows.schedules()}
         for call in self._ledger.owner.table.calls.values():  # the journal may have a job that the disk lacks
             row = self.by_name.get(call.header.fields.schedule) if call.header.is_job else None
-            if row is not None and not call.has_ended and (at := _time_of(call.id)) >= row.next_at:
-                self.set(row.name, row._replace(last_job=call.id, last_at=at))
+            if row is not None and not call.has_ended and not self._ledger.rows.by_ids([call.id]):
+                self.set(row.name, row._replace(last_job=call.id, last_at=_time_of(call.id)))
 
     def on_step(self, now: float) -> None:
         """Recompute the next times. Call this at the start, and after each step of the clock."""

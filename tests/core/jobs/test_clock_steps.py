@@ -12,6 +12,7 @@ from ray_sched.core.placement.limits import Start
 from ray_sched.wire import jobs_pb2
 from tests.core.jobs.test_schedules import listed, schedule
 from tests.world.head import DAY, HOUR, Head
+from tests.world.messages import ADDRESS, given
 from tests.world.world import START
 
 YEAR = 365 * DAY
@@ -162,3 +163,39 @@ def test_starts_from_the_future_do_not_use_up_a_rate_at_each_restart(head: Head)
     head.submit("b", limit="mail")
     head.finish()
     assert head.files.jobs.starts() == [Start("mail", "b/0", pytest.approx(head.unix_s, abs=1))]
+
+
+@pytest.mark.parametrize("key", ["", "k"])
+def test_a_step_and_a_restart_leave_the_row_of_a_failed_job_alone(head: Head, key: str) -> None:
+    head.submit("job", key=key, caller="program", reply_to=ADDRESS)
+    head.fail()
+    if not key:
+        head.lose_power()
+    head.watch("job")
+    rows = head.files.jobs.by_ids(["job"])
+    head.unix_s += HOUR
+    head.restart_ingress()
+    assert head.files.jobs.by_ids(["job"]) == rows
+    head.retry("job")
+    assert [*map(given, head.node.open)] == [["job"]]
+
+
+def test_a_restart_does_not_bring_back_the_expired_row_of_a_job_that_was_read(head: Head) -> None:
+    head.submit("job")
+    head.fail()
+    head.later(7 * DAY - 2)
+    head.watch("job")
+    head.later(3)
+    head.restart_ingress()
+    assert head.states() == {}
+
+
+def test_a_schedule_knows_its_unwritten_job_after_a_step_back_and_a_restart(head: Head) -> None:
+    schedule(head)
+    head.is_disk_full = True
+    step(head, -DAY)
+    head.later(HOUR)
+    head.restart_ingress()
+    head.later(HOUR)
+    head.is_disk_full = False
+    assert len(head.jobs()) == 1
