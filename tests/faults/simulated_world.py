@@ -78,13 +78,16 @@ class Features(NamedTuple):
     """With pipelines, some of their items have large results."""
     has_outside_waits: bool = False
     """Functions wait for calls that programs have made."""
+    has_links: bool = False
+    """Many calls have idempotency keys and files, which the Ingress links. Not with `kvs.path`."""
 
     @classmethod
     def of(cls, seed: int) -> Features:
         """Every other eight seeds have none."""
         rng = random.Random(f"features {seed}")
-        shares = 0.7, 0.6, 0.4, 0.35, 0.35, 0.3, 0.1, 0.2, 0.3
-        return cls(*[seed // 8 % 2 == 1 and rng.random() < share for share in shares])
+        shares = 0.7, 0.6, 0.4, 0.35, 0.35, 0.3, 0.1, 0.2, 0.3, 0.6
+        features = cls(*[seed // 8 % 2 == 1 and rng.random() < share for share in shares])
+        return features._replace(has_links=features.has_links and not features.is_durable)
 
 
 class ViolationError(AssertionError):

@@ -27,6 +27,7 @@ from ray_sched.core.lifecycle.recovery import Recovery
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.placement.limits import NamedLimit
 from ray_sched.core.runs.outcomes import Outcomes
+from ray_sched.core.values.arguments import GivenValues
 from ray_sched.core.values.blobs import Blobs
 from ray_sched.core.values.callers import Callers
 from ray_sched.core.values.results import Results
@@ -131,6 +132,13 @@ def test_the_guarantees_hold_for_the_items_of_blocks() -> None:
     assert SEEDS < USUAL_SEEDS or [what for what in rare if not seen[what]] == []
 
 
+def test_the_guarantees_hold_with_linked_files() -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(SEED, SEED + SEEDS // 4):
+        seen += simulate(seed, features=Features(has_links=True)).world.seen
+    assert SEEDS < USUAL_SEEDS or seen["the Ingress moves a linked file"]
+
+
 @pytest.mark.parametrize(("seed", "features"), [(SEED, Features()), (SEED, DELAYED)])
 def test_the_ingress_may_be_killed_before_and_after_each_record_of_its_journal(
     seed: int, features: Features
@@ -159,6 +167,10 @@ def test_a_late_refusal_does_not_count_for_a_call_that_was_sent_again() -> None:
     simulate(133743)
 
 
+def test_no_order_is_sent_for_a_retried_job_without_a_caller() -> None:
+    simulate(404878)
+
+
 def test_a_seed_always_gives_the_same_run() -> None:
     first, second = (simulate(SEED, features=Features(*[True] * len(Features._fields))) for _ in range(2))
     assert (first.world.seen, first.world.now) == (second.world.seen, second.world.now)
@@ -178,6 +190,14 @@ class Bug(NamedTuple):
 BUGS = {
     "one retry too many": Bug(
         attempts, "_has_attempts_left", "< call.header.retries", "<= call.header.retries", "runs more often"
+    ),
+    "the Ingress does not use its links": Bug(
+        GivenValues,
+        "move_linked",
+        "not self.links_of(call)",
+        "True",
+        "lost its files",
+        Features(has_links=True),
     ),
     "a restart forgets keys": Bug(
         Recovery, "_indexes", "if call.header.key and", "if False and", "runs more often|gets its answer"

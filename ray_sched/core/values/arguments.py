@@ -71,7 +71,7 @@ def _may_keep_files(header: Header, before: Given | None) -> bool:
 
     Without `before`, the call comes from the journal or its row, and an earlier answer may be lost.
     """
-    if not (header.retries and header.fields.keeps_files):
+    if not (header.retries and header.fields.keeps_files and header.caller):  # a retried job has no caller
         return False
     if header.fields.has_replaced_files:
         return True
