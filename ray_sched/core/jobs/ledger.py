@@ -23,7 +23,6 @@ from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Header, Holder, Result, header_of
-from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.states import (
     FORGET,
     GONE,
@@ -41,11 +40,8 @@ from ray_sched.core.calls.states import (
 from ray_sched.core.clock import STEP_S
 from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.kept_inputs import KeptInputs
-from ray_sched.core.jobs.row_states import RowState, end_of, failures_of, is_as_accepted, longest_pause_s
+from ray_sched.core.jobs.row_states import end_of, failures_of, is_as_accepted, longest_pause_s, row_of
 from ray_sched.core.jobs.rows import Commit, Row, Rows
-from ray_sched.core.lifecycle.attempts import (
-    naming_pause,
-)
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.limits import LimitSettings, Start
@@ -219,7 +215,7 @@ class Ledger:
             self._note_inputs(now)
         calls = {**self._dirty, **self.unstored} if is_last else self._dirty
         self._writing = {
-            call: self._row_of(call)
+            call: row_of(call, self.owner, self._inputs, self._config)
             for call in calls
             if is_last or call not in self.unstored or call in self._new
         }
@@ -294,52 +290,6 @@ class Ledger:
             if (session := self.owner.sessions.by_address.get(address)) is not None:
                 self.owner.sessions.send_heartbeat(session)
         self.gates, self._gated = {}, {}
-
-    def _row_of(self, call: Call) -> Row:
-        header, offset = call.header, self.owner.sessions.unix_offset_s
-        state = call.state
-        end = end_of(call, state) if isinstance(state, Ended) and not call.is_provisional else None
-        progress = end or self._state_of(call)
-        ended_at = offset + end.ended_at if end else 0.0
-        sent_at = call.sent_at() if progress.attempts else None
-        may_run = progress.state == states.FAILED or not end
-        return Row(
-            id=call.id,
-            is_job=header.is_job,
-            function=header.fields.first_name or header.name,
-            program=program_of(call.id),
-            schedule=header.fields.schedule,
-            key=header.key,
-            key_scope=idempotency_keys.identity(header)[0] if self._keys.has(call) else "",
-            state=progress.state,
-            attempts=progress.attempts,
-            accepted_at=offset + call.came_at,
-            due_at=0.0 if progress.due_at is None else offset + progress.due_at,
-            started_at=0.0 if sent_at is None else offset + sent_at,
-            ended_at=ended_at,
-            expires_at=ended_at + self._kept_s(header, progress.state) if end else 0.0,
-            is_shelved=self.owner.pauses.is_far(call),
-            error=progress.error,
-            answer=progress.answer,
-            inputs=self._inputs.serialized(call) if may_run else b"",
-            header=header.raw,
-            arguments=call.arguments if may_run else b"",
-        )
-
-    def _state_of(self, call: Call) -> RowState:
-        """Return what the row of an open call says."""
-        if self.owner.dag_runs.phase_of(call) == SENT or call.is_provisional:
-            return RowState(states.RUNNING, call.failures + 1, call.last_error)
-        state = call.state
-        if not isinstance(state, Paused) or state.until <= call.changed_at:
-            return RowState(states.WAITING, call.failures, call.last_error)
-        answer = naming_pause(state.until - call.changed_at) if call.failures else b""
-        return RowState(states.WAITING, call.failures, call.last_error, answer, due_at=state.until)
-
-    def _kept_s(self, header: Header, state: str) -> float:
-        config = self._config
-        listed_s = config.scheduler.failed_job_ttl_s if state == states.FAILED else config.kvs.result_ttl_s
-        return max(listed_s if header.is_job else idempotency_keys.REMEMBERED_S, header.least_kept_s)
 
     def _hold(self, call: Call) -> None:
         if call not in self._held:

@@ -5,21 +5,20 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
+from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Header
-from ray_sched.core.calls.states import (
-    MARKS,
-    SEND,
-    STORE,
-    Ended,
-    Queued,
-)
+from ray_sched.core.calls.programs import program_of
+from ray_sched.core.calls.states import MARKS, SEND, SENT, STORE, Ended, Paused, Queued
 from ray_sched.core.jobs import rows as states
+from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.rows import Row
 from ray_sched.core.lifecycle.attempts import (
     NO_EXECUTOR_PAUSE_S,
     asked_pause_s,
     longest_job_pause_s,
+    naming_pause,
 )
+from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.values import idempotency_keys
 from ray_sched.core.values.results import NOT_IN_STORE
 from ray_sched.serialization.values import failure
@@ -57,6 +56,54 @@ def is_as_accepted(call: Call, row: Row) -> bool:
 
 def failures_of(row: Row) -> int:
     return max(0, row.attempts - (row.state != states.WAITING))
+
+
+def row_of(call: Call, owner: CallOwner, inputs: KeptInputs, config: Config) -> Row:
+    header, offset = call.header, owner.sessions.unix_offset_s
+    state = call.state
+    end = end_of(call, state) if isinstance(state, Ended) and not call.is_provisional else None
+    progress = end or _state_of(call, owner)
+    ended_at = offset + end.ended_at if end else 0.0
+    sent_at = call.sent_at() if progress.attempts else None
+    may_run = progress.state == states.FAILED or not end
+    return Row(
+        id=call.id,
+        is_job=header.is_job,
+        function=header.fields.first_name or header.name,
+        program=program_of(call.id),
+        schedule=header.fields.schedule,
+        key=header.key,
+        key_scope=idempotency_keys.identity(header)[0] if owner.results.keys.has(call) else "",
+        state=progress.state,
+        attempts=progress.attempts,
+        accepted_at=offset + call.came_at,
+        due_at=0.0 if progress.due_at is None else offset + progress.due_at,
+        started_at=0.0 if sent_at is None else offset + sent_at,
+        ended_at=ended_at,
+        expires_at=ended_at + _kept_s(header, progress.state, config) if end else 0.0,
+        is_shelved=owner.pauses.is_far(call),
+        error=progress.error,
+        answer=progress.answer,
+        inputs=inputs.serialized(call) if may_run else b"",
+        header=header.raw,
+        arguments=call.arguments if may_run else b"",
+    )
+
+
+def _state_of(call: Call, owner: CallOwner) -> RowState:
+    """Return what the row of an open call says."""
+    if owner.dag_runs.phase_of(call) == SENT or call.is_provisional:
+        return RowState(states.RUNNING, call.failures + 1, call.last_error)
+    state = call.state
+    if not isinstance(state, Paused) or state.until <= call.changed_at:
+        return RowState(states.WAITING, call.failures, call.last_error)
+    answer = naming_pause(state.until - call.changed_at) if call.failures else b""
+    return RowState(states.WAITING, call.failures, call.last_error, answer, due_at=state.until)
+
+
+def _kept_s(header: Header, state: str, config: Config) -> float:
+    listed_s = config.scheduler.failed_job_ttl_s if state == states.FAILED else config.kvs.result_ttl_s
+    return max(listed_s if header.is_job else idempotency_keys.REMEMBERED_S, header.least_kept_s)
 
 
 def end_of(call: Call, ended: Ended) -> RowState:
