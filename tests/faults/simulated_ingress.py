@@ -19,6 +19,7 @@ from ray_sched.errors import RaySchedError
 from ray_sched.ingress.request_ports import Peer
 from ray_sched.ingress.startup import EXECUTORS
 from ray_sched.wire import kinds
+from ray_sched.wire.cloudburst_pb2 import GenericResponse
 from ray_sched.wire.codec import Reply, refusal
 from ray_sched.wire.internal_pb2 import ThreadStatus
 from tests.faults import simulated_table as table
@@ -58,6 +59,9 @@ class Ingress(Process, ingress.Ingress):
         self.files = files.in_memory(self.journal, self.job_file)
         self._known: list[Any] = []
         """The executors that the Policy knows."""
+        self._refused: Peer | None = None
+        """The network does not repeat this request. No socket repeats one, and a client that does so
+        follows the last reply. Here it would follow the first, although the copy may be accepted."""
         world.ingress = self
 
     def start(self) -> None:
@@ -162,6 +166,8 @@ class Ingress(Process, ingress.Ingress):
 
     def on_request(self, method: str, body: bytes, peer: Peer) -> None:
         """`method` is one of `CallRequests` or `JobHandler`."""
+        if peer is self._refused:
+            return
         requests, jobs = self.handler.requests, self.handler.jobs
         handle = self.handler.startup.when_serving(
             getattr(requests if hasattr(requests, method) else jobs, method)
@@ -170,6 +176,8 @@ class Ingress(Process, ingress.Ingress):
             reply = handle(body, peer, self.world.now)
         except RaySchedError as error:
             reply = refusal(error)
+        if method == "on_submit" and isinstance(reply, bytes) and GenericResponse.FromString(reply).refused:
+            self._refused = peer
         if reply is not None:
             self.reply(peer, reply if isinstance(reply, Reply) else Reply(reply))
 

@@ -130,7 +130,9 @@ class Rules:
                 check_loss(work, self._world)
             case table.ENDED if work and id in self.ended and change.error.startswith(LOST):
                 self._world.seen["a large result is lost before it is stored"] += 1
-                require(work.is_for_store, "a call ends once", id)
+                # A continuation that comes back after a restart is a new call, which stores its result.
+                has_come_back = work.was_handed_over and id not in self._world.named
+                require(work.is_for_store or has_come_back, "a call ends once", id)
                 self._check_unanswered(id, work)
                 require(not change.may_repeat, "a lost result is made again", work)
                 check_loss(work, self._world)
@@ -209,7 +211,7 @@ class Rules:
             self._world.jobs.on_sent(whole)
 
     def _check_loss(self, change: Change) -> None:
-        if (run := change.run) is not None and change.error in (ENDED, SILENT):
+        if (run := change.run) is not None and (change.error in (ENDED, SILENT) or self._hides_loss(change)):
             self._world.seen[f"an executor is {'silent' if change.error == SILENT else 'gone'}"] += 1
             self.given_up.add((run.session, run.number))
             if change.id not in self._repeated:
@@ -218,6 +220,11 @@ class Rules:
             is_well = executor.is_up and executor.session == run.session and not self._world.clocks.spread_s
             was_well = executor.troubled_until + SUCCESSOR_S + LATE_S + 1 < self.sent_at[change.id]
             require(not (is_well and was_well), "no call of a healthy executor is given up", change.id)
+
+    def _hides_loss(self, change: Change) -> bool:
+        """A cancelled call with retries left ends as cancelled, also when its executor counts as gone."""
+        session = self._world.ingress.owner.sessions.by_address.get(change.run.executor)
+        return change.error == "was cancelled while it ran" and session is None
 
     def _check_end(self, work: Work, end: Change) -> None:
         require(end.id not in self.ended, "a call ends once", end.id)

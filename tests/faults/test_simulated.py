@@ -171,6 +171,10 @@ def test_no_order_is_sent_for_a_retried_job_without_a_caller() -> None:
     simulate(404878)
 
 
+def test_a_rate_keeps_an_unwritten_start_through_two_restarts() -> None:
+    simulate(423702)
+
+
 def test_a_seed_always_gives_the_same_run() -> None:
     first, second = (simulate(SEED, features=Features(*[True] * len(Features._fields))) for _ in range(2))
     assert (first.world.seen, first.world.now) == (second.world.seen, second.world.now)

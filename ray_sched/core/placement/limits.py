@@ -436,12 +436,15 @@ class Rules:
         """
         calls = [call for call in in_table if call.header.is_ruled]
         known = {start.attempt: start for start in starts}
+        on_disk = {*known}
         for call in calls:
             for start in _ended_attempts(call) if call.header.limit else ():
                 known.setdefault(start.attempt, start)
         for start in sorted(known.values(), key=lambda start: start.at):
             if (limit := self.limits.get(start.limit)) is not None and limit.settings.rate:
-                limit.starts.append(min(start.at, now))
+                limit.starts.append(at := min(start.at, now))
+                if start.attempt not in on_disk and now < at + limit.settings.window_s:
+                    self.new_starts.append(start._replace(at=at))  # the next journal has no histories
         self.locks, self._crowded = {}, SortedItems()
         for call in sorted(
             calls, key=lambda call: (not (_has_begun(call) or call.failures), min(due_at(call), now))
