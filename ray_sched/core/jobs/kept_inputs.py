@@ -1,8 +1,8 @@
 """The inputs of a job in its row: the ids of the calls that it needs, and the results that are there.
 
 A small result is in the row itself. A large one is copied to the store, which keeps it for the job's program.
-Without `kvs.path` it is copied only if the job fails, so that the job can be run again. A large input is held
-until the job's last commit.
+Without `kvs.path` it is copied only if the job fails, so that the job can be run again. An input is held
+until the job's last commit, so that the journal has it while the row may lack it.
 
 When the row is loaded, a call that is no longer known gets a stand-in that has only its result. The job goes
 on waiting for other jobs, but fails if it was waiting for an ordinary call, because that call is lost.
@@ -53,7 +53,7 @@ class KeptInputs:
         """The jobs that wait for the store to get a large input. No event announces that."""
         self.due: dict[Call, None] = {}
         """The jobs that `grown` has to check."""
-        self._large: dict[Call, dict[Call, None]] = {}
+        self._held: dict[Call, dict[Call, None]] = {}
         """The inputs that each job holds here."""
         self.copying: set[Call] = set()
         """The jobs with a large input that may still reach the store."""
@@ -77,6 +77,7 @@ class KeptInputs:
             if source is not None and source.has_succeeded:
                 answers[id] = self._lasting(source, program_of(job.id), now)
                 has_grown |= bool(answers[id])
+                self._hold(job, source)
                 self._copy(job, source, now)
                 is_polled |= self._owner.mode.is_durable and not answers[id] and not job.has_ended
             if not answers[id] and not job.has_ended:
@@ -95,13 +96,15 @@ class KeptInputs:
                 if not jobs:
                     del self._awaiting[id]
 
+    def _hold(self, job: Call, source: Call) -> None:
+        if source not in self._held.setdefault(job, {}):
+            self._held[job][source] = None
+            source.add_holder(Holder.JOB)
+
     def _copy(self, job: Call, source: Call, now: float) -> None:
-        """Hold an input if it is large, and begin its copy if that is due."""
+        """Begin the copy of a large input, if that is due."""
         if (blob := self._owner.blobs.of.get(source)) is None or blob.is_cached:
             return
-        if source not in self._large.setdefault(job, {}):
-            self._large[job][source] = None
-            source.add_holder(Holder.JOB)
         has_failed = job.has_ended and job.outcome not in (pb.Outcome.DONE, pb.Outcome.CANCELLED)
         is_due = has_failed or (not job.has_ended and self._owner.mode.is_durable)
         if is_due and blob.machines and not (blob.key or blob.error):
@@ -133,9 +136,21 @@ class KeptInputs:
         return cb.Arguments(inputs=self._answers[job]).SerializeToString() if job in self._answers else b""
 
     def forget(self, job: Call, now: float) -> None:
-        self._owner.holds.release(self._large.pop(job, ()), Holder.JOB, now)
+        self._owner.holds.release(self._held.pop(job, ()), Holder.JOB, now)
         self._stop_waiting(job)
         self._answers.pop(job, None)
+
+    def resume(self, job: Call, serialized: bytes) -> None:
+        """Keep the results in the row of a job from the journal. The table may no longer have them."""
+        answers = cb.Arguments.FromString(serialized).inputs
+        self._answers[job] = {id: answers.get(id, b"") for id in job.inputs}
+
+    def can_complete(self, serialized: bytes) -> bool:
+        """Return whether the table has a large result that a row lacks. Its copy was interrupted."""
+        known, answers = self._owner.table.calls, cb.Arguments.FromString(serialized).inputs
+        return any(
+            answer_forms.is_blob(known[id].answer) for id in answers if id in known and not answers[id]
+        )
 
     def restore(self, job: Call, serialized: bytes, now: float) -> None:
         """Give a job the inputs of its row."""

@@ -528,6 +528,8 @@ class Ledger:
                     self._keep_recalled(call, now)
                     continue
                 self._hold(call)
+                if row is not None and call.inputs:
+                    self._inputs.resume(call, row.inputs)
                 if row is None and not call.header.fields.schedule:  # its caller has no reply yet
                     self._new.add(call)
                     self.unconfirmed.add(call)
@@ -542,7 +544,7 @@ class Ledger:
     def _has_ended(self, call: Call, row: Row) -> bool:
         """Return whether a row has its call's end, or has ended since the call came, perhaps elsewhere."""
         if isinstance(call.state, Ended):
-            if call.latest_event != STORE:
+            if call.latest_event != STORE or (call.inputs and self._inputs.can_complete(row.inputs)):
                 return False
             if row.state == end_of(call, call.state).state:  # times mislead if the clock has stepped
                 return True

@@ -6,6 +6,7 @@ import pytest
 
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.values.blobs import BLOBS
+from ray_sched.ingress import job_handler
 from ray_sched.kvs.store import Store
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
@@ -127,3 +128,31 @@ def test_arguments_that_the_store_has_lost_do_not_replace_those_of_a_job(head: H
     assert b"has lost" in head.ask(head.handler.requests.on_submit, pb.Submit(batches=[batch]))
     head.later(10)
     assert given(head.runs[-1]) == ["job"]
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize("fails_at_once", [False, True])
+def test_a_job_that_fails_just_before_a_restart_keeps_its_input(
+    stopped: Head, monkeypatch: pytest.MonkeyPatch, is_large: bool, fails_at_once: bool
+) -> None:
+    head = stopped.up(is_durable=False)
+    head.is_store_stuck = not is_large
+    if fails_at_once:  # before its first commit
+        monkeypatch.setattr(job_handler, "LAZY_S", 0.9)
+    head.submit("plain", **PLAIN)
+    head.submit("job", inputs=["plain"])
+    head.owner.results.depart(CLIENT, head.now)
+    large = answer_forms.of_blob(cb.BlobRef(name="large", size=10**7, machines=["10.0.0.1"]))
+    head.node.outcomes.end(head.node.open[0], pb.Outcome(value=large if is_large else value(7)))
+    head.settle()
+    head.fail()
+    head.later(is_large)
+    head.is_store_stuck = False
+    head.restart_ingress()
+    head.owner.blobs.on_listed("10.0.0.1", [], [pb.KeptBlob(name="large")], head.now)
+    head.owner.results.depart(CLIENT, head.now)
+    for _ in range(3):
+        head.later(HOUR)
+    assert "plain" not in head.calls and head.retry("job").ids and head.running == ["job"]
+    stored = answer_forms.of_blob(cb.BlobRef(name="large", size=10**7, key=BLOBS + "large"))
+    assert inputs_of_last_run(head) == {"plain": stored if is_large else value(7)}
