@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Any, Final
 
 from benchmarks import graphs, grid_search, maps, pipeline, report, starts, two_machines, users
-from benchmarks.bench import Bench, Result, Settings
+from benchmarks.bench import Bench, Result, Settings, is_chosen
 from benchmarks.load import StalledError
 from benchmarks.rows import ROWS
 from benchmarks.scheduler import NoReplyError
@@ -26,7 +26,7 @@ FULL: Final = Settings(rounds=15, duration_s=0.27, warm_up_s=0.1)
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="the core rows, in about a minute")
-    parser.add_argument("--only", default="", help="only the rows whose name contains this")
+    parser.add_argument("--only", default="", help="only the rows whose name contains this; a|b for either")
     parser.add_argument("--rounds", type=int, help="how often each load is run against each server")
     options = parser.parse_args()
     base = QUICK if options.quick else FULL
@@ -67,7 +67,7 @@ def main() -> int:
 
 
 def _loads(settings: Settings, only: str, quick: bool, facts: dict[str, Any]) -> Iterable[Result]:
-    rows = [row for row in ROWS if only in row.name and (row.quick or not quick)]
+    rows = [row for row in ROWS if is_chosen(row.name, only) and (row.quick or not quick)]
     if not rows:
         return
     with ExitStack() as running:

@@ -203,3 +203,8 @@ class Bench:
 def _turned(names: Sequence[str], number: int) -> list[str]:
     start = number % len(names)
     return [*names[start:], *names[:start]]
+
+
+def is_chosen(row: str, only: str) -> bool:
+    """Return whether a row's name contains one of the texts of `--only`, which `|` separates."""
+    return any(part in row for part in only.split("|"))

@@ -22,7 +22,7 @@ from dask.delayed import Delayed
 
 import ray_sched
 from benchmarks import report
-from benchmarks.bench import Result
+from benchmarks.bench import Result, is_chosen
 from benchmarks.scheduler import Scheduler
 from benchmarks.users import EXECUTORS, IP, SETTLE_S, compare, start_dask
 
@@ -59,7 +59,7 @@ def compute_ms(scheduler: Any, calls: int) -> float:
 def measure(only: str, calls: int = CALLS, rounds: int = ROUNDS) -> Iterator[Result]:
     """Yield the row if its name contains `only`."""
     row = f"a graph of {calls:,} tiny calls"
-    if not any(part in row for part in only.split("|")):
+    if not is_chosen(row, only):
         return
     with ExitStack() as running:
         running.enter_context(Scheduler(IP, EXECUTORS)).await_executors(EXECUTORS)

@@ -22,7 +22,7 @@ import numpy as np
 import psutil
 
 import ray_sched
-from benchmarks.bench import Check, Result
+from benchmarks.bench import Check, Result, is_chosen
 from benchmarks.scheduler import Scheduler
 from benchmarks.users import EXECUTORS, IP, SETTLE_S, compare, start_ray, total_ms
 from ray_sched.blobs import shared_files
@@ -63,7 +63,7 @@ def ray_backend() -> AbstractContextManager[Any]:
 
 
 def measure(only: str) -> Iterator[Result]:
-    if only not in NAME:
+    if not is_chosen(NAME, only):
         return
     with ExitStack() as running:
         running.enter_context(Scheduler(IP, EXECUTORS)).await_executors(EXECUTORS)

@@ -20,7 +20,7 @@ import joblib
 import psutil
 
 import ray_sched
-from benchmarks.bench import Check, Result
+from benchmarks.bench import Check, Result, is_chosen
 from benchmarks.scheduler import Scheduler, status_of
 from benchmarks.users import EXECUTORS, IP, ROUNDS, SETTLE_S, compare, start_ray, total_ms
 from ray_sched.client.client import Client
@@ -55,7 +55,7 @@ def work(seconds: float) -> float:
 
 def measure(only: str) -> Iterator[Result]:
     """Yield the rows whose names contain `only`."""
-    rows = [row for row in ROWS if any(part in row[0] for part in only.split("|"))]
+    rows = [row for row in ROWS if is_chosen(row[0], only)]
     if not rows:
         return
     with ExitStack() as running:

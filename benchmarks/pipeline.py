@@ -22,7 +22,7 @@ import psutil
 import zmq
 
 from benchmarks import payloads, stamps
-from benchmarks.bench import Check, Numbers, Result, Settings
+from benchmarks.bench import Check, Numbers, Result, Settings, is_chosen
 from benchmarks.helper import Helper
 from benchmarks.scheduler import Scheduler
 from ray_sched.serialization.values import dumps, from_value, to_value
@@ -121,7 +121,7 @@ class Client:
 def measure(settings: Settings, only: str) -> Iterator[Result]:
     """The rows of whole calls, and what a group takes of the machine."""
     rows = ("end to end", "rivals", "a group by itself")
-    if not any(only in row for row in rows):
+    if not any(is_chosen(row, only) for row in rows):
         return
     with ExitStack() as running:
         ours = running.enter_context(Scheduler(OURS_IP, executors=LENGTH))

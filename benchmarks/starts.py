@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import psutil
 
-from benchmarks.bench import Check, Result
+from benchmarks.bench import Check, Result, is_chosen
 from ray_sched.cluster.ray_environment import OWN_CLUSTER
 
 TIME_ROW: Final = "start and first call"
@@ -68,7 +68,7 @@ class Cost(NamedTuple):
 
 def measure(only: str, rounds: int | None = None) -> Iterator[Result]:
     """Yield the rows whose names contain `only`."""
-    rows = [row for row in (TIME_ROW, MEMORY_ROW) if any(part in row for part in only.split("|"))]
+    rows = [row for row in (TIME_ROW, MEMORY_ROW) if is_chosen(row, only)]
     if not rows:
         return
     measured = [{name: cost_of(code) for name, code in PROGRAMS.items()} for _ in range(rounds or ROUNDS)]

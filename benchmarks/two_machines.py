@@ -19,7 +19,7 @@ import psutil
 
 import ray_sched
 from benchmarks import grid_search
-from benchmarks.bench import Check, Result
+from benchmarks.bench import Check, Result, is_chosen
 from benchmarks.users import EXECUTORS, array_ms, compare, increment, p50_ms, results, total_ms
 
 NAME: Final = "two machines"
@@ -41,7 +41,7 @@ ip netns exec there sh -ec '
 
 
 def measure(only: str) -> Iterator[Result]:
-    if only not in NAME:
+    if not is_chosen(NAME, only):
         return
     if subprocess.run(["env", *ISOLATED, "ip", "link"], capture_output=True, check=False).returncode:
         print(f"{NAME}: left out, because this needs `ip`, and the right to create namespaces")

@@ -21,7 +21,7 @@ import numpy as np
 
 import ray_sched
 from benchmarks import http_rates
-from benchmarks.bench import Check, Result
+from benchmarks.bench import Check, Result, is_chosen
 from benchmarks.scheduler import Scheduler, status_of
 from ray_sched.client.client import Client
 from ray_sched.cluster.ray_environment import OWN_CLUSTER
@@ -92,7 +92,7 @@ def compare(row: str, contenders: Contenders, limits: Limits | None = None, roun
 
 def measure(only: str) -> Iterator[Result]:
     """Yield the rows whose names contain `only`."""
-    rows = [row for row in ROWS if any(part in row[0] for part in only.split("|"))]
+    rows = [row for row in ROWS if is_chosen(row[0], only)]
     if not rows:
         return
     with ExitStack() as running:
