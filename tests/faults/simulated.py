@@ -15,6 +15,7 @@ import contextlib
 import dataclasses
 import gc
 import logging
+import math
 import sys
 import time
 from collections import Counter
@@ -404,6 +405,7 @@ class Simulation:
         for id, work in ingress.rules.works.items():
             if not (id in ingress.rules.ended or id in in_table or work.was_handed_over):
                 yield id, "it is shelved, or lost", work
+        yield from ingress.job_file.shelved(math.inf, 1)  # a job whose sync has failed may come back
 
     def _settle(self) -> None:
         world, until = self.world, self.world.now + SETTLE_S
