@@ -175,6 +175,10 @@ def test_a_rate_keeps_an_unwritten_start_through_two_restarts() -> None:
     simulate(423702)
 
 
+def test_a_program_keeps_arguments_whose_replacement_is_lost_with_the_ingress() -> None:
+    simulate(454752)
+
+
 def test_a_seed_always_gives_the_same_run() -> None:
     first, second = (simulate(SEED, features=Features(*[True] * len(Features._fields))) for _ in range(2))
     assert (first.world.seen, first.world.now) == (second.world.seen, second.world.now)

@@ -20,7 +20,13 @@ from ray_sched.client.values.large_results import LargeResults
 from ray_sched.client.values.stored_results import StoredResults
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.values.idempotency_keys import names_input
-from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError, RefusedError
+from ray_sched.errors import (
+    BadMessageError,
+    FunctionNotFoundError,
+    RaySchedError,
+    RefusedError,
+    TimedOutError,
+)
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
 from ray_sched.serialization.values import error_in, may_be_error
@@ -156,14 +162,16 @@ class AnswerReader:
         if order == answer_forms.FREE:
             arguments.free(id, call)
         elif (large := arguments.held.get(id) or (call.large if call else None)) is not None:
-            on_refused = partial(self._on_not_replaced, large, call)
+            on_refused = partial(self._on_not_replaced, large, call, self._channel.answers.id)
             arguments.replace_soon(large, on_refused, to_store=order == answer_forms.KEEP)
         else:
             self._channel.report_lost_arguments(id)
 
     def _on_not_replaced(
-        self, large: SentArguments, call: OpenCall | None, reply: list[bytes] | RaySchedError
+        self, large: SentArguments, call: OpenCall | None, stream: int, reply: list[bytes] | RaySchedError
     ) -> None:
+        if isinstance(reply, TimedOutError) and stream != self._channel.answers.id:
+            return  # the restarted scheduler asks again if it needs the arguments
         try:
             response_in(reply, f"call {large.what}")
         except RaySchedError as error:

@@ -66,7 +66,8 @@ class AnswerStream:
         self._in_flight = in_flight
         self._on_new_stream = on_new_stream
         self._on_silent = on_silent
-        self._id = 0
+        self.id = 0
+        """The id of the current stream. It changes when the scheduler restarts."""
         self._streams: dict[int, Incoming] = {0: Incoming()}
         """The current stream and earlier ones, whose last messages may come late."""
         self._unconfirmed_bytes = 0
@@ -106,10 +107,10 @@ class AnswerStream:
 
     def confirm(self, wait_s: float = 0.0) -> None:
         """Confirm what has come. The reply comes after those to all earlier calls; `wait_s` waits for it."""
-        incoming, self._unconfirmed_bytes = self._streams[self._id], 0
+        incoming, self._unconfirmed_bytes = self._streams[self.id], 0
         receipt = pb.Receipt(received=incoming.received, seen=incoming.seen)
         message = pb.Confirmation(
-            caller=self._caller, reply_to=self._connection.reply_to, stream=self._id, receipt=receipt
+            caller=self._caller, reply_to=self._connection.reply_to, stream=self.id, receipt=receipt
         )
         if self.maps:
             message.maps.extend(self._map_states())
@@ -129,12 +130,12 @@ class AnswerStream:
             stream = parse(pb.Confirmation, reply[0]).stream
             if stream not in self._streams:
                 self._begin(stream)
-            self._id = stream  # the first message of an earlier stream may have come late
+            self.id = stream  # the first message of an earlier stream may have come late
 
     def _begin(self, stream: int) -> Incoming:
         new = Incoming()
         if (incoming := self._streams.setdefault(stream, new)) is new:
-            self._id = stream
+            self.id = stream
             self.changes += 1
             self._on_new_stream()
         return incoming

@@ -165,7 +165,7 @@ class Batches:
             pb.Submit(batches=[batch]).SerializeToString(),
             large.timeout_s,
             what,
-            partial(_refusal_to, on_reply),
+            partial(_on_replaced, large, on_reply),
         )
 
     def _plan(self) -> None:
@@ -242,10 +242,15 @@ def _verdicts(reply: list[bytes] | RaySchedError) -> _Verdicts:
     return refusals, response.joined
 
 
-def _refusal_to(
-    on_refused: Callable[[list[bytes] | RaySchedError], None], reply: list[bytes] | RaySchedError
+def _on_replaced(
+    large: SentArguments,
+    on_refused: Callable[[list[bytes] | RaySchedError], None],
+    reply: list[bytes] | RaySchedError,
 ) -> None:
-    for refusal in _verdicts(reply)[0].values():
+    refusals, _ = _verdicts(reply)
+    if not refusals:  # until now, the new arguments could be lost with the scheduler
+        large.needs_program = False
+    for refusal in refusals.values():
         on_refused(refusal)
 
 

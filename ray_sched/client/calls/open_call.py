@@ -119,7 +119,7 @@ class SentArguments:
         self.keys: list[str] = []
         """The store keys of the arguments that are in the store."""
         self.needs_program = call.has_files
-        """Whether the last sent message names the files. Another thread may be about to send `message`."""
+        """Whether the scheduler may have a message that names the files."""
         self.is_freed = False
 
 

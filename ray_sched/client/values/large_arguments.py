@@ -183,7 +183,6 @@ class LargeArguments:
             if large.is_in_files or not to_store:
                 self._move(large, to_store=to_store and self._may_wait())
             self._channel.batches.replace_arguments(large, on_refused)
-            large.needs_program = False
 
     def replace_soon(self, large: SentArguments, on_refused: OnReply, *, to_store: bool) -> None:
         """Run `replace` in another thread, so that the receiving one goes on.

@@ -112,6 +112,23 @@ def test_a_large_argument_is_in_shared_memory_unless_the_executor_is_on_another_
     eventually(lambda: not is_readable(value), "the argument is removed")
 
 
+@pytest.mark.usefixtures("scheduler_is_local")
+def test_a_call_continues_if_the_ingress_dies_with_its_new_arguments(
+    ingress: FakeIngress, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    channel, unanswered = ingress.client.calls.channel, []
+    monkeypatch.setattr(channel.batches, "replace_arguments", lambda _, on_reply: unanswered.append(on_reply))
+    future = ingress.client.call_dag("pipeline", {"f": ["large " * 100_000]})
+    ingress.send_result(call := ingress.next_call(), RESEND)
+    eventually(lambda: unanswered)
+    before = channel.answers.id
+    ingress.restart()
+    eventually(lambda: channel.answers.id != before)
+    unanswered[0](TimedOutError("no reply"))
+    ingress.send_result(call, dumps("done"))
+    assert future.get(WAIT_S) == "done"
+
+
 def test_a_client_says_that_it_no_longer_has_the_arguments_of_a_call(ingress: FakeIngress) -> None:
     ingress.client.call_dag("pipeline")
     ingress.send_result(ingress.next_call()._replace(id="given up"), RESEND)
