@@ -21,7 +21,7 @@ class Clocks:
         self._world = world
         self._followed = {0.0}
         """The errors of the clock that the Ingress may have believed."""
-        self._final_s = 0.0
+        self._final_s = self._read_s = self._read_since = 0.0
         self._due: dict[str, float] = {}
         """By id, on the monotonic clock."""
 
@@ -53,6 +53,14 @@ class Clocks:
         self._world.seen["the clock steps" if lasts else "the clock steps for a moment"] += 1
         if lasts:
             self._followed.add(error_s)
+
+    def on_read(self) -> None:
+        """Two equal short steps are one long step to an Ingress that reads no time between them."""
+        world = self._world
+        if world.clock_error_s != self._read_s:
+            self._read_s, self._read_since = world.clock_error_s, world.now
+        elif world.now >= self._read_since + SETTLE_S:
+            self._followed.add(self._read_s)
 
     def on_ingress_started(self) -> None:
         self._followed.add(self._world.clock_error_s)

@@ -148,6 +148,7 @@ class Ingress(Process, ingress.Ingress):
             is_silent = now - heard_at >= min(timeout_s, AWAY_S) and not machine.has_left
             # A machine keeps its results while its executors restart.
             machine.was_away |= is_silent and any(e.has_vanished or e.cut_until for e in machine.executors)
+        self.world.clocks.on_read()
         self.handler.read_clock(now)
         self.handler.tick(now)
 
