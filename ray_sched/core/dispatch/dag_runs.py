@@ -85,6 +85,21 @@ class DagRuns:
     def restore(self, call: Call, state: RunsSteps) -> None:
         self._add(call, plan_of(parse(cb.Dag, state.dag)), state.serial)
 
+    def restore_ended(self, step: Call) -> DagRun:
+        """Return a run for a step that has outlasted its attempt. It only keeps the DAG's lock and slot.
+
+        The table may no longer have the DAG call, so the run has a stand-in for it.
+        """
+        if (name := position_of(step).run) in self.by_name:
+            return self.by_name[name]
+        id, serial = name.rsplit("/", 1)
+        fields = pb.CallHeader(name=step.header.fields.step.dag, is_dag=True, options=step.header.options)
+        call = Call(id, Header(fields.SerializeToString()), b"", step.came_at)
+        call.state = Ended(pb.Outcome.CANCELLED)
+        run = self._add(call, plan_of(cb.Dag()), int(serial))
+        run.has_failed = True
+        return run
+
     def _add(self, call: Call, plan: Plan, serial: int) -> DagRun:
         run = DagRun(call, plan, serial)
         self.by_name[run.name] = self.latest[call] = run

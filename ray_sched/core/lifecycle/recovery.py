@@ -79,16 +79,19 @@ class Recovery:
     def _steps(self, calls: list[Call], now: float) -> Work[None]:
         """Give the DAGs their steps, in the order in which the steps have ended."""
         steps = [call for call in calls if call.header.is_step]
+        current = {**self._dag_runs.by_name}
         for step in sorted(steps, key=lambda step: step.changed_at if step.has_ended else now):
-            run = self._dag_runs.by_name.get(position_of(step).run)
-            if run is None:
-                self._forget_step(step, now)
-            else:
+            options = step.header.options
+            if (run := current.get(position_of(step).run)) is not None:
                 run.add(step)
                 if step.has_ended:
                     run.on_ended(step)
                 elif not step.inputs:  # earlier versions gave steps none
                     self._dag_runs.set_inputs(run, step, now)
+            elif isinstance(step.state, Sent) and (options.lock or options.limit):
+                self._dag_runs.restore_ended(step).add(step)
+            else:
+                self._forget_step(step, now)
             yield 1
 
     def _forget_step(self, step: Call, now: float) -> None:

@@ -435,6 +435,23 @@ class Rules:
         `starts` are those on the disk, which may lack the latest. `due_at` says when a call has joined.
         """
         calls = [call for call in in_table if call.header.is_ruled]
+        known = self._restore_starts(calls, starts, now)
+        self.locks, self._crowded = {}, SortedItems()
+        for call in [each for each in self._lingering if each.has_ended]:
+            self.join(call, lambda call: (), now)
+            self._take_back(call, has_started=True)
+        for call in sorted(
+            calls, key=lambda call: (not (_has_begun(call) or call.failures), min(due_at(call), now))
+        ):
+            is_early = isinstance(call.state, Paused) and not call.failures and due_at(call) > now
+            if (not call.has_ended and not is_early) or _may_run_again(call):
+                self.join(call, lambda call: (), now)
+            if _has_begun(call):
+                self._take_back(call, has_started=f"{call.id}/{call.failures}" in known)
+        self._due_locks.update(dict.fromkeys(self.locks))
+
+    def _restore_starts(self, calls: list[Call], starts: Iterable[Start], now: float) -> set[str]:
+        """Count the starts on the disk and in the histories of calls. Return their attempts."""
         known = {start.attempt: start for start in starts}
         on_disk = {*known}
         for call in calls:
@@ -445,19 +462,13 @@ class Rules:
                 limit.starts.append(at := min(start.at, now))
                 if start.attempt not in on_disk and now < at + limit.settings.window_s:
                     self.new_starts.append(start._replace(at=at))  # the next journal has no histories
-        self.locks, self._crowded = {}, SortedItems()
-        for call in sorted(
-            calls, key=lambda call: (not (_has_begun(call) or call.failures), min(due_at(call), now))
-        ):
-            is_early = isinstance(call.state, Paused) and not call.failures and due_at(call) > now
-            if (not call.has_ended and not is_early) or _may_run_again(call):
-                self.join(call, lambda call: (), now)
-            if _has_begun(call):
-                self._take(call)
-                self._due_locks[call.header.lock] = None
-                if (limit := self.limits.get(call.header.limit)) and f"{call.id}/{call.failures}" in known:
-                    limit.unstarted.discard(call)
-        self._due_locks.update(dict.fromkeys(self.locks))
+        return {*known}
+
+    def _take_back(self, call: Call, *, has_started: bool) -> None:
+        self._take(call)
+        self._due_locks[call.header.lock] = None
+        if has_started and (limit := self.limits.get(call.header.limit)) is not None:
+            limit.unstarted.discard(call)
 
     def wait_one_window(self, now: float) -> None:
         """Count each rate with a short window as used up, because the disk may lack its latest starts."""

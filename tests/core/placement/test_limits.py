@@ -175,6 +175,19 @@ def test_a_dag_keeps_its_lock_until_its_last_function_has_ended():
     assert ids(group.finish(right)) == ["next"]
 
 
+@pytest.mark.parametrize("retries", [0, 1])
+@pytest.mark.parametrize("rule", [{"lock": "x"}, {"limit": "api"}])
+def test_the_last_function_of_a_failed_dag_keeps_its_rule_through_restarts(rule, retries):
+    group = limited(3, concurrency=1)
+    (first,) = group.call(DIAMOND, retries=retries, **rule)
+    group.call(id="next", **rule)
+    left, right = group.finish(first)
+    assert not group.end(left, pb.Outcome.MAY_RETRY)
+    for from_snapshot in False, True:
+        assert not group.restart(from_snapshot=from_snapshot) + group.later(1.0)
+    assert len(group.finish(right)) == 1
+
+
 def test_a_stopped_call_keeps_its_lock_while_its_function_goes_on():
     group = Group(2)
     (run,) = group.submit(header(lock="x"), "a", "b")
