@@ -243,16 +243,19 @@ class KvsClient:
         return self._submit(self._read(Operation.get(keys, known=known)))
 
     def put_future(
-        self, key: str, lattice: Lattice, ttl_s: int = 0, *, replaces: bool = False
+        self, key: str, lattice: Lattice, ttl_s: int = 0, *, replaces: bool = False, unless: str = ""
     ) -> Future[None]:
         """Merge a lattice into the key's value, and return a future of the write.
 
         With `ttl_s`, our store removes the key after that many seconds. With `replaces`, a last-writer-wins
-        lattice replaces our store's value whatever its timestamp.
+        lattice replaces our store's value whatever its timestamp. Our store writes nothing if it has the key
+        `unless`.
         """
         if _is_large(lattice):
-            return self._submit(write_large(self._exchange, key, lattice, ttl_s, replaces=replaces))
-        return self._submit(write(Operation.put({key: lattice}, ttl_s, replaces=replaces)))
+            return self._submit(
+                write_large(self._exchange, key, lattice, ttl_s, replaces=replaces, unless=unless)
+            )
+        return self._submit(write(Operation.put({key: lattice}, ttl_s, replaces=replaces, unless=unless)))
 
     def put_many_future(
         self, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False

@@ -111,7 +111,9 @@ class Operation:
         return cls(anna.GET, {key: anna.KeyTuple(key=key, without_value=True) for key in keys})
 
     @classmethod
-    def put(cls, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False) -> Operation:
+    def put(
+        cls, lattices: Mapping[str, Lattice], ttl_s: int = 0, *, replaces: bool = False, unless: str = ""
+    ) -> Operation:
         tuples = {
             key: anna.KeyTuple(
                 key=key,
@@ -119,6 +121,7 @@ class Operation:
                 payload=lattice.serialize(),
                 ttl_s=ttl_s,
                 replaces=replaces,
+                unless=unless,
             )
             for key, lattice in lattices.items()
         }
@@ -140,7 +143,15 @@ class Operation:
 
     @classmethod
     def end_put(
-        cls, key: str, transfer: str, parts: int, lattice: Lattice, ttl_s: int, *, replaces: bool
+        cls,
+        key: str,
+        transfer: str,
+        parts: int,
+        lattice: Lattice,
+        ttl_s: int,
+        *,
+        replaces: bool,
+        unless: str = "",
     ) -> Operation:
         """Write the value whose parts the server has."""
         payload = LWW(lattice.timestamp, b"").serialize() if isinstance(lattice, LWW) else b""
@@ -150,6 +161,7 @@ class Operation:
             payload=payload,
             ttl_s=ttl_s,
             replaces=replaces,
+            unless=unless,
             transfer=transfer,
             parts=parts,
         )

@@ -347,6 +347,8 @@ class KvsServer:
         try:
             if pair.remove:
                 self._store.remove(pair.key)
+            elif pair.unless and self._store.get(pair.unless) is not None:
+                self._uploads.drop(pair.transfer)
             elif not pair.transfer:
                 self._store_lattice(pair, parse_lattice(pair.lattice_type, pair.payload))
             elif not pair.parts:

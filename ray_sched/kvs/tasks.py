@@ -62,12 +62,14 @@ def write(operation: Operation) -> Steps[None]:
         yield operation
 
 
-def write_large(exchange: Exchange, key: str, lattice: Lattice, ttl_s: int, *, replaces: bool) -> Steps[None]:
+def write_large(
+    exchange: Exchange, key: str, lattice: Lattice, ttl_s: int, *, replaces: bool, unless: str = ""
+) -> Steps[None]:
     """Write a value in parts if the server takes them, and else as a whole."""
     yield Operation.locate(key)
     part_bytes = exchange.part_bytes
     if not part_bytes:
-        yield Operation.put({key: lattice}, ttl_s, replaces=replaces)
+        yield Operation.put({key: lattice}, ttl_s, replaces=replaces, unless=unless)
         return
     content = lattice.value if isinstance(lattice, LWW) else lattice.serialize()
     starts = range(0, len(content), part_bytes)
@@ -78,7 +80,7 @@ def write_large(exchange: Exchange, key: str, lattice: Lattice, ttl_s: int, *, r
                 Operation.put_part(key, id, number, content[start : start + part_bytes])
                 for number, start in enumerate(starts)
             )
-            yield Operation.end_put(key, id, len(starts), lattice, ttl_s, replaces=replaces)
+            yield Operation.end_put(key, id, len(starts), lattice, ttl_s, replaces=replaces, unless=unless)
             return
         except NoTransferError:
             pass

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ray_sched.core.values.blobs import BLOBS, COPY
+from ray_sched.core.values.blobs import BLOBS, COPY, REVOKED
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -59,7 +59,8 @@ class Machine:
             if world.now < max(world.store.down_until, writer.cut_until):
                 return None
             world.seen["a machine stores a large result"] += 1
-            world.store.put(order.key, self.folder[name])
+            if REVOKED + name not in world.store.values:
+                world.store.put(order.key, self.folder[name])
             written.add(name)
         return pb.KeptBlob(name=name)
 

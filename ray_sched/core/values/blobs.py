@@ -62,6 +62,8 @@ from ray_sched.wire.message_types import BLOB_ORDERS
 
 BLOBS: Final = "ray_sched/blobs/"
 """Prefix of the store keys of blobs."""
+REVOKED: Final = "ray_sched/revoked/"
+"""Prefix of the store keys that void the write of a copy. Its machine counts as gone, but may come back."""
 COPY: Final = ".copy"
 """Suffix of the name of a blob's copy."""
 STORED_S: Final = 30 * 86_400
@@ -388,6 +390,7 @@ class Blobs:
             case Cached():
                 self.remove(blob.call)
             case Writing(key=""):
+                self._effects.writes.append(Write(REVOKED + blob.name, 0, b"1", True))
                 self._end_write(blob, LOST, is_lost=True)
 
     # --- machines ---

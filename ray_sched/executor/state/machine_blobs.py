@@ -22,7 +22,7 @@ from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.transfers import BlobServer, Fetcher
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import SHARED_VALUES
-from ray_sched.core.values.blobs import BLOBS, STORED_S
+from ray_sched.core.values.blobs import BLOBS, REVOKED, STORED_S
 from ray_sched.errors import KvsError, RaySchedError, TimedOutError
 from ray_sched.executor.process.memory_guard import usable_memory
 from ray_sched.journal.runtime_folder import make_again, runtime_folder
@@ -197,7 +197,9 @@ class MachineBlobs:
                 lattice = parse_lattice(write.lattice_type, content)
             else:
                 lattice = self._kvs.last_write(write.key, content)
-            self._kvs.put_future(write.key, lattice, write.ttl_s, replaces=True).result()
+            self._kvs.put_future(
+                write.key, lattice, write.ttl_s, replaces=True, unless=REVOKED + name
+            ).result()
         except (RaySchedError, MemoryError) as error:
             if isinstance(error, TimedOutError) or type(error) is KvsError:
                 return None

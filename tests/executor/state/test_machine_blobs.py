@@ -12,6 +12,7 @@ import pytest
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.reader import Kind, NowhereError, Ref
 from ray_sched.blobs.transfers import BlobServer
+from ray_sched.core.values.blobs import REVOKED
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.kvs.lattices import SetLattice
 from ray_sched.serialization.values import dumps, loads
@@ -42,6 +43,18 @@ def test_an_ingress_of_an_earlier_version_gets_the_result_itself(bench: Bench, d
     caller = {"reply_to": "a", "caller": "a", "stay_bytes": 1000, "takes_kept_blobs": True}
     outcome = bench.ingress.outcome(bench.ingress.run("random", **destination, **caller))
     assert len(loads(outcome.value)) == LARGE and not outcome.stored
+
+
+@pytest.mark.parametrize("size", [10, 20_000_000])
+def test_a_revoked_write_undoes_no_later_one(bench: Bench, size: int) -> None:
+    answers: queue.Queue[pb.KeptBlob] = queue.Queue()
+    bench.kvs.put_bytes(REVOKED + "copy", b"1")
+    bench.kvs.put_bytes("out", b"later")
+    with closing(MachineBlobs(bench.config, bench.ip, 0, None, bench.kvs, answers.put)) as blobs:
+        order = pb.BlobWrite(blob=blobs.add("copy", [memoryview(bytes(size))]), key="out")
+        blobs.carry_out(pb.BlobOrders(writes=[order]))
+        assert answers.get(timeout=WAIT_S) == pb.KeptBlob(name="copy")
+    assert bench.kvs.get_bytes("out") == b"later"
 
 
 def test_a_repeated_write_undoes_no_later_one(bench: Bench) -> None:
