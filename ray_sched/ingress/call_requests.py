@@ -146,6 +146,8 @@ class CallRequests:
                 refusals += self._owner.submit(header, ids, arguments, now, peer[1][0])
             if new is not None:
                 self._note_kept(header, ids, new, kept := kept or _Kept())
+        if refusals:
+            self._free_refused(body, refusals, now)
         if kept and self._owner.mode.is_durable:
             self._jobs.after_commit(partial(self._reply_after_commit, peer, refusals, kept))
             return None
@@ -176,6 +178,18 @@ class CallRequests:
         self._check_stored(header, arguments)
         for id, each in zip(ids, arguments, strict=True):
             self._owner.replace_arguments(header, id, each, now)
+
+    def _free_refused(self, body: bytes, refusals: Refusals, now: float) -> None:
+        """Remove the stored arguments of refused calls. Their client may no longer wait for the reply."""
+        refused, owner = {id for id, _ in refusals}, self._owner
+        for batch in parse(pb.Submit, body).batches:
+            with contextlib.suppress(BadMessageError):
+                header = header_of(batch.header)
+                for id, arguments in (
+                    zip(batch.ids, batch.arguments, strict=False) if header.has_files else ()
+                ):
+                    if id in refused:
+                        owner.given.free_unless_held(header, arguments, owner.table.calls.get(id), now)
 
     def _new_jobs(
         self, header: Header, ids: list[str], arguments: list[bytes], size: int, now: float

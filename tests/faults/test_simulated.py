@@ -167,16 +167,20 @@ def test_a_late_refusal_does_not_count_for_a_call_that_was_sent_again() -> None:
     simulate(133743)
 
 
-def test_no_order_is_sent_for_a_retried_job_without_a_caller() -> None:
-    simulate(404878)
+RARE_ORDERS = {
+    "a retried job has no caller": 404878,
+    "two restarts follow an unwritten start of a rate": 423702,
+    "new arguments are lost with the Ingress": 454752,
+    "a program that was taken for dead sends a call twice": 471283,
+    "a refusal comes after the client's time-out": 476304,
+    "the head fails while the error of a cancelled job waits for the store": 478345,
+    "a machine comes back with an order to store a result": 478572,
+}
 
 
-def test_a_rate_keeps_an_unwritten_start_through_two_restarts() -> None:
-    simulate(423702)
-
-
-def test_a_program_keeps_arguments_whose_replacement_is_lost_with_the_ingress() -> None:
-    simulate(454752)
+@pytest.mark.parametrize("seed", RARE_ORDERS.values(), ids=RARE_ORDERS)
+def test_the_guarantees_hold_for_rare_orders_of_events(seed: int) -> None:
+    assert simulate(seed).ingress.rules.ended
 
 
 def test_a_seed_always_gives_the_same_run() -> None:

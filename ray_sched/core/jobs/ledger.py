@@ -101,7 +101,7 @@ class Ledger:
         self._new: set[Call] = set()
         """The held calls whose rows are written without waiting for the store.
 
-        These are new calls, and cancelled ones after `write_cancels`.
+        These are new calls, and cancelled ones: after `write_cancels`, or with a key or a lock.
         """
         self._only_keys: set[Call] = set()
         """The held calls that are not jobs, and have a row only for their idempotency keys."""
@@ -186,6 +186,8 @@ class Ledger:
             self._inputs.update(call, now)
         if call.has_ended and (call.latest_event != STORE or call in self._inputs.copying):
             self.unstored.setdefault(call, call.changed_at)
+            if call.outcome == pb.Outcome.CANCELLED and (call.header.key or call.header.lock):
+                self._new.add(call)  # the disk must not get its successor first
             if call in self._new:
                 self._dirty[call] = None
         else:

@@ -266,6 +266,7 @@ class Attempts:
             return
         is_moving = not into_message and self._given.move_linked(whole, now)
         if self._results.callers.has_departed(caller) and not is_moving:
+            self._results.keep([whole], now)  # a program that was only out of reach may send it again
             self.fail(call, Outcome.NOT_RUN, PROGRAM_GONE, failure(PROGRAM_GONE), now)
         elif caller and not whole.has_ended:
             self._pauses.hold(call, HOLD, NeedsArguments(now + ARGUMENTS_S), now)
