@@ -175,7 +175,7 @@ def leaks(handler: CallHandler, accepted: Collection[str]) -> dict[str, object]:
         "timers": owner.pauses.timers,
         "DAGs": owner.dag_runs.by_name,
         "keys": results.keys._calls or results.keys.latest or results.keys._ended,
-        "waiting callers": results._watchers or results._unwritten,
+        "waiting callers": results._watchers or results.watching or results._unwritten,
         "inputs": [owner.inputs.bytes] * bool(owner.inputs.bytes) or _filled(owner.inputs),
         "large results": _filled(owner.blobs) + _filled(results.futures),
         "producers": _filled(owner.pacing),

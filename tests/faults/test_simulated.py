@@ -175,6 +175,8 @@ RARE_ORDERS = {
     "a refusal comes after the client's time-out": 476304,
     "the head fails while the error of a cancelled job waits for the store": 478345,
     "a machine comes back with an order to store a result": 478572,
+    "a call is sent again after the call that it joined was cancelled": 480032,
+    "a job with a lock has a long pause before its first attempt": 480745,
 }
 
 

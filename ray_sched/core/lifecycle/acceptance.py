@@ -294,6 +294,10 @@ class Acceptance:
         If so, the new call gets that call's result.
         """
         holder = self._keys.holder(header)
+        has_joined = ((header.caller, header.reply_to), id) in self._results.watching
+        if holder is None and has_joined and not header.is_job:  # `enqueue` needs the id of a job
+            self._given.free_unless_held(header, arguments, None, now)
+            return True  # it is sent again, and waits for a call that has lost the key since
         if holder is None or header.fields.repetition > holder.header.fields.repetition:
             return False
         if header.is_job and not holder.header.is_job and not holder.is_over:

@@ -45,7 +45,7 @@ class Pauses:
         """Return whether a job has a pause that is too long for a timer."""
         if not isinstance(call.state, Paused) or not call.header.is_job:
             return False
-        has_place_in_lock = call.header.lock and call.failures
+        has_place_in_lock = call.header.lock and (call.failures or not call.header.is_delayed)
         if call.inputs or has_place_in_lock:  # inputs and places in a lock are only in memory
             return False
         return call.state.until - call.changed_at > self.longest_timer_s

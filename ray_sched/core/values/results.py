@@ -22,7 +22,7 @@ embedded store reads it there (`kvs/store_file.py`).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import filterfalse
 from operator import attrgetter
 from typing import Final
@@ -109,6 +109,8 @@ class Results:
         self.keys = CallKeys(holds)
         self.futures = HeldFutures()
         self.backlog = Backlog(config.scheduler)
+        self.watching: set[tuple[Recipient, str]] = set()
+        """The entries of `_watchers`, whatever their calls."""
         self._watchers: dict[Call, dict[tuple[Recipient, str], None]] = {}
         """Further clients that wait for a call, each with its own name for it.
 
@@ -180,7 +182,7 @@ class Results:
             answer = answer_forms.will_be_at(header.key_of(call.id))
             if header.to.reply_to:
                 self.callers.answer((header.caller, header.to.reply_to), [call.id], [answer], now, [call])
-            for to, name in self._watchers.pop(call, ()):
+            for to, name in self._take_watchers(call):
                 self.callers.answer(to, [name], [answer], now, [call])
 
     def watch(self, call: Call, to: Recipient, name: str, now: float, resumes: bool = False) -> None:
@@ -204,6 +206,12 @@ class Results:
             self.callers.answer(to, [name], [answer], now, [call])
         elif not is_own:
             self._watchers.setdefault(call, {})[to, name] = None
+            self.watching.add((to, name))
+
+    def _take_watchers(self, call: Call) -> Iterable[tuple[Recipient, str]]:
+        watchers = self._watchers.pop(call, {})
+        self.watching.difference_update(watchers)
+        return watchers
 
     def answer_unwritten(self, call: Call, now: float) -> None:
         """Answer an ended call that leaves the table, without waiting for the store."""
@@ -368,7 +376,7 @@ class Results:
                 self._hold(self._unconfirmed, calls, now + UNCONFIRMED_S)
 
     def _answer_watchers(self, call: Call, now: float) -> None:
-        for recipient, name in self._watchers.pop(call, ()):
+        for recipient, name in self._take_watchers(call):
             self.callers.answer(recipient, [name], [_for_others(call)], now, [call])
 
     def _hold(self, held: deque[tuple[float, Sequence[Call]]], calls: Sequence[Call], until: float) -> None:
