@@ -19,7 +19,6 @@ from ray_sched.errors import RaySchedError
 from ray_sched.ingress.request_ports import Peer
 from ray_sched.ingress.startup import EXECUTORS
 from ray_sched.wire import kinds
-from ray_sched.wire.cloudburst_pb2 import GenericResponse
 from ray_sched.wire.codec import Reply, refusal
 from ray_sched.wire.internal_pb2 import ThreadStatus
 from tests.faults import simulated_table as table
@@ -167,20 +166,30 @@ class Ingress(Process, ingress.Ingress):
 
     def on_request(self, method: str, body: bytes, peer: Peer) -> None:
         """`method` is one of `CallRequests` or `JobHandler`."""
-        if peer is self._refused:
-            return
         requests, jobs = self.handler.requests, self.handler.jobs
         handle = self.handler.startup.when_serving(
-            getattr(requests if hasattr(requests, method) else jobs, method)
+            self._submit
+            if method == "on_submit"
+            else getattr(requests if hasattr(requests, method) else jobs, method)
         )
         try:
             reply = handle(body, peer, self.world.now)
         except RaySchedError as error:
             reply = refusal(error)
-        if method == "on_submit" and isinstance(reply, bytes) and GenericResponse.FromString(reply).refused:
-            self._refused = peer
         if reply is not None:
             self.reply(peer, reply if isinstance(reply, Reply) else Reply(reply))
+
+    def _submit(self, body: bytes, peer: Peer, now: float) -> Any:
+        if peer is self._refused:
+            return None
+        requests = self.handler.requests
+
+        def on_refusals(*arguments: Any) -> None:
+            self._refused = peer
+            type(requests)._free_refused(requests, *arguments)
+
+        requests._free_refused = on_refusals
+        return requests.on_submit(body, peer, now)
 
     def on_verdict(self, executor: Executor, pid: int) -> None:
         """Ray reports the end of a process that it restarts, or with `pid` 0 that of the executor."""
