@@ -185,10 +185,8 @@ class CallRequests:
         for batch in parse(pb.Submit, body).batches:
             with contextlib.suppress(BadMessageError):
                 header = header_of(batch.header)
-                for id, arguments in (
-                    zip(batch.ids, batch.arguments, strict=False) if header.has_files else ()
-                ):
-                    if id in refused:
+                for id, arguments in zip(batch.ids, batch.arguments, strict=False):
+                    if header.has_files and id in refused:
                         owner.given.free_unless_held(header, arguments, owner.table.calls.get(id), now)
 
     def _new_jobs(
