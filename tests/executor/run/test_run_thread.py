@@ -56,10 +56,11 @@ def test_a_heartbeat_finds_a_lost_run_while_a_function_runs(bench: Bench, go: Pa
 
 
 def test_a_run_that_the_ingress_has_given_up_is_stopped(bench: Bench, go: Path) -> None:
-    ended = threading.Event()
-    executor = bench.start(on_stuck=ended.set)
-    held = bench.ingress.run("hold")
-    eventually(lambda: executor.status()["doing"])
+    ended, begun = threading.Event(), go.with_name("begun")
+    bench.register("begin and hold", lambda library: (begun.touch(), eventually(go.exists)))
+    bench.start(on_stuck=ended.set)
+    held = bench.ingress.run("begin and hold")
+    eventually(begun.exists)  # a run that is still being loaded is cancelled without ending the process
     bench.ingress.heartbeat(oldest=held + 1)
     assert ended.wait(WAIT_S)
     go.touch()
