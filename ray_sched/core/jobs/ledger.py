@@ -517,31 +517,33 @@ class Ledger:
 
     def reconcile(self, now: float) -> Work[None]:
         """Compare the table, as the journal has it, with the rows. Do this before `CallOwner.restore`."""
-        changed = self._table.changed
-        changed.clear()
+        self._table.changed.clear()
         for some in in_slices([*self._table.calls.values()]):
             calls = [call for call in some if call.header.is_kept and not call.header.is_step]
             rows = {row.id: row for row in self.rows.by_ids([call.id for call in calls])}
             for call in calls:
-                if (row := rows.get(call.id)) is not None and self._has_ended(call, row):
-                    self._table.drop(call.id)
-                    continue
-                if RECALLED in call.marks:  # its row has expired since
-                    self._keep_recalled(call, now)
-                    continue
-                self._hold(call)
-                if row is not None and call.inputs:
-                    self._inputs.resume(call, row.inputs)
-                if row is None and not call.header.fields.schedule:  # its caller has no reply yet
-                    self._new.add(call)
-                    self.unconfirmed.add(call)
-                if row is None or not is_as_accepted(call, row):
-                    changed[call] = True
+                self._reconcile_call(call, rows.get(call.id), now)
             yield len(some)
         for call in [each for each in self._table.calls.values() if each.inputs]:
             for id in call.inputs:  # they may have been dropped above
                 self.recall_input(id, not call.has_ended, now)
             yield len(call.inputs)
+
+    def _reconcile_call(self, call: Call, row: Row | None, now: float) -> None:
+        if row is not None and self._has_ended(call, row):
+            self._table.drop(call.id)
+            return
+        if RECALLED in call.marks:  # its row has expired since
+            self._keep_recalled(call, now)
+            return
+        self._hold(call)
+        if row is not None and call.inputs:
+            self._inputs.resume(call, row.inputs)
+        if row is None and not call.header.fields.schedule:  # its caller has no reply yet
+            self._new.add(call)
+            self.unconfirmed.add(call)
+        if row is None or not is_as_accepted(call, row):
+            self._table.changed[call] = True
 
     def _has_ended(self, call: Call, row: Row) -> bool:
         """Return whether a row has its call's end, or has ended since the call came, perhaps elsewhere."""
