@@ -55,7 +55,7 @@ CALLS: Final = 8
 FAULTY_S: Final = 2.0
 """Calls and faults begin within this time."""
 SETTLE_S: Final = 150.0
-"""Longer than the time-outs of all faults together. The time for which functions hang does not count."""
+"""Longer than the time-outs of all faults together."""
 _SETTINGS: Final = {
     "scheduler.executor_timeout_s": 3.0,
     "scheduler.silent_call_timeout_s": 15.0,
@@ -229,6 +229,8 @@ class Simulation:
             )
             for _ in range(rng.choice([2, 3, 7, 16, 40]))
         ]  # fmt: skip
+        for work in [each for each in works if each.failures and each.failure == "hang"][1:]:
+            work.failure = "ValueError"  # on one executor, many hanging items alone would outlast `SETTLE_S`
         scope = rng.choice([pb.Cancellation.WAITING, pb.Cancellation.RUNNING])
         cancel = rng.choice([0.0, 0.01, 0.3]), rng.choice([-1, rng.randrange(len(works))]), scope
         program, chunk_size = rng.choice(self.programs), rng.choice([0, 0, 0, 1, 2, 5, 1000])
@@ -408,10 +410,10 @@ class Simulation:
         yield from ingress.job_file.shelved(math.inf, 1)  # a job whose sync has failed may come back
 
     def _settle(self) -> None:
-        world, until = self.world, self.world.now + SETTLE_S - self.world.hung_s
+        world, until = self.world, self.world.now + SETTLE_S
         while (unsettled := next(self._unsettled(), None)) is not None:
             open_calls = [f.work for each in self.programs for f in each.futures if not f.is_done]
-            require(world.now < until + world.hung_s, "every accepted call ends", unsettled, open_calls)
+            require(world.now < until, "every accepted call ends", unsettled, open_calls)
             world.run(world.now + 0.5 + self.rng.random())
         self.ingress.journal.kills.clear()
 

@@ -346,7 +346,6 @@ class Executor(_AnyExecutor):
             item = cb.Progress(number=number, item=b"%d %d" % (work.starts[request.function], number))
             self.after(run_s * number / ITEMS, self._yield, request, item)
         if fails == "hang":
-            self.world.hung_s += request.header.time_limit_s
             self.after(request.header.time_limit_s, self._finish, request, work, fails)
         else:
             self.after(run_s, self._wait if work.levels else self._finish, request, work, fails)

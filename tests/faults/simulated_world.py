@@ -380,8 +380,6 @@ class World(Clock):
         self.works: dict[bytes, Work] = {}
         self.named: dict[str, Work] = {}
         """By the ids of futures."""
-        self.hung_s = 0.0
-        """How long functions have hung on purpose. A map can have dozens of them for one executor."""
         self.seen: Counter[str] = Counter()
         """What has happened, and how often."""
         self.ingress: Any = None
