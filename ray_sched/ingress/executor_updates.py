@@ -8,6 +8,7 @@ are silent for too long are removed. The end of an original executor shows at it
 from __future__ import annotations
 
 import logging
+import math
 from collections import Counter
 from typing import Any, Final
 
@@ -68,6 +69,8 @@ class ExecutorUpdates:
         self._startup = startup
         self.is_in_new_cluster = False
         """Whether the group has started its own Ray cluster for this process of the Ingress."""
+        self._reports_due_at = math.inf
+        """By then each executor that can reach this process has reported to it."""
         self._ended: set[Address] = set()
         """The executors that have ended before the calls were restored."""
         self._verdicts: dict[Address, int] = {}
@@ -165,6 +168,7 @@ class ExecutorUpdates:
 
     def on_restored(self, now: float) -> None:
         """Apply the events that had to wait until the owner had the calls of an earlier process."""
+        self._reports_due_at = now + self._config.scheduler.executor_timeout_s
         for ip, number in self._owner.sessions.by_address if self.is_in_new_cluster else ():
             # It has ended with the earlier cluster. Ray does not report that, and starts no successor.
             if ip == self._config.host and number >= FIRST_PLACED and (ip, number) not in self._table.ours:
@@ -367,17 +371,18 @@ class ExecutorUpdates:
     def retire(self, address: Address, now: float) -> bool:
         """Send an executor no further calls before it leaves.
 
-        Return False if it has work, or if its machine has results that would be lost.
+        Return False if it has work, or if its machine has results that would be lost. Also return False if
+        its first status may be on the way, because that status would make it count as staying.
         """
         executor, owner = self._table.executors.get(address), self._owner
         if executor is not None and (executor.runs or executor.others or executor.least_depth):
             return False
         needed = (each for inputs in owner.inputs.of.values() for each in inputs)
         session = owner.sessions.by_address.get(address)
-        if session is None:  # it may not have reported since a restart
-            if not self._startup.is_restored or owner.blobs.would_lose(address[0]):
+        if session is None:
+            if now < self._reports_due_at or owner.blobs.would_lose(address[0]):
                 return False
-        elif not owner.blobs.may_leave(session, needed, now):
+        elif session.calls or not owner.blobs.may_leave(session, needed, now):
             return False
         self._table.suspect(address, full=True)
         return True

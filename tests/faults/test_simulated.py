@@ -177,6 +177,7 @@ RARE_ORDERS = {
     "a machine comes back with an order to store a result": 478572,
     "a call is sent again after the call that it joined was cancelled": 480032,
     "a job with a lock has a long pause before its first attempt": 480745,
+    "an executor is told to leave before its first status arrives": 510552,
 }
 
 

@@ -163,6 +163,12 @@ def test_after_ctrl_c_the_same_calls_can_be_made_again(ingress: Ingress) -> None
     assert again == [0, 1, 2, 3], "the first one is not made again, because it runs"
 
 
+def test_an_executor_that_has_not_reported_leaves_only_after_the_time_out(ingress: Ingress) -> None:
+    due_at = ingress.now + ingress.config.scheduler.executor_timeout_s
+    assert not ingress.handler.executors.retire(("10.0.0.9", 0), due_at - 1)
+    assert ingress.handler.executors.retire(("10.0.0.9", 0), due_at)
+
+
 def test_an_executor_leaves_only_without_work_and_gets_none_from_then_on(ingress: Ingress, loop: Any) -> None:
     address = ingress.node.status.address
     ingress.request(loop("first"))
