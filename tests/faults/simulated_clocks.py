@@ -31,6 +31,11 @@ class Clocks:
         return max(self._followed) - min(self._followed)
 
     @property
+    def latest_unix_s(self) -> float:
+        """The latest time that the Ingress may have believed."""
+        return self._world.now + self._world.UNIX_OFFSET_S + max(self._followed)
+
+    @property
     def may_have_expired_rows(self) -> bool:
         return self.spread_s > REMEMBERED_S / 2
 

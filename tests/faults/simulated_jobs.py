@@ -169,9 +169,15 @@ class Jobs:
             self._world.seen["a failed job runs again"] += 1
             require(work.has_failed, "only a failed job is run again", work)
         work.renewals += was_retried or work.is_scheduled
+        if self._has_expired(id):  # the group knows nothing of the earlier job with this id
+            self._cancelled.discard(id)
         if was_retried or self._world.clocks.may_have_expired_rows:
             self._starts = Counter({each: n for each, n in self._starts.items() if each[0] != id})
         return was_retried or (self.disk.has_failed and id not in self.disk.synced)
+
+    def _has_expired(self, id: str) -> bool:
+        row = self.disk.synced.get(id)
+        return row is not None and 0 < row.expires_at <= self._world.clocks.latest_unix_s
 
     def on_enqueued(self, id: str) -> None:
         self._world.seen["enqueue returns"] += 1

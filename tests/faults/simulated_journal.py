@@ -255,7 +255,8 @@ class Rules:
     def _check_lost_step(self, work: Work, step: str, end: Change) -> None:
         world = self._world
         world.seen["a DAG fails with the large result of a step"] += 1
-        source = world.named[step.partition("/")[0]]
+        dag = step.partition("/")[0]
+        source = work if dag == end.id else world.named[dag]  # a program's own retry has no future
         if source is not work:  # it fails with its input, which frees its key
             require(work.needs(source), "an error names an input of its call", work, source)
             work.renewals += bool(work.options.key)
