@@ -28,7 +28,7 @@ class Machine:
         self.sessions: dict[ExecutorSession, bool] = {}
         """The machine's executors. The value is False for an executor that is leaving."""
         self.expected: set[Address] = {(ip, 0)}
-        """The executors that have not left for good. Until the first one reports, any port will do."""
+        """The executors that may restart, even while they leave. Until one reports, any port will do."""
         self.gone_at = now + timeout_s
         """When the machine counts as gone, if it has no executors then."""
         self._probes_end_at = now + RESTART_S
@@ -42,10 +42,7 @@ class Machine:
         if not self.sessions:
             self.expected.clear()
         self.sessions[session] = stays
-        if stays:
-            self.expected.add(session.address)
-        else:
-            self.expected.discard(session.address)
+        self.expected.add(session.address)
 
     def on_executor_gone(self, session: ExecutorSession, now: float) -> None:
         has_reported = self.sessions.pop(session, None) is not None
@@ -64,4 +61,5 @@ class Machine:
         return min(self.expected)
 
     def _is_awaited(self, now: float) -> bool:
-        return bool(self.blobs and self.expected) and now < self._probes_end_at
+        may_restart = bool(self.expected) and now < self._probes_end_at
+        return may_restart and not all(blob.key for blob in self.blobs)

@@ -285,6 +285,17 @@ def test_a_result_outlives_a_slow_restart_while_its_machine_answers(ingress: str
     assert ids(group.join(0, ip=ip(0))) == ["b"]
 
 
+def test_a_result_outlives_an_executor_that_crashes_while_it_leaves() -> None:
+    group = Pipelines()
+    group.make("a")
+    group.nodes[0].is_departing = True
+    group.report(0)
+    group.handler.executors.died(group.nodes.pop(0).status.address, True, 1, group.now)
+    refuse_probes(group, RESTART_S / 2)
+    assert group.needs("b", "a") == []
+    assert ids(group.join(0, ip=ip(0))) == ["b"]
+
+
 @pytest.mark.parametrize("reason", ["is silent", "gets no successor", "takes too long"])
 def test_a_machine_without_executors_is_given_up(reason: str) -> None:
     group = without_its_executor()
