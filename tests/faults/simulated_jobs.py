@@ -9,7 +9,8 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from ray_sched.client.options import Options
-from ray_sched.core.jobs.rows import Row
+from ray_sched.core.calls.call import header_of
+from ray_sched.core.jobs.rows import RUNNING, Row
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.wire import calls_pb2 as pb
@@ -138,6 +139,7 @@ class Jobs:
     def on_synced(self, rows: list[Row]) -> None:
         """A job with inputs is open only for a moment, which a fault at a random time would miss."""
         world = self._world
+        self._check_locks()
         has_inputs = any(row.inputs and not row.ended_at for row in rows)
         if has_inputs and world.seen["the head's machine fails"] < 3 and world.rng.random() < 0.3:
             world.after(0.0, self.restart_group)
@@ -174,6 +176,12 @@ class Jobs:
         if was_retried or self._world.clocks.may_have_expired_rows:
             self._starts = Counter({each: n for each, n in self._starts.items() if each[0] != id})
         return was_retried or (self.disk.has_failed and id not in self.disk.synced)
+
+    def _check_locks(self) -> None:
+        """After the head's failure, the earlier of two such jobs would run after the later one."""
+        running = [row for row in self.disk.synced.values() if row.state == RUNNING]
+        locks = {row.id: lock for row in running if (lock := header_of(row.header).lock)}
+        require(len({*locks.values()}) == len(locks), "the disk has one running job for each lock", locks)
 
     def _has_expired(self, id: str) -> bool:
         row = self.disk.synced.get(id)

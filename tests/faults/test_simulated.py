@@ -178,6 +178,7 @@ RARE_ORDERS = {
     "a call is sent again after the call that it joined was cancelled": 480032,
     "a job with a lock has a long pause before its first attempt": 480745,
     "an executor is told to leave before its first status arrives": 510552,
+    "the head fails between two jobs of a lock": 550793,
 }
 
 

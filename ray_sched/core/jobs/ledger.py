@@ -101,7 +101,7 @@ class Ledger:
         self._new: set[Call] = set()
         """The held calls whose rows are written without waiting for the store.
 
-        These are new calls, and cancelled ones: after `write_cancels`, or with a key or a lock.
+        These are new calls, cancelled ones after `write_cancels`, and those that have freed a key or a lock.
         """
         self._only_keys: set[Call] = set()
         """The held calls that are not jobs, and have a row only for their idempotency keys."""
@@ -186,8 +186,8 @@ class Ledger:
             self._inputs.update(call, now)
         if call.has_ended and (call.latest_event != STORE or call in self._inputs.copying):
             self.unstored.setdefault(call, call.changed_at)
-            if call.outcome == pb.Outcome.CANCELLED and (call.header.key or call.header.lock):
-                self._new.add(call)  # the disk must not get its successor first
+            if _may_have_successor(call):  # the disk must not get that one first
+                self._new.add(call)
             if call in self._new:
                 self._dirty[call] = None
         else:
@@ -574,6 +574,13 @@ class Ledger:
             yield 1
         _date_in_order(with_locks)
         self._load_due(now)
+
+
+def _may_have_successor(call: Call) -> bool:
+    """Return whether an ended call has freed its lock, or a cancel has freed its idempotency key."""
+    if call.header.lock and call.latest_event == STORE:
+        return True
+    return bool(call.header.key) and call.outcome == pb.Outcome.CANCELLED
 
 
 def _date_in_order(calls: list[Call]) -> None:

@@ -83,7 +83,7 @@ class CallOwner:
         """The serialized `CallOptions` of each deployed function: see `Update.options`."""
         self.effects = effects = Effects()
         self.depths = depths = Depths()
-        self.rules = rules = Rules(depths)
+        self.rules = rules = Rules(depths, is_durable=mode.is_durable)
         self.table = table = CallTable(config.constants.remembered, rules.on_changed, has_ledger=has_ledger)
         self.sessions = sessions = Sessions(config, effects, unix_offset_s)
         self.blobs = blobs = Blobs(config, table, sessions, effects)

@@ -4,7 +4,8 @@ Such a call is held until it is first in its lock and its limit has room. Then i
 follows from its state in the table, so no failure can lose a slot.
 
 - A call joins its lock when it is accepted, or when it is due. It leaves when it ends, so the order holds
-  through retries. If it has retries left, it stays until its large result is safe in the store.
+  through retries. If it has retries left, it stays until its large result is safe in the store. With
+  `kvs.path`, a job stays until its end can be committed, so the disk never gets the next start first.
 - A call takes its slot of a limit when it enters the queue, and keeps it while it is sent. Programs take
   turns for slots.
 - An attempt counts against a rate from when it takes its slot, until one window after its executor has
@@ -31,6 +32,7 @@ from ray_sched.core.calls.states import (
     REMAKE,
     RETRY,
     RETURN,
+    STORE,
     Held,
     NeedsRules,
     Paused,
@@ -132,7 +134,7 @@ class Lock:
 class Rules:
     """All limits and locks. The table calls `on_changed`. This class makes no transitions itself."""
 
-    def __init__(self, depths: Depths) -> None:
+    def __init__(self, depths: Depths, *, is_durable: bool) -> None:
         self.limits: dict[str, NamedLimit] = {}
         self.locks: dict[str, Lock] = {}
         self.waiting: Final[dict[Call, int]] = {}
@@ -145,6 +147,7 @@ class Rules:
         self._crowded = SortedItems[tuple[int, str]]()
         """The locks that have several calls, as pairs: the negated number of calls, and the name."""
         self._depths = depths
+        self._is_durable = is_durable
         self._due_locks: dict[str, None] = {}
         self._due_limits: dict[NamedLimit, None] = {}
         self._timers: list[tuple[float, int, NamedLimit]] = []
@@ -387,8 +390,16 @@ class Rules:
         if _has_begun(call) or call in self._lingering:
             return
         self._let_go(call, now)
-        if lock is not None and call in lock.calls and not (isinstance(state, Held) or _may_run_again(call)):
+        if lock is not None and call in lock.calls and not self._keeps_place(call):
             self._leave(call, lock)
+
+    def _keeps_place(self, call: Call) -> bool:
+        """Return whether a call is held, or has an end that the failure of a machine could undo."""
+        if not call.has_ended:
+            return isinstance(call.state, Held)
+        if self._is_durable and call.header.is_kept:
+            return call.latest_event != STORE
+        return call.failures < call.header.retries and call.is_provisional
 
     def _deepest_behind(self, call: Call) -> int:
         """Return the depth of the deepest call that waits for a call's lock or limit."""
@@ -444,7 +455,7 @@ class Rules:
             calls, key=lambda call: (not (_has_begun(call) or call.failures), min(due_at(call), now))
         ):
             is_early = isinstance(call.state, Paused) and not call.failures and due_at(call) > now
-            if (not call.has_ended and not is_early) or _may_run_again(call):
+            if self._keeps_place(call) if call.has_ended else not is_early:
                 self.join(call, lambda call: (), now)
             if _has_begun(call):
                 self._take_back(call, has_started=f"{call.id}/{call.failures}" in known)
@@ -519,11 +530,6 @@ def _ended_attempts(call: Call) -> Iterator[Start]:
 
 def _has_begun(call: Call) -> bool:
     return isinstance(call.state, (Sent, RunsSteps))
-
-
-def _may_run_again(call: Call) -> bool:
-    """Return whether a call that has ended gets another attempt if its machine fails now."""
-    return call.failures < call.header.retries and call.is_provisional
 
 
 def _may_have_started(call: Call) -> bool:

@@ -95,3 +95,14 @@ def test_a_new_process_syncs_what_the_one_before_has_only_written(head: Head) ->
     with mock.patch("os.fdatasync", wraps=os.fdatasync) as sync, closing(file):
         file.open()
         assert sync.called
+
+
+def test_a_job_keeps_its_lock_until_its_end_can_be_committed(head: Head) -> None:
+    head.submit("a", lock="l", retries=1, result_key="result of a")
+    head.submit("b", lock="l")
+    head.is_store_stuck = True
+    assert head.finish_all() == ["a"]
+    head.is_store_stuck = False
+    head.lose_power()
+    head.later(60)
+    assert head.finish_all() == ["a", "b"]
