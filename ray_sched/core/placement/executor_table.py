@@ -171,8 +171,11 @@ class ExecutorTable(Availability):
         return status._replace(running=False, functions=())
 
     def is_from_old_process(self, status: Status) -> bool:
-        """Return whether this is a late status from a process that has been replaced."""
-        return status.process != 0 and self._replaced.get(status.address) == status.process
+        """Return whether this is a late status from a process that has been replaced.
+
+        This trusts the order of arrival. For executors with sessions, `Sessions.is_outdated` knows better.
+        """
+        return not status.takes_runs and self._replaced.get(status.address) == status.process != 0
 
     # --- functions ---
 
