@@ -492,6 +492,7 @@ class CallHandler:
         yield from owner.restore(now)
         yield from self._ledger.restore(now)
         owner.restore_rules(starts, now)
+        self.jobs.commit_restored_starts(now)
         yield len(owner.table.calls)
         self.jobs.schedules.restore()
         self.jobs.on_clock_step(self.work.now)

@@ -6,6 +6,7 @@ one. Without `kvs.path` nothing is synced, and neither runs nor the replies to c
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 from collections import deque
@@ -158,6 +159,19 @@ class JobHandler:
             self._commit(now)
         else:
             self.due_at = min(self.due_at, self._lazy_at)
+
+    def commit_restored_starts(self, now: float) -> None:
+        """Write the starts of rates that only the old journal has, before a snapshot replaces it.
+
+        Not with `kvs.path`: the commit's stamp would disown the old journal. Short rates then wait a window.
+        """
+        if self._owner.mode.is_durable:
+            return
+        self.ledger.note_changes(now)
+        if starts := self.ledger.changes.starts:
+            with contextlib.suppress(KvsError):  # the next commit tries again
+                self.file.commit(rows.Commit(starts=[*starts]))
+                starts.clear()
 
     def _commit(self, now: float, *, is_last: bool = False) -> None:
         self._committing, self._waiters, self._lazy_at = self._waiters, [], math.inf
