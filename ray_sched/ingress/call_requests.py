@@ -20,13 +20,13 @@ from ray_sched.core.calls.states import Ended, Paused
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.cloudburst.original_messages import OriginalCall, split
 from ray_sched.core.jobs.input_aliases import NamedInputs
-from ray_sched.core.jobs.kept_inputs import is_stand_in
 from ray_sched.core.lifecycle.acceptance import Refusals
 from ray_sched.core.lifecycle.options import check_options
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.slices import LongWork
 from ray_sched.core.stats.open_maps import OpenMaps
 from ray_sched.core.values.arguments import given_in
+from ray_sched.core.values.inputs import is_stand_in
 from ray_sched.errors import BadMessageError, KvsError, NoSuchDagError, RaySchedError
 from ray_sched.ingress.cancellation import CancelRequests, Reached
 from ray_sched.ingress.job_handler import JobHandler

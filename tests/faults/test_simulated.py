@@ -179,6 +179,9 @@ RARE_ORDERS = {
     "a job with a lock has a long pause before its first attempt": 480745,
     "an executor is told to leave before its first status arrives": 510552,
     "the head fails between two jobs of a lock": 550793,
+    "the Ingress dies just after it has restored the starts of a rate": 571798,
+    "a new Ingress hears an executor's old process after its successor": 574330,
+    "a new job needs a stand-in whose large result is freed": 578956,
 }
 
 

@@ -12,22 +12,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import islice
-from typing import Final
 
 from ray_sched.core.calls.call import Call, Holder, Result, header_of
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.states import SUCCEEDED
 from ray_sched.core.lifecycle.owner import CallOwner
+from ray_sched.core.values.inputs import STAND_IN
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-
-_STAND_IN: Final = pb.CallHeader(name="input").SerializeToString()
-
-
-def is_stand_in(call: Call) -> bool:
-    """Return whether a record has only the result of a call that is no longer known."""
-    return call.has_ended and call.header.raw == _STAND_IN
 
 
 class KeptInputs:
@@ -160,7 +153,7 @@ class KeptInputs:
         for id, answer in answers.items():
             is_known = self._recall(id, not answer, now) is not None
             if answer and not is_known:
-                source = Call(id, header_of(_STAND_IN), b"", now)
+                source = Call(id, header_of(STAND_IN), b"", now)
                 owner.table.load_ended(source, 0, SUCCEEDED, Result(answer), now, now)
                 if answer_forms.is_blob(answer):
                     owner.blobs.add(source, (), now)

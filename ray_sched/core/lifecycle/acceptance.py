@@ -261,7 +261,7 @@ class Acceptance:
         if header.is_continued and not header.fields.has_futures:
             raise BadMessageError("a call with inputs and a continuation needs CallHeader.has_futures")
         for name in inputs:
-            found = self._table.calls.get(name)
+            found = self._inputs.find(name)
             if found is None or found.header.is_step:
                 raise UnknownInputError(f"the scheduler does not have the call {name[:100]!r}")
             if header.can_send_values and self._dispatcher.is_for_originals(found, now):

@@ -26,7 +26,7 @@ from ray_sched.errors import NoResourcesError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.calls_pb2 import Outcome
+from ray_sched.wire.calls_pb2 import CallHeader, Outcome
 from ray_sched.wire.codec import parse
 
 WAITS: Final = NeedsInputs()
@@ -38,6 +38,12 @@ NOT_STORED: Final = "its result cannot be fetched from its machine, and the stor
 NOT_READY: Final = answer_forms.of_blob(cb.BlobRef(name="?"))
 """The answer for an input that has no result now. No executor can fetch it, so the call comes back and waits.
 """
+STAND_IN: Final = CallHeader(name="input").SerializeToString()
+
+
+def is_stand_in(call: Call) -> bool:
+    """Return whether a record has only the result of a call that is no longer known."""
+    return call.has_ended and call.header.raw == STAND_IN
 
 
 class InputError(NamedTuple):
@@ -162,9 +168,16 @@ class Inputs:
         blob = self._blobs.of.get(source)
         return blob is None or blob.is_lost
 
+    def find(self, id: str) -> Call | None:
+        """Return the call whose result a client asks for. A stand-in counts only while it has that result."""
+        call = self._table.calls.get(id)
+        if call is not None and is_stand_in(call) and answer_forms.is_blob(call.answer):
+            return call if call in self._blobs.of else None
+        return call
+
     def locate(self, id: str, unreachable: str, now: float) -> bytes:
         """Return the reply to a `Locate`. Raises NoResourcesError."""
-        call = self._table.calls.get(id)
+        call = self.find(id)
         if call is None:
             return failure(UNKNOWN, cause=cb.RemoteError.RESULT_LOST)
         if not answer_forms.is_blob(call.answer):
