@@ -25,7 +25,7 @@ class Disk(JobsInMemory):
     def __init__(self, world: World) -> None:
         super().__init__()
         self.synced: dict[str, Row] = {}
-        """The rows that outlive the machine, by id. Those that have expired are still here."""
+        """The rows that outlive the machine, by id. One that has expired stays until its id comes again."""
         self.full_until = self.broken_until = self.slow_until = 0.0
         """Until then commits are not written, are written but not synced, or take long."""
         self.errors: dict[float, str] = {}

@@ -171,7 +171,8 @@ class Jobs:
             self._world.seen["a failed job runs again"] += 1
             require(work.has_failed, "only a failed job is run again", work)
         work.renewals += was_retried or work.is_scheduled
-        if self._has_expired(id):  # the group knows nothing of the earlier job with this id
+        if self._has_expired(id) and not was_retried:  # the group knows nothing of the earlier job
+            del self.disk.synced[id]
             self._cancelled.discard(id)
         if was_retried or self._world.clocks.may_have_expired_rows:
             self._starts = Counter({each: n for each, n in self._starts.items() if each[0] != id})
