@@ -182,6 +182,7 @@ RARE_ORDERS = {
     "the Ingress dies just after it has restored the starts of a rate": 571798,
     "a new Ingress hears an executor's old process after its successor": 574330,
     "a new job needs a stand-in whose large result is freed": 578956,
+    "an idle program with held files was taken for dead": 602216,
 }
 
 

@@ -45,6 +45,7 @@ class AnswerStream:
         on_new_stream: Is called when answers may have been lost for good, so that open calls are looked up.
         on_silent: Gets the error for the open calls if the scheduler is gone.
         presence: Reports the program with each check.
+        on_no_stream: Is called while the scheduler takes the program for dead, and sends it nothing.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class AnswerStream:
         on_new_stream: Callable[[], None],
         on_silent: Callable[[str], None],
         presence: Presence | None = None,
+        on_no_stream: Callable[[], None] = lambda: None,
     ) -> None:
         self.maps: WeakValueDictionary[int, OpenMap] = WeakValueDictionary()
         """This client's maps, by their ids. Each confirmation reports their progress."""
@@ -65,6 +67,7 @@ class AnswerStream:
         self._caller = caller
         self._in_flight = in_flight
         self._on_new_stream = on_new_stream
+        self._on_no_stream = on_no_stream
         self._on_silent = on_silent
         self.id = 0
         """The id of the current stream. It changes when the scheduler restarts."""
@@ -130,6 +133,8 @@ class AnswerStream:
             stream = parse(pb.Confirmation, reply[0]).stream
             if stream not in self._streams:
                 self._begin(stream)
+            elif not stream:
+                self._on_no_stream()
             self.id = stream  # the first message of an earlier stream may have come late
 
     def _begin(self, stream: int) -> Incoming:

@@ -36,6 +36,8 @@ class Events(NamedTuple):
     """Gets an accepted call, and the store key at which its result will be stored without an answer."""
     on_new_stream: Callable[[], None]
     """Is called when answers may have been lost for good."""
+    on_no_stream: Callable[[], None]
+    """Is called while the scheduler takes this program for dead."""
 
 
 class Channel:
@@ -54,7 +56,13 @@ class Channel:
         self.batches = Batches(connection, events.on_refused, is_for_server)
         self._presence = Presence(connection, program) if reports else None
         self.answers = AnswerStream(
-            connection, program, table.sent, events.on_new_stream, table.fail_sent, self._presence
+            connection,
+            program,
+            table.sent,
+            events.on_new_stream,
+            table.fail_sent,
+            self._presence,
+            events.on_no_stream,
         )
         self._connection = connection
         self._sent = table.sent

@@ -97,7 +97,7 @@ class Calls:
 
     def _build_sending(self, contact: Contact, is_for_server: bool) -> None:
         connection, peer = contact.connection, contact.peer
-        events = Events(self._on_refused, self._on_stored, self._on_new_stream)
+        events = Events(self._on_refused, self._on_stored, self._on_new_stream, self._on_no_stream)
         self.channel: Channel = peer.channel_type(
             connection,
             self.table,
@@ -181,6 +181,10 @@ class Calls:
         self.finder.resume_all()
         self.large_arguments.check_held()
         self.sender.offer_again()
+
+    def _on_no_stream(self) -> None:
+        """The scheduler takes this program for dead, so it does not say which files are free."""
+        self.large_arguments.check_held()
 
     # --- for the client ---
 
