@@ -336,9 +336,10 @@ class CallHandler:
         if missing := self.programs.missing(now):
             self._outside.check_programs(missing)
         for program in self.programs.dead(now):
-            log.info("the calls of a program that has died are cancelled", extra=fields(program=program))
             self.owner.results.depart(program, now)
-            self.work.start(self._end_program(program), now)
+            if not self.programs.has_said_goodbye(program):
+                log.info("the calls of a program that has died are cancelled", extra=fields(program=program))
+                self.work.start(self._end_program(program), now)
         for call in self.owner.given.take_abandoned(self.programs.is_running, now):
             self.owner.stop_awaiting_arguments(call, now)
         self._journal.tick(now)

@@ -97,6 +97,23 @@ def test_a_program_may_end_before_its_first_report_arrives(
     assert [run.is_cancelled for run in ingress.node.open] == [end == "death"]
 
 
+@pytest.mark.parametrize("says_goodbye", [False, True])
+def test_a_report_during_a_slow_exit_does_not_undo_the_goodbye(ingress: Ingress, says_goodbye: bool) -> None:
+    handler, program = ingress.handler, uuid.uuid4().hex[:ID_LENGTH]
+    shared = header(caller=program, caller_reports=True).raw
+    ingress.request(pb.Submit(batches=[pb.Batch(header=shared, ids=[f"{program}-1"], arguments=[b""])]))
+    if says_goodbye:
+        handler.on_goodbye(program, ingress.now)
+    handler.on_program(program, ADDRESS, "slow.py", 7, ingress.now)
+    handler.programs.closed(7, ingress.now)
+    for _ in range(int(GONE_S) + 10):
+        ingress.now += 1
+        ingress.report()
+        handler.tick(ingress.now)
+    assert [run.is_cancelled for run in ingress.node.open] == [not says_goodbye]
+    assert not handler.programs.is_running(program)
+
+
 def test_a_client_of_0_2_is_told_to_send_the_items_of_a_map_one_by_one(ingress: Ingress) -> None:
     assert ingress.request(cb.FunctionCall(name="f~several", id="a-1", reply_to=ADDRESS)).success
     [(id, answer)] = ingress.pushed

@@ -7,6 +7,7 @@ A client reports its program to the Ingress with its first call, and again every
 results. At a normal end it says goodbye, and its calls go on. If its connection closes without a goodbye, its
 process has died: its calls are cancelled after `GONE_S`, unless it comes back. That includes running calls,
 but not detached ones. A program that is only silent keeps its calls, because its computer may sleep.
+A goodbye is final: a program with slow exit handlers may report again after it.
 
 The first report has another connection than the first call, and a program may die between the two. So its
 call makes a program known, too. Without a report in `GONE_S`, it has died if its address refuses connections.
@@ -40,6 +41,7 @@ TCP_TIMEOUT_S: Final = 600.0
 So a connection that closes after such a silence does not show that the program has died.
 """
 MAX_NAMES: Final = 1000
+MAX_GOODBYES: Final = 10_000
 
 
 def program_of(call_id: str) -> str:
@@ -123,6 +125,10 @@ class Programs:
         """The program of each open connection."""
         self.names: OrderedDict[str, str] = OrderedDict()
         """The names of the latest programs, also of ended ones, by their ids without the last character."""
+        self._goodbyes: OrderedDict[str, None] = OrderedDict()
+
+    def has_said_goodbye(self, id: str) -> bool:
+        return id in self._goodbyes
 
     def is_running(self, id: str) -> bool:
         """Return whether a program is known, and has neither ended nor been taken for dead."""
@@ -151,6 +157,9 @@ class Programs:
         """Forget a program that has ended normally, or has closed its client."""
         known = self._known.pop(id, None)
         if known is not None:
+            self._goodbyes[id] = None
+            if len(self._goodbyes) > MAX_GOODBYES:
+                self._goodbyes.popitem(last=False)
             self._connections.pop(known.connection, None)
             self._file.remove(known.number)
 
@@ -179,7 +188,7 @@ class Programs:
             self._save(known, now - GONE_S)
 
     def dead(self, now: float) -> list[str]:
-        """Return the programs whose calls have to be cancelled now."""
+        """Return the programs that are gone, once for each of the `ROUNDS_S`."""
         due = []
         for id, known in list(self._known.items()):
             closed_at = known.program.closed_at
