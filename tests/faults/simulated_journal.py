@@ -191,7 +191,7 @@ class Rules:
         self.works[id] = work
         world.clocks.on_accepted(id, work, change.at)
         if world.limits:
-            world.limits.on_accepted(id, change.at)
+            world.limits.on_accepted(id, change.at, is_retry=is_known and work.is_retried)
 
     def _on_come_back(self, change: Change) -> None:
         """An open row is loaded, although its call was refused or has ended."""

@@ -40,11 +40,11 @@ class Limits:
             "lock": rng.choice(LOCKS) if rng.random() < 0.5 else None,
         }
 
-    def on_accepted(self, id: str, now: float) -> None:
+    def on_accepted(self, id: str, now: float, *, is_retry: bool) -> None:
         options = self._world.ingress.rules.works[id].options
         if options.lock and not (options.delay_s and self._world.features.has_clock_steps):
-            calls = self._joined[options.lock]
-            calls[id] = now + (options.delay_s + TIMER_S if options.delay_s else 0.0), next(self._serials)
+            delay_s = options.delay_s + TIMER_S if options.delay_s and not is_retry else 0.0
+            self._joined[options.lock][id] = now + delay_s, next(self._serials)
 
     def on_forgotten(self, id: str) -> None:
         """A call was refused after all, or lost."""

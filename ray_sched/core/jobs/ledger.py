@@ -504,6 +504,7 @@ class Ledger:
         fields = pb.CallHeader.FromString(row.header)
         for name in ("caller", "reply_to", "prints", "repetition"):  # that caller has had its answer
             fields.ClearField(name)  # type: ignore[arg-type]
+        fields.options.ClearField("delay_s")  # after a restart, the delay would move it back in its lock
         header = header_of(fields.SerializeToString())
         if (other := self._holder_of_key(row, now)) is not None:
             self._keys.remove(other, now)

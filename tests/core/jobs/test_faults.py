@@ -106,3 +106,14 @@ def test_a_job_keeps_its_lock_until_its_end_can_be_committed(head: Head) -> None
     head.lose_power()
     head.later(60)
     assert head.finish_all() == ["a", "b"]
+
+
+def test_a_delayed_job_that_is_run_again_keeps_its_place_in_a_restart(head: Head) -> None:
+    head.submit("again", lock="l", delay_s=20)
+    head.later(21)
+    head.fail()
+    head.submit("first", lock="l")
+    head.retry("again")
+    head.submit("last", lock="l")
+    head.restart_ingress()
+    assert head.finish_all() == ["first", "again", "last"]
