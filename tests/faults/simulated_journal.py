@@ -87,6 +87,10 @@ class Journal(JournalInMemory):
         require(not differences, "a restored table equals the one before", *differences)
 
 
+def _has_failed_with(work: Work, input_id: str) -> bool:
+    return any(cb.Value.FromString(each).error.input_id == input_id for each in work.endings)
+
+
 class Rules:
     """Checks each change in the journal against what has really happened in the world."""
 
@@ -278,7 +282,9 @@ class Rules:
             self._world.seen["a refused job comes back without its input"] += 1
         elif UNKNOWN in error and source.is_lost:
             self._world.seen["a job fails with an input that was lost with the head"] += 1
-            require(source not in work.ready_inputs, "a job keeps the results that are there", work, source)
+            is_inherited = any(_has_failed_with(each, remote.input_id) for each in work.inputs)
+            has_cause = is_inherited or source not in work.ready_inputs
+            require(has_cause, "a job keeps the results that are there", work, source)
         elif NOT_STORED in error:
             require(self._world.store.had_faults, "an error has a cause", work, error)
         else:
