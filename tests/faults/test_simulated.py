@@ -183,6 +183,7 @@ RARE_ORDERS = {
     "a new Ingress hears an executor's old process after its successor": 574330,
     "a new job needs a stand-in whose large result is freed": 578956,
     "an idle program with held files was taken for dead": 602216,
+    "a step of a job with a lock outlasts the job and a restart": 650441,
 }
 
 

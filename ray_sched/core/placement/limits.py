@@ -27,12 +27,12 @@ from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call, CallerId
 from ray_sched.core.calls.states import (
+    END,
     HOLD,
     RELEASE,
     REMAKE,
     RETRY,
     RETURN,
-    STORE,
     Held,
     NeedsRules,
     Paused,
@@ -398,7 +398,7 @@ class Rules:
         if not call.has_ended:
             return isinstance(call.state, Held)
         if self._is_durable and call.header.is_kept:
-            return call.latest_event != STORE
+            return call.latest_event == END
         return call.failures < call.header.retries and call.is_provisional
 
     def _deepest_behind(self, call: Call) -> int:
