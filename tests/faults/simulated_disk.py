@@ -100,6 +100,8 @@ class Disk(JobsInMemory):
         self.open()
         for changes, _ in self._commits:
             super().commit(changes)
+        for row in self.by_ids([id for id in self.ids() if id not in self.synced]):
+            self.synced[row.id] = row  # the removal of an expired row is lost, too
 
 
 class Thread:
