@@ -351,15 +351,15 @@ class Ledger:
 
     def prepare(self, header: Header, ids: Sequence[str], now: float) -> None:
         """Load the rows with these ids or with the header's idempotency key, before calls are submitted."""
-        self.recall_ids(ids, now, also_expired=True)  # the clock may be ahead, and a client repeats a request
+        self.recall_ids(ids, now)
         self._keys.expire(now)
         if header.key and not self._keys.is_taken(header):
             self._recall_key(header.key, idempotency_keys.identity(header)[0], now)
 
-    def recall_ids(self, ids: Iterable[str], now: float, *, also_expired: bool = False) -> None:
+    def recall_ids(self, ids: Iterable[str], now: float) -> None:
         """Load into the table those of these calls that are only rows."""
         if missing := [id for id in ids if id not in self._table.calls]:
-            self._recall(self.rows.by_ids(missing), now, also_expired=also_expired)
+            self._recall(self.rows.by_ids(missing), now)
 
     def recall_id(self, id: str, now: float) -> Call | None:
         self.recall_ids([id], now)
@@ -367,7 +367,10 @@ class Ledger:
 
     def recall_input(self, id: str, is_awaited: bool, now: float) -> Call | None:
         """Return an input. If a call still waits for it, it is loaded even from an expired row."""
-        self.recall_ids([id], now, also_expired=is_awaited)
+        if self.recall_id(id, now) is None and is_awaited:
+            for row in self.rows.by_ids([id]):
+                if not self._is_removed(row):
+                    self._keep_recalled(self._call_of(row, now), now)
         return self._table.calls.get(id)
 
     def find(self, name: str, now: float) -> Call | None:
@@ -402,13 +405,13 @@ class Ledger:
     def _is_removed(self, row: Row) -> bool:
         return row.id in self.changes.removed or row.id in self._written.removed
 
-    def _recall(self, rows: Iterable[Row], now: float, *, also_expired: bool = False) -> None:
+    def _recall(self, rows: Iterable[Row], now: float) -> None:
         for row in rows:
             if row.id in self._table.calls or self._is_removed(row):
                 continue
             if not row.ended_at:
                 self._load(row, now)
-            elif also_expired or self.unix_s(now) < row.expires_at or self._has_key(row, now):
+            elif self.unix_s(now) < row.expires_at or self._has_key(row, now):
                 self._keep_recalled(self._call_of(row, now), now)
 
     def _load(self, row: Row, now: float) -> Call:

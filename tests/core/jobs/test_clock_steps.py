@@ -199,12 +199,3 @@ def test_a_schedule_knows_its_unwritten_job_after_a_step_back_and_a_restart(head
     head.later(HOUR)
     head.is_disk_full = False
     assert len(head.jobs()) == 1
-
-
-def test_a_repeated_request_finds_its_job_although_the_clock_is_ahead(head: Head) -> None:
-    head.submit("job")
-    assert head.finish_all() == ["job"]
-    head.unix_s += YEAR
-    head.restart_ingress()
-    head.submit("job")
-    assert head.running == []
