@@ -148,6 +148,7 @@ class ExecutorTable(Availability):
             or executor.kind != kind
             or executor.takes_runs != takes_runs
             or executor.free != self._is_free(executor)
+            or executor.is_booked
             or not 0.0 <= utilization <= self._usual_utilization
             or (process and (process != executor.process or process == self._replaced.get(address)))
         ):

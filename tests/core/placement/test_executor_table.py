@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from ray_sched.core.placement.executor import Address, Executor, Status
@@ -208,6 +208,7 @@ STATUSES = st.builds(
     ),
     st.booleans(),
 )
+@example([(0.0, each, A, "g") for each in (status(A, "f"), call, repeat)], False)
 @settings(max_examples=200)
 def test_the_short_cut_for_unchanged_statuses_has_no_other_effect(events: list[Any], local: bool) -> None:
     short, long = (table(local=local, max_recent_calls=2) for _ in range(2))
