@@ -48,7 +48,10 @@ from tests.actors.in_process import group
 from tests.actors.neighbours import HOST
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it reads Linux's TCP_INFO")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="it reads Linux's TCP_INFO"),
+]
 
 SIZE = 8_000_000
 OVERHEAD = 200_000
@@ -443,7 +446,6 @@ os.kill(os.getpid(), 9)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("room", [1.0, 0.0], ids=["store", "message"])
 def test_linked_arguments_outlive_their_program(
     machine: Machine, room: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

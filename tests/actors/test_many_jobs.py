@@ -39,6 +39,7 @@ def states(client: Any, function: Any) -> Counter[str]:
     return Counter(job.state for job in client.jobs(function=function))
 
 
+@pytest.mark.slow
 def test_2000_jobs_that_are_only_rows_are_cancelled_in_one_step(client: Any, command: Command) -> None:
     newsletter, other = client.function(abs, name="newsletter"), client.function(abs, name="other")
     other.options(delay_s=3600).enqueue(1)

@@ -252,6 +252,7 @@ def test_calls_run_if_their_input_gets_its_key_from_a_call_whose_input_has_faile
     assert last.result(WAIT_S) == "32"
 
 
+@pytest.mark.slow
 def test_a_job_with_a_future_joins_a_call_with_plain_values_at_once(
     client: Client, gate: Gate, keyed: Any
 ) -> None:

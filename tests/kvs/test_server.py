@@ -115,6 +115,7 @@ def test_a_full_store_refuses_a_write(ip: str, stack: ExitStack, original: AnnaC
 
 
 @pytest.mark.parametrize("has_keys", [True, False])
+@pytest.mark.slow
 def test_fifteen_hundred_clients_get_answers_over_connections_that_stay_open(
     ip: str, stack: ExitStack, tmp_path: Path, has_keys: bool
 ) -> None:

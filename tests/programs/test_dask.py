@@ -47,6 +47,7 @@ def client(group):
         yield client
 
 
+@pytest.mark.slow
 def test_arrays(client):
     x = da.from_array(np.arange(360_000.0).reshape(600, 600), chunks=200)
     arrays = (x + x.T).sum(), x.rechunk((600, 100))[::7].mean(axis=0), x @ x, x, x.map_blocks(lambda b: -b)

@@ -67,6 +67,7 @@ def gated(folder):
 # --- one copy ---
 
 
+@pytest.mark.slow
 def test_a_grid_search_has_one_copy_of_the_data_and_the_same_scores(client, written):
     data = new(4 * SIZE).reshape(-1, 200)[:, :-1]
     search = GridSearchCV(RidgeClassifier(), {"alpha": [0.1, 1e3, 1e5]}, cv=3, n_jobs=-1)

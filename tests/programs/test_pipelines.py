@@ -192,6 +192,7 @@ else:
 
 
 @pytest.mark.parametrize(("inner", "outer"), [(False, False), (True, True), (False, True)])
+@pytest.mark.slow
 def test_a_chain_runs_after_its_program_has_ended(program, inner, outer):
     program.write({"main.py": f"""
 import os, time, numpy, ray_sched

@@ -70,6 +70,7 @@ def test_a_web_server_answers_with_predictions(names: dict[str, Any]) -> None:
 
 
 @pytest.mark.cluster
+@pytest.mark.slow
 def test_programs_print_their_results(
     names: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -23,6 +23,8 @@ from ray_sched.journal.runtime_folder import runtime_folder
 from tests.commands import run
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 KINDS = {
     "big": {"num_cpus": 2, "memory": "10MB", "max_count": 1, "runtime_env": {"env_vars": {"SIZE": "big"}}},
     "far": {"labels": {"zone": "moon"}},
@@ -125,7 +127,6 @@ def test_each_executor_has_a_gpu_that_ray_gives_to_no_other(client):
     assert sorted(device for _, device in seen) == ["4", "5", "6"]
 
 
-@pytest.mark.slow
 def test_functions_with_setup_share_the_gpus_of_ordinary_executors(client):
     def gpu():
         return os.getpid(), os.environ["CUDA_VISIBLE_DEVICES"]
@@ -238,7 +239,6 @@ def test_an_async_function_that_blocks_is_stopped_too(client):
     assert client.submit(abs, -1).result(60) == 1
 
 
-@pytest.mark.slow
 def test_a_normal_end_waits_for_the_calls_of_its_own_group(tmp_path):
     code = """
 import pathlib, time, numpy, ray_sched
@@ -256,7 +256,6 @@ client.submit(save, numpy.ones(200_000), pathlib.Path("second").absolute())
     assert [(tmp_path / name).read_text() for name in ("first", "second")] == ["100000", "200000"]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("without_extras")
 def test_the_group_starts_below_uv_run_and_ends_with_a_program_that_is_killed(tmp_path):
     code = "import os, ray_sched; print(ray_sched.start().group.host, flush=True); os.kill(os.getpid(), 9)"

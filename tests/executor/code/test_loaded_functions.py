@@ -50,6 +50,7 @@ def test_the_least_recently_called_function_without_a_pin_is_removed(bench: Benc
     assert functions.names() == ["b", "d"]
 
 
+@pytest.mark.slow
 def test_many_functions_that_are_in_use_stay_loaded() -> None:
     reads: list[str] = []
 
