@@ -211,11 +211,15 @@ def _imports_of(file: Path, changed_ns: int, size: int) -> frozenset[str]:
 
 
 def _imported(tree: ast.AST) -> Iterator[str]:
-    for node in ast.walk(tree):
+    left = [tree]
+    while left:
+        node = left.pop()
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and not node.level and node.module:
             yield node.module
+        elif not isinstance(node, ast.expr):  # most nodes are in expressions, which hold no statements
+            left += ast.iter_child_nodes(node)
 
 
 def own_path() -> Iterator[str]:

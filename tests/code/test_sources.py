@@ -43,3 +43,30 @@ def test_a_module_from_the_working_copy_gets_a_warning(
     for top in "plugin", "json", "missing":
         _warn_if_unsent(top, program)
     assert warned == ["plugin"]
+
+
+NESTED_IMPORTS = """
+class A:
+    async def f(self):
+        async with x:
+            import in_method.part
+try:
+    from in_try import y
+except E:
+    import in_except
+else:
+    from . import relative
+finally:
+    import in_finally
+match x:
+    case 1:
+        for y in x:
+            pass
+        else:
+            import in_case
+"""
+
+
+def test_imports_are_found_in_each_kind_of_statement(tmp_path: Path) -> None:
+    (file := tmp_path / "nested.py").write_text(NESTED_IMPORTS)
+    assert sources.imports_in(file) == {"in_method", "in_try", "in_except", "in_finally", "in_case"}

@@ -306,7 +306,9 @@ class _Loader(SourceFileLoader):
 
 def _take(tops: frozenset[str]) -> dict[str, ModuleType]:
     """Remove these top-level modules, and those in them, from `sys.modules`, and return them."""
-    taken = {name: module for name, module in list(sys.modules.items()) if name.partition(".")[0] in tops}
+    if not tops:
+        return {}
+    taken = {name: module for name, module in sys.modules.copy().items() if name.partition(".")[0] in tops}
     for name in taken:
         del sys.modules[name]
     own_modules.forget(tops)
