@@ -79,8 +79,10 @@ PROTOC := $(BIN)/protoc -Iproto
 GENERATED := build/proto
 PAGE := ray_sched/web/static
 
+# pytest would import and rewrite all packages that bring a plugin, which takes seconds.
+PLUGINS := --disable-plugin-autoload -p xdist -p timeout -p hypothesispytest
 # All tests that have no target of their own. If a shared group breaks, each of its tests waits for a time limit.
-SUITE := -n $(JOBS) --maxfail=10 --durations=25 $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED))
+SUITE := $(PLUGINS) -n $(JOBS) --maxfail=10 --durations=25 $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED))
 
 # What tests need besides the environment.
 FOR_TESTS := $(PACKAGES)/.installed $(LOCAL_VENV)/.installed

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import importlib
 import re
 import subprocess
@@ -39,12 +40,15 @@ NOT_IN_CORE = {"ray", "zmq", "time", "threading", "asyncio", "socket", "os"}
 """The core only decides. It may import `random` for the type: its callers create the generators."""
 
 
-def imports(file: Path) -> Iterator[str]:
+@functools.cache
+def imports(file: Path) -> set[str]:
+    names: set[str] = set()
     for node in ast.walk(ast.parse(file.read_text())):
         if isinstance(node, ast.Import):
-            yield from (name.name for name in node.names)
+            names.update(name.name for name in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module:
-            yield from (f"{node.module}.{name.name}" for name in node.names)
+            names.update(f"{node.module}.{name.name}" for name in node.names)
+    return names
 
 
 def imported(file: Path) -> Iterator[str]:
@@ -112,7 +116,7 @@ def test_all_sockets_come_from_contexts_with_keep_alive() -> None:
 
 
 def test_no_class_name_is_used_twice() -> None:
-    trees = [ast.parse(file.read_text()) for file in ROOT.rglob("*.py")]
+    trees = (ast.parse(file.read_text()) for file in ROOT.rglob("*.py"))
     names = Counter(node.name for tree in trees for node in tree.body if isinstance(node, ast.ClassDef))
     assert not [name for name, count in names.items() if count > 1 and not name.startswith("_")]
 

@@ -23,6 +23,8 @@ PRIVATE = re.compile(
 
 def names_of_ray(source: str) -> Iterator[str]:
     """Yield what a module uses of Ray: imports, attributes, and keywords of calls."""
+    if not re.search(r"\bray\b", source):
+        return
     nodes = [*ast.walk(ast.parse(source))]
     imported: dict[str, str] = {}
     for node in nodes:

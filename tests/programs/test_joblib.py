@@ -1,4 +1,7 @@
-"""joblib and scikit-learn on a group, and the large arguments that their calls share."""
+"""joblib and scikit-learn on a group, and the large arguments that their calls share.
+
+Only the tests that need scikit-learn import it: that takes seconds, and each executor imports this module.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +23,6 @@ import numpy as np
 import psutil
 import pytest
 from joblib import Parallel, delayed
-from sklearn.ensemble import RandomForestClassifier
-from sklearn.linear_model import RidgeClassifier
-from sklearn.model_selection import GridSearchCV
 
 import ray_sched
 from ray_sched.blobs import shared_files
@@ -69,6 +69,9 @@ def gated(folder):
 
 @pytest.mark.slow
 def test_a_grid_search_has_one_copy_of_the_data_and_the_same_scores(client, written):
+    from sklearn.linear_model import RidgeClassifier
+    from sklearn.model_selection import GridSearchCV
+
     data = new(4 * SIZE).reshape(-1, 200)[:, :-1]
     search = GridSearchCV(RidgeClassifier(), {"alpha": [0.1, 1e3, 1e5]}, cv=3, n_jobs=-1)
     ours = search.fit(data, data[:, 0] > 0.5).cv_results_["mean_test_score"]
@@ -289,6 +292,8 @@ def test_nested_loops_use_threads_or_the_group(client):
 
 
 def test_n_jobs_is_the_size_of_the_group_and_a_prediction_starts_no_threads(client, monkeypatch):
+    from sklearn.ensemble import RandomForestClassifier
+
     data = new(200).reshape(-1, 2)
     forest = RandomForestClassifier(4).fit(data, data[:, 0] > 0.5)
     assert joblib.effective_n_jobs(-1) == 3

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -15,7 +17,9 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.parametrize("host", [CONFIG.host, f"{CONFIG.host}:{RELAY}"], ids=["direct", "relay"])
-def test_a_client_works_without_the_calls_of_linux(group: Group, host: str) -> None:
-    command = [sys.executable, "-m", "tests.without_linux", host]
+def test_a_client_works_without_the_calls_of_linux(group: Group, host: str, tmp_path: Path) -> None:
+    # As a module of `tests`, it would send that whole package to the executors.
+    script = shutil.copy(Path(__file__).parents[1] / "without_linux.py", tmp_path)
+    command = [sys.executable, script, host]
     program = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (program.returncode, program.stdout) == (0, "done\n"), program.stderr
