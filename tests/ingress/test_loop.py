@@ -345,6 +345,7 @@ def test_an_executor_that_says_goodbye_still_gets_earlier_messages(ingress: Sett
         assert [leaving.recv() for _ in messages] == messages
 
 
+@pytest.mark.slow
 def test_an_executor_whose_sockets_are_full_gets_no_calls_until_they_have_room(
     ingress: Setting, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -96,6 +96,7 @@ def test_an_original_store_gets_whole_values(ip: str, pusher: Pusher) -> None:
         assert client.get_bytes("k") == LARGE
 
 
+@pytest.mark.slow
 def test_small_requests_are_answered_between_the_parts(server: KvsServer, client: KvsClient) -> None:
     """The large value is not finished before a client has done many small requests one after another."""
     with KvsClient(server.ip, server.ip, timeout_s=WAIT_S) as other:

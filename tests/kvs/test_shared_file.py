@@ -56,6 +56,7 @@ def beside(path: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("start", ["", "format_1.db", "format_2.db", "format_3.db", "format_4.db"])
+@pytest.mark.slow
 def test_two_write_at_once_and_leave_one_file(path: Path, start: str) -> None:
     if start:
         shutil.copy(HERE / start, path)

@@ -39,6 +39,7 @@ with ray_sched.connect() as client:
 
 
 @pytest.mark.cluster
+@pytest.mark.slow
 def test_each_task_has_the_modules_and_the_folder_of_its_program(group, tmp_path):
     first, second = (Program(tmp_path / name, group) for name in "ab")
     for program in (first, second):

@@ -451,6 +451,7 @@ def test_a_task_is_repeated_after_its_executor_has_died(client, tmp_path):
     ],
     ids=["its own error", "no retries", "it appends"],
 )
+@pytest.mark.slow
 def test_a_task_is_not_repeated(client, tmp_path, end, error, given, options):
     with pytest.raises(error):
         noting(tmp_path / "attempts", end)(given).compute(scheduler=client, **options)

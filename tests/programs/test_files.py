@@ -123,6 +123,7 @@ def order():
 """
 
 
+@pytest.mark.slow
 def test_all_paths_of_a_module_name_the_programs_folder_and_its_code_is_the_sent_one(
     program: Program,
 ) -> None:

@@ -291,6 +291,7 @@ def test_nested_loops_use_threads_or_the_group(client):
     assert Parallel(batch_size=1, timeout=WAIT_S)(map(delayed(on_group), range(6))) == [*range(0, 18, 3)]
 
 
+@pytest.mark.slow
 def test_n_jobs_is_the_size_of_the_group_and_a_prediction_starts_no_threads(client, monkeypatch):
     from sklearn.ensemble import RandomForestClassifier
 

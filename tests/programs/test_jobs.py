@@ -118,6 +118,7 @@ print(versions.greet.enqueue("you").result())
 """
 
 
+@pytest.mark.slow
 def test_jobs_and_keys_follow_a_change_of_the_code(program: Program, group: str) -> None:
     def deploy(version: str, parameters: str, statement: str) -> str:
         program.write({f"{version}/versions.py": VERSION.format(version=version, parameters=parameters)})
@@ -250,6 +251,7 @@ ray_sched.connect().function(abs, name="needy.module")  # its release ends
 }
 
 
+@pytest.mark.slow
 def test_a_module_may_need_its_setup_before_it_is_imported(program: Program) -> None:
     program.write(NEEDY)
     assert program.run() == "needy\n"

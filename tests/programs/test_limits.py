@@ -110,6 +110,7 @@ def test_a_call_that_is_stopped_has_ended_when_the_next_one_starts(client, tmp_p
 
 
 @pytest.mark.parametrize("rule", [{"lock": "async"}, {"limit": "async"}])
+@pytest.mark.slow
 def test_a_stopped_async_call_has_cleaned_up_when_the_next_one_starts(client, tmp_path, rule):
     async def roll_back():
         try:

@@ -26,6 +26,7 @@ def run(policy: str, config: dict[str, Any] | None = None, **scenario: Any) -> S
 
 
 @pytest.mark.parametrize("call", ["one-shot", "dag"])
+@pytest.mark.slow
 def test_executors_that_report_their_load_share_one_queue(call: str) -> None:
     """The mean time in an M/M/c queue follows from Erlang's formula for the probability to wait."""
     servers, load = 4, 0.7

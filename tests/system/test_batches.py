@@ -112,6 +112,7 @@ def test_a_long_call_among_short_ones_holds_no_result_back(client, tmp_path):
     assert long.result(60) == 700
 
 
+@pytest.mark.slow
 def test_a_call_that_ends_its_executor_costs_itself_alone(client, tmp_path):
     @client.function
     def work(x, file):

@@ -83,6 +83,7 @@ def test_programs_print_their_results(
 
 
 @pytest.mark.cluster
+@pytest.mark.slow
 def test_tokens_are_streamed_and_links_checked(
     names: dict[str, Any], client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:

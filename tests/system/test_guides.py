@@ -31,8 +31,8 @@ REPLACED = {
     "127.0.0.1": CONFIG.host,
     "$ . .venv/bin/activate\n": "",
 }
-SLOW = ("jobs", "model-service", "text-model")
-"""These guides deploy apps, which start executors."""
+SLOW = ("jobs", "many-calls", "model-service", "pipelines", "text-model")
+"""These guides keep all cores busy, or deploy apps, which start executors."""
 
 
 @pytest.fixture

@@ -126,6 +126,7 @@ def test_settings_need_the_code(client: Client) -> None:
 # --- setup ---
 
 
+@pytest.mark.slow
 def test_what_setup_sets_stays_and_its_release_ends_with_the_program(group: Group, own: Client) -> None:
     script: dict[str, Any] = {"__name__": "__main__", "functools": functools, "os": os}
     exec(
@@ -247,6 +248,7 @@ def test_an_error_in_setup_is_the_error_of_its_calls(own: Client) -> None:
             future.result()
 
 
+@pytest.mark.slow
 def test_async_functions_and_generators_have_a_setup_which_may_be_async(own: Client) -> None:
     words: list[str] = []
 

@@ -53,6 +53,7 @@ class Released:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.slow
 def test_a_random_tree(tmp_path: Path, seed: int) -> None:
     tree, has_folder = Tree(tmp_path / "machine", seed), seed % 2
     tree.write(version=1)

@@ -167,6 +167,7 @@ def limited() -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize("way", GREEDY)
+@pytest.mark.slow
 def test_only_the_greedy_executor_ends(limited: list[str], tmp_path: Path, way: str) -> None:
     environment = {**os.environ, "RAY_memory_monitor_refresh_ms": "0"}
     with ExitStack() as stack:
