@@ -7,6 +7,8 @@ import sysconfig
 import venv
 from pathlib import Path
 
+import pytest
+
 from tests.programs.conftest import Program
 
 CONNECT = "import ray_sched\nclient = ray_sched.connect()\n"
