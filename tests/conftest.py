@@ -86,12 +86,11 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """The modules and tests stay until the end, so the garbage collector need not search them."""
+    """Collecting makes many objects and little garbage. `gc.freeze` would hide them from Hypothesis."""
     gc.disable()
     try:
         return (yield)
     finally:
-        gc.freeze()
         gc.enable()
 
 
