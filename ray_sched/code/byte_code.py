@@ -15,6 +15,8 @@ _GLOBAL: Final = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 _ATTRIBUTE: Final = ("LOAD_ATTR", "LOAD_METHOD")
 _STORES: Final = ("STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR")
 _IMPORTERS: Final = frozenset(("import_module", "__import__", "modules"))
+UNKNOWN_MODULE: Final = "*"
+"""Stands for a module that is only found when the function runs, such as one with a computed name."""
 
 
 class Import(NamedTuple):
@@ -68,7 +70,9 @@ def uses_of(code: CodeType) -> Uses:
                         aliases.append((module, (), _stored_in(steps[index + 1])))
             elif kind == "IMPORT_FROM":
                 aliases.append((module, (step.argval,), _stored_in(steps[index + 1])))
-        if _IMPORTERS.intersection(inner.co_names):
+        if importers := _IMPORTERS.intersection(inner.co_names):
+            if importers != {"modules"}:
+                imports.append(Import(UNKNOWN_MODULE, frozenset()))
             imports += [
                 Import(text, frozenset({()}))
                 for text in inner.co_consts

@@ -19,9 +19,11 @@ import uuid
 import zipfile
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from ray_sched.code.byte_code import UNKNOWN_MODULE
 from ray_sched.core.catalog.registry import GENERATED_MARK, LASTING_PROGRAM, PROGRAM
 from ray_sched.errors import BadMessageError
 from ray_sched.serialization import own_modules
@@ -45,7 +47,7 @@ class Manifest(NamedTuple):
     folder: str
     """The working directory, to which relative paths refer."""
     origins: dict[str, str]
-    """By top-level module: the folder from which the program imports it."""
+    """By top-level module: the folder from which the program imports it. See also `UNKNOWN_MODULE`."""
     path: list[str]
     """Where the program looks for modules, without the folders of Python and its environment."""
     python: str
@@ -120,7 +122,11 @@ def need(names: Iterable[str]) -> None:
     """Note that a function imports these modules when it runs."""
     for name in names:
         top = name.partition(".")[0]
-        if top not in _needed and top not in sys.modules and _missing_place(top) is not None:
+        if top in _needed or top in sys.modules:
+            continue
+        if _spec_of(top) is None:
+            _needed.add(UNKNOWN_MODULE)
+        elif _missing_place(top) is not None:
             _needed.add(top)
 
 
@@ -131,12 +137,16 @@ def place_of(top: str) -> Path | None:
     return own_modules.place_of(module) if own_modules.is_own(top) else None
 
 
-def _missing_place(top: str) -> Path | None:
-    """Return the place of one of the program's modules that is not loaded; None if it is no such module."""
+def _spec_of(top: str) -> ModuleSpec | None:
     try:
-        spec = importlib.util.find_spec(top)
+        return importlib.util.find_spec(top)
     except (ImportError, ValueError):
         return None
+
+
+def _missing_place(top: str) -> Path | None:
+    """Return the place of one of the program's modules that is not loaded; None if it is no such module."""
+    spec = _spec_of(top)
     if spec is None or spec.origin in ("built-in", "frozen"):
         return None
     folders = [*(spec.submodule_search_locations or ())]
@@ -148,6 +158,8 @@ def _collect(folder: str) -> Sources:
     main = getattr(sys.modules["__main__"], "__file__", None)
     tops = {*own_modules.tops(), *_needed, *(imports_in(Path(main)) if main else ())}
     files, origins, left_out = _files_of_modules(tops)
+    if UNKNOWN_MODULE in tops and not origins:  # the next run must import it anew
+        origins = {UNKNOWN_MODULE: folder}
     python = "{}.{}".format(*sys.version_info)
     packed = pack(Manifest(folder, origins, [*own_path()], python), files)
     return packed._replace(left_out=tuple(sorted(left_out)))

@@ -278,3 +278,25 @@ print(to_value([reference]).body == pickle.dumps([reference], 4))  # as original
 """,
     })  # fmt: skip
     assert program.run(**{"PYTHONPATH": path} if path else {}) == "41 2\nTrue\n-40\nTrue\n"
+
+
+@pytest.mark.parametrize(
+    ("file", "imports"),
+    [
+        ("computed.py", "module = importlib.import_module(name)"),
+        ("lib/added.py", "sys.path.insert(0, 'lib'); import added as module"),
+    ],
+)
+def test_a_module_that_only_the_executor_finds_is_that_of_the_run(program: Program, file, imports) -> None:
+    main = f"""
+import importlib, sys
+
+def read(name):
+    {imports}
+    return module.value
+
+print(*{{*client.map(read, ["computed"] * 30)}})
+"""
+    for folder, value in ("one", "first"), ("other", "second"), ("one", "the edited"):
+        program.write({f"{folder}/main.py": CONNECT + main, f"{folder}/{file}": f"value = {value!r}"})
+        assert program.run(cwd=program.folder / folder) == f"{value}\n"

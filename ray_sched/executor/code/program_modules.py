@@ -19,6 +19,7 @@ import sys
 import tempfile
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path, PurePosixPath
 from types import CodeType, ModuleType
@@ -53,6 +54,8 @@ class LoadedProgram:
         self.manifest = Manifest(**json.loads((folder / MANIFEST).read_text()))
         self.tops = frozenset(self.manifest.origins)
         self.files = files._replace(has_modules=bool(self.tops))
+        self.unsent: set[str] = set()
+        """The program's top-level modules that its archive lacks, and that it has imported from this disk."""
         self.modules: dict[str, ModuleType] = {}
         """The program's modules, while another program has `sys.modules`."""
         self.variables = ModuleVariables()
@@ -151,6 +154,8 @@ class LoadedPrograms:
         """The programs of the functions that are loaded."""
         self._hidden: dict[str, ModuleType] = {}
         """Modules of this process that are hidden by the current program's modules of the same names."""
+        self._searched: set[str] = set()
+        """The top-level modules outside of its archive that the current program has tried to import."""
         self._settings = self._without_program = ProgramSettings()
         """The settings that the process has now."""
         self._home = os.getcwd()
@@ -208,8 +213,7 @@ class LoadedPrograms:
 
     def _switch(self, program: LoadedProgram | None) -> None:
         if self.current is not None:
-            self.current.modules = _take(self.current.tops)
-            sys.modules.update(self._hidden)
+            self._leave(self.current)
         self.current = program
         self._finder.switch(program)
         sys.path[:] = self._path
@@ -218,7 +222,7 @@ class LoadedPrograms:
         own_modules.set_has_program(program is not None)
         if program is None:
             return
-        self._hidden = _take(program.tops)
+        self._hidden = _take(program)
         sys.modules.update(program.modules)
         for name in program.tops & program.modules.keys():
             own_modules.add(program.modules[name])
@@ -227,6 +231,15 @@ class LoadedPrograms:
         sys.path[:] = [str(program.folder), *self._with_packages(program.manifest)]
         if reference.PACKAGE in program.tops:
             reference.restore()
+
+    def _leave(self, program: LoadedProgram) -> None:
+        searched, self._searched = self._searched, set()
+        program.unsent.update(filter(_is_own, [*searched]))
+        program.modules = _take(program)
+        sys.modules.update(self._hidden)
+        for entry in sys.path:
+            if not str(entry).startswith("/"):  # Python remembers which folder that was
+                sys.path_importer_cache.pop(entry, None)
 
     def _with_packages(self, manifest: Manifest) -> list[str]:
         """Return the search path for packages, with the program's folders that exist on this machine."""
@@ -255,8 +268,10 @@ class LoadedPrograms:
         """Find a module of the current program, as a finder of Python's import system."""
         program, top = self.current, name.partition(".")[0]
         if program is None or top not in program.tops:
-            if self.warns_of_unsent and program is not None and path is None:
-                _warn_if_unsent(name, program)
+            if program is not None and path is None and target is None:
+                self._searched.add(name)
+                if self.warns_of_unsent:
+                    _warn_if_unsent(name, program)
             return None
         places = path or [str(program.folder)]
         spec = PathFinder.find_spec(name, places, target)
@@ -271,6 +286,14 @@ class LoadedPrograms:
                 original = program.original_of(PurePosixPath(copy.relative_to(program.folder)))
                 spec.loader = _Loader(name, spec.loader.path, original)
         return spec
+
+
+def _is_own(top: str) -> bool:
+    """Return whether a top-level module is loaded, and not installed."""
+    with suppress(Exception):  # it is missing, or its attributes run user code
+        place = own_modules.place_of(sys.modules[top])
+        return place is not None and not own_modules.is_installed(place)
+    return False
 
 
 def _warn_if_unsent(top: str, program: LoadedProgram) -> None:
@@ -304,12 +327,12 @@ class _Loader(SourceFileLoader):
         super().exec_module(module)
 
 
-def _take(tops: frozenset[str]) -> dict[str, ModuleType]:
-    """Remove these top-level modules, and those in them, from `sys.modules`, and return them."""
-    if not tops:
+def _take(program: LoadedProgram) -> dict[str, ModuleType]:
+    """Remove from `sys.modules` whatever has the name of a module of the program, and return it."""
+    if not (tops := program.tops | program.unsent):
         return {}
     taken = {name: module for name, module in sys.modules.copy().items() if name.partition(".")[0] in tops}
     for name in taken:
         del sys.modules[name]
-    own_modules.forget(tops)
+    own_modules.forget(program.tops)
     return taken

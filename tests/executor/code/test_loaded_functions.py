@@ -147,6 +147,21 @@ def test_removed_files_of_a_program_are_unpacked_again(
     assert importlib.import_module("its.late").first == 1
 
 
+def test_programs_in_turns_keep_their_unsent_modules(tmp_path: Path, programs: LoadedPrograms) -> None:
+    loaded = {}
+    for name in "one", "other":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "unsent.py").write_text(f"turns = [{name!r}]")
+        manifest = sources.Manifest("", {}, [str(tmp_path / name)], "{}.{}".format(*sys.version_info))
+        loaded[name] = programs.of(cb.Value(sources=sources.pack(manifest, {}).archive))
+    for turn in 1, 2:
+        for name, program in loaded.items():
+            programs.enter(program, {})
+            turns = importlib.import_module("unsent").turns
+            assert turns == [name] * turn
+            turns.append(name)
+
+
 def test_an_executor_makes_its_removed_files_again(bench: Bench, tmp_path: Path) -> None:
     bench.start(config=bench.config.replace(**{"constants.status_period_s": 0.1}))
     files = {*tmp_path.iterdir()}
