@@ -131,6 +131,7 @@ class OpenCalls:
         """All calls that this client has made, also those that wait here."""
         self.sent: dict[str, OpenCall] = {}
         """The calls that the scheduler may have, by id or by the name with which they were looked up."""
+        self.on_failure: Callable[[OpenCall, BaseException], None] = lambda call, error: None
 
     def finish(self, call: OpenCall, result: Outcome) -> None:
         """End a call with its result, or let its `check` do so."""
@@ -145,6 +146,7 @@ class OpenCalls:
 
     def fail(self, call: OpenCall, error: BaseException) -> None:
         if self.remove(call):
+            self.on_failure(call, error)
             call.future.set_exception(error)
 
     def remove(self, call: OpenCall) -> bool:

@@ -7,6 +7,7 @@ import functools
 import math
 import os
 import time
+import warnings
 import weakref
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -17,11 +18,13 @@ from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import at_exit, ends_normally
 from ray_sched.client.values.large_arguments import LargeArguments, fits_in_message
 from ray_sched.core.calls.call import header_of
-from ray_sched.errors import RaySchedError
+from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 
 PAUSE_S: Final = 0.05
 FOR_EVER_S: Final = 1e9
+TOO_LATE: Final = "the program is exiting, so its new calls may be lost unless it waits for their results"
+UNACCEPTED: Final = "the program ends, but the group has not accepted all its calls, so they may never run"
 
 
 class ClientShutdown:
@@ -50,6 +53,8 @@ class ClientShutdown:
         self.is_planned = True
         self._channel.keep_in_touch()  # it says goodbye at the exit, which has to come last
         at_exit(self._on_exit)
+        if self.has_left:
+            warnings.warn(TOO_LATE, RuntimeWarning, stacklevel=1)
 
     def close_streams(self) -> None:
         for call in [*self._table.unfinished.values()]:
@@ -57,6 +62,13 @@ class ClientShutdown:
                 call.items.close()
 
     def _on_exit(self) -> None:
+        unanswered: list[BaseException] = []
+
+        def on_failure(call: OpenCall, error: BaseException) -> None:  # nobody will read its future
+            if call.is_own and not call.is_accepted and isinstance(error, (TimedOutError, NotRunningError)):
+                unanswered.append(error)
+
+        self._table.on_failure = on_failure
         if ends_normally() and not self._connection.is_closed:
             self._before_exit()
             self.close_streams()
@@ -65,7 +77,9 @@ class ClientShutdown:
         else:
             self.leave(waits_for_room=True)
         self._large_arguments.close()  # a transfer that is still under way would read freed memory
-        self.has_left = True
+        self.has_left, self.is_planned = True, False
+        if unanswered:
+            warnings.warn(f"{UNACCEPTED}: {unanswered[0]}", RuntimeWarning, stacklevel=1)
 
     def _wait_for_unsent(self) -> bool:
         """Send the calls that wait here for their inputs. Return whether some are waiting again."""

@@ -258,6 +258,21 @@ def test_closing_the_client_ends_its_calls(scheduler: FakeScheduler, client: Cli
         client.call_dag("d")
 
 
+def test_the_exit_warns_of_a_call_that_was_not_accepted(ingress: FakeIngress) -> None:
+    ingress.is_silent = True
+    ingress.client.call_dag("pipeline", timeout_s=1)
+    with pytest.warns(RuntimeWarning, match="has not accepted all its calls.*pipeline"):
+        ingress.client.calls.shutdown._on_exit()
+
+
+@pytest.mark.filterwarnings("error")
+def test_only_a_call_after_the_exit_gets_a_warning(ingress: FakeIngress) -> None:
+    ingress.client.call_dag("pipeline")
+    ingress.client.calls.shutdown._on_exit()
+    with pytest.warns(RuntimeWarning, match="new calls may be lost"):
+        ingress.client.call_dag("pipeline")
+
+
 def test_a_shutdown_that_does_not_wait_lets_calls_end_and_refuses_new_ones(ingress: FakeIngress) -> None:
     client = ingress.client
     future = client.call_dag("pipeline")
