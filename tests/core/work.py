@@ -2,11 +2,26 @@
 
 from __future__ import annotations
 
+import gc
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 
+@contextmanager
+def without_collector() -> Iterator[None]:
+    """The garbage collector would run the finalizers of earlier tests in the thread that is counted."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+@without_collector()
 def steps_of(action: Callable[[], object]) -> int:
     """Return how many lines of Python an action runs in this thread. Each round of a loop counts."""
     steps = 0

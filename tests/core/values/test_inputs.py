@@ -13,6 +13,7 @@ from ray_sched.errors import BadMessageError, QueueFullError, UnknownInputError
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+from tests.core.work import without_collector
 from tests.world.messages import CHAIN, DIAMOND, arguments, error_of, functions, header, ids, value
 from tests.world.pipelines import Pipelines, inputs_of, ip
 
@@ -176,6 +177,7 @@ def test_an_error_goes_through_a_long_chain_without_recursion() -> None:
 
 
 def test_the_work_for_a_call_is_linear_in_its_inputs() -> None:
+    @without_collector()
     def function_calls(count: int) -> int:
         group, names, calls = Pipelines(0), [*map(str, range(count))], [0]
         owner = group.owner
