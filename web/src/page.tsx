@@ -1,5 +1,5 @@
 import { render } from "preact";
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { CallPage, CallsPage } from "./calls";
 import { DagPage, FunctionPage, FunctionsPage } from "./functions";
 import { HistoryPage } from "./history";
@@ -17,7 +17,8 @@ function useRoute() {
     return KINDS.includes(parts[0]!) ? parts : [];
   };
   const [route, setRoute] = useState(read);
-  useEffect(() => addEventListener("hashchange", () => setRoute(read())), []);
+  // `useEffect` runs after the first paint, and would miss a click before it.
+  useLayoutEffect(() => addEventListener("hashchange", () => setRoute(read())), []);
   return route;
 }
 

@@ -19,6 +19,7 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from tests.system.conftest import CONFIG
+from tests.system.web_page.navigation import open_tab
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.slow
@@ -86,7 +87,7 @@ def test_the_page_works_behind_nginx(browser: Browser, behind_nginx: str) -> Non
     page = browser.new_page()
     page.set_default_timeout(1000 * WAIT_S)
     page.goto(f"{behind_nginx}/?token={CONFIG.web.token}")
-    page.get_by_role("link", name="Functions").click()
+    open_tab(page, "Functions")
     page.get_by_role("link", name="square", exact=True).first.click()
     page.get_by_label("Arguments").fill("[1234]")
     page.get_by_role("button", name="Call").click()

@@ -15,18 +15,13 @@ from playwright.sync_api import Browser, Page, expect
 from ray_sched.client.client import Client
 from tests.system.web_page import fake_group
 from tests.system.web_page.functions import DAG
+from tests.system.web_page.navigation import open_tab, wait_for_tab
 
 pytestmark = pytest.mark.slow
 
 
-def wait_for_functions(page: Page) -> None:
-    # Until they are loaded, the page shows the one before, which has links of the same names.
-    expect(page.get_by_role("heading", name="Functions", exact=True)).to_be_visible()
-
-
 def open_function(page: Page, name: str) -> None:
-    page.get_by_role("link", name="Functions").click()
-    wait_for_functions(page)
+    open_tab(page, "Functions")
     page.get_by_role("link", name=name, exact=True).click()
 
 
@@ -61,7 +56,7 @@ def test_jobs_and_schedules_are_listed_and_a_failed_job_runs_again(
     read = client.function(lambda path: Path(path).read_text(), name="read_invoice")
     assert isinstance(read.enqueue(str(file)).exception(), FileNotFoundError)
     client.schedule("invoices", read, "30 2 1 1 *", [str(file)], timezone="Europe/Berlin")
-    page.get_by_role("link", name="Jobs").click()
+    open_tab(page, "Jobs")
     expect(page.get_by_label("Schedules")).to_contain_text("30 2 1 1 * Europe/Berlin")
     client.unschedule("invoices")
     row = page.get_by_role("row", name="failed read_invoice")
@@ -93,7 +88,7 @@ def test_a_running_call_can_be_cancelled(page: Page) -> None:
 
 def test_calls_are_searched(page: Page) -> None:
     call(page, "price", '["marmalade"]')
-    page.get_by_role("link", name="Calls").click()
+    open_tab(page, "Calls")
     page.get_by_role("searchbox").fill("marmalade")
     expect(page.get_by_role("row")).to_have_count(2)  # with the header
 
@@ -101,13 +96,22 @@ def test_calls_are_searched(page: Page) -> None:
 def test_the_keyboard_is_enough(page: Page) -> None:
     page.get_by_role("link", name="Functions").focus()
     page.keyboard.press("Enter")
-    wait_for_functions(page)
+    wait_for_tab(page, "Functions")
     page.get_by_role("link", name="square", exact=True).focus()
     page.keyboard.press("Enter")
     expect(page.get_by_role("main")).to_be_focused()
     page.get_by_label("Arguments").focus()
     page.keyboard.press("Control+Enter")
     expect(page.get_by_role("status").locator("pre")).to_have_text("1")
+
+
+def test_a_click_before_the_first_paint_counts(page: Page) -> None:
+    page.add_init_script("""addEventListener("DOMContentLoaded", () => {
+        history.replaceState(null, "", "#/jobs");
+        dispatchEvent(new HashChangeEvent("hashchange"));
+    })""")
+    page.reload()
+    expect(page.get_by_role("heading", level=1)).to_have_text("Jobs")
 
 
 def test_a_group_without_functions_shows_how_to_make_one(browser: Browser) -> None:
@@ -139,7 +143,7 @@ def test_pages_fit_the_screen(page: Page, fake_address: str, name: str, width: i
         page.get_by_role("row", name="done").first.get_by_role("link").click()
         expect(page.get_by_label("Timeline")).to_be_visible()
     if name == "history":
-        page.get_by_role("link", name="History").click()
+        open_tab(page, "History")
         expect(page.get_by_role("row", name="price")).to_be_visible()
     if folder := os.environ.get("SCREENSHOTS"):
         page.wait_for_timeout(1500)
@@ -160,7 +164,7 @@ def test_a_dag_is_deleted_after_a_question(page: Page) -> None:
 def test_calls_are_filtered_by_their_state_and_show_their_arguments(page: Page) -> None:
     call(page, "price", '["unheard of"]')
     expect(page.get_by_role("alert")).to_contain_text("KeyError")
-    page.get_by_role("link", name="Calls", exact=True).click()
+    open_tab(page, "Calls")
     page.get_by_role("button", name="failed").click()
     expect(page.get_by_text("('unheard of')")).to_be_visible()
     expect(page.locator(".state.done")).to_have_count(0)

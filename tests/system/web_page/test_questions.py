@@ -17,6 +17,7 @@ from playwright.sync_api import Locator, Page, expect
 import ray_sched
 from ray_sched.client.client import Client
 from tests.system.conftest import CONFIG
+from tests.system.web_page.navigation import open_tab
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:this group loses its jobs")]
@@ -58,7 +59,7 @@ def test_the_history_shows_what_has_failed_and_why(page: Page, address: str, tmp
     raised, crashed = ran.stdout.split()[-2:]
     script.unlink()
 
-    page.get_by_role("link", name="History").click()
+    open_tab(page, "History")
     row = page.get_by_role("region", name="Functions").get_by_role("row", name="send_invoice")
     expect(row.get_by_role("cell")).to_contain_text(["send_invoice", "1", "1", "0"])
     row.get_by_role("link").click()
@@ -105,7 +106,7 @@ def test_a_job_shows_its_progress_and_another_one_why_it_waits(
 
     try:
         eventually(lambda: state().get("progress") == {"done": 3, "total": 4, "text": "pages"}, "progress")
-        page.get_by_role("link", name="Jobs").click()
+        open_tab(page, "Jobs")
         expect(page.get_by_role("row", name=first.id)).to_contain_text("3 of 4: pages")
         page.get_by_role("row", name=second.id).get_by_role("link").click()
         expect(page.get_by_role("region", name="Why it waits")).to_contain_text(
@@ -125,11 +126,11 @@ def test_the_counts_are_those_of_a_known_load(page: Page, client: Client, tmp_pa
     inverse = client.function(lambda x: 1 / x, name=name)
     assert len([*client.map(inverse, range(1, 501))]) == 500
     assert inverse.options(retries=2, retry_delay_s=0.01)(0).exception(WAIT_S)
-    page.get_by_role("link", name="Functions").click()
+    open_tab(page, "Functions")
     cells = page.get_by_role("row", name=name).get_by_role("cell")
     expect(cells.nth(1)).to_have_text("500")
     expect(cells.nth(3)).to_have_text("3")
-    page.get_by_role("link", name="History").click()
+    open_tab(page, "History")
     for place, count in enumerate(["501", "1", "2"], 1):
         expect(cells.nth(place)).to_have_text(count)
 
