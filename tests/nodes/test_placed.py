@@ -179,6 +179,8 @@ def test_a_drained_node_finishes_its_call_and_gets_no_new_ones(client: Client, n
     def place(seconds: float) -> str:
         ip = str(ray.util.get_node_ip_address())
         ray_sched.library().set("busy").add(ip)
+        while RIGHT not in ray_sched.library().set("drained"):  # its executor may take long to start
+            time.sleep(0.1)
         time.sleep(seconds)
         return ip
 
@@ -191,6 +193,7 @@ def test_a_drained_node_finishes_its_call_and_gets_no_new_ones(client: Client, n
     drain = ["drain-node", "--address", nodes.address, "--node-id", node, "--reason-message", "test"]
     reason = ["--reason", "DRAIN_NODE_REASON_PREEMPTION"]
     subprocess.run([sys.executable, "-m", "ray.scripts.scripts", *drain, *reason], check=True)
+    client.set("drained").add(RIGHT)
     eventually(lambda: RIGHT not in present(), "its executor leaves")
     assert RIGHT in [call.result(timeout=START_S) for call in calls]
     places = [client.submit(place, 0.5) for _ in range(6)]
