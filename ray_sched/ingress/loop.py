@@ -64,6 +64,7 @@ from ray_sched.wire import internal_pb2, kinds, message_types, ports
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON, Reply, parse, parse_text
 from ray_sched.wire.curve import Authenticator, Keys
 from ray_sched.wire.local_channels import LocalChannel
+from ray_sched.wire.membership import Membership
 from ray_sched.wire.readiness import Readiness, Socket, has_message
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import KEEP_ALIVE, bind, greets, new_context, refuses, take_request
@@ -129,7 +130,7 @@ class IngressLoop:
             # The files belong to the process that has the ports, so they are opened after binding.
             self._files = Files.open(partial(runtime_file, config), config)
             # Otherwise the jobs are in the store's file, or in a durable one.
-            self._has_own_file = config.kvs.host != "embedded" and not config.kvs.path
+            self._has_own_file = not config.has_own_store and not config.kvs.path
             if self._has_own_file and not is_restart:
                 self._files.jobs.remove()
             self.calls = calls = CallHandler(
@@ -450,6 +451,7 @@ class IngressLoop:
             message_types.LINKS_FILES: not config.kvs.path,
             message_types.DURABLE: bool(config.kvs.path),
             message_types.OPTIONS + ",".join(options.NAMES): True,
+            str(Membership(config.address, config.join, (config.address,))): True,
         }
         return " ".join([self._versions, *(word for word in is_true if is_true[word])])
 
