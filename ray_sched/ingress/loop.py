@@ -450,6 +450,7 @@ class IngressLoop:
             # With `kvs.path`, such a call survives a failure of this machine, and a link does not.
             message_types.LINKS_FILES: not config.kvs.path,
             message_types.DURABLE: bool(config.kvs.path),
+            f"{message_types.MAX_MESSAGE}{config.scheduler.max_message_bytes}": True,
             message_types.OPTIONS + ",".join(options.NAMES): True,
             str(Membership(config.address, config.join, (config.address,))): True,
         }

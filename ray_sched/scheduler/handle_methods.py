@@ -113,7 +113,7 @@ class HandleMethods:
 
     def __init__(self, config: Config, kvs: KvsClient) -> None:
         connection = Connection(config.address, config.host, Keys.of_group(config.security.curve))
-        contact = Contact(connection, kvs, own_peer(is_durable=bool(config.kvs.path)))
+        contact = Contact(connection, kvs, own_peer(config))
         self._client = Client(contact, timeout_s=config.constants.request_timeout_s)
         self._declared = DeclaredOptions(kvs, config.kvs_host)
         self._threads = Threads("handle", _THREADS)

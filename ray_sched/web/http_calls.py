@@ -129,7 +129,7 @@ class HttpCalls:
         keys = Keys.of_group(config.security.curve)
         self._connection = Connection(config.address, config.host, keys)
         self._kvs = KvsClient.of_group(config)
-        peer = own_peer(is_durable=bool(config.kvs.path))
+        peer = own_peer(config)
         # Original executors cannot read HTTP arguments anyway.
         peer.takes_stored_arguments = config.kvs.host == "embedded"
         contact = Contact(self._connection, self._kvs, peer, open_ip=config.host if keys is None else "")

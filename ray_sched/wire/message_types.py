@@ -48,6 +48,8 @@ LINKS_FILES: Final = "links-files"
 """In the connect reply: calls with an idempotency key may use `CallHeader.link_files`."""
 EXECUTORS: Final = "executors="
 """In the connect reply: the two numbers of `ExecutorCounts` follow, with a comma."""
+MAX_MESSAGE: Final = "max-message-bytes="
+"""In the connect reply: the group's `scheduler.max_message_bytes` follows."""
 DURABLE: Final = "durable"
 """In the connect reply: jobs and schedules outlive the group, because `kvs.path` is set."""
 

@@ -89,8 +89,8 @@ def moved_by(work: Callable[[], object]) -> Moved:
 
 
 class Machine:
-    def __init__(self, stack: ExitStack, folder: Path, *, is_durable: bool = False) -> None:
-        settings = {"executor.count": 0, "executor.runtime_dir": str(folder)}
+    def __init__(self, stack: ExitStack, folder: Path, *, is_durable: bool = False, **settings: Any) -> None:
+        settings |= {"executor.count": 0, "executor.runtime_dir": str(folder)}
         settings["kvs.timeout_s"] = WAIT_S  # a request that is repeated would count twice
         settings["kvs.path"] = str(folder / "store.db") if is_durable else ""
         self.config = config = Config(host=HOST).replace(**settings)
@@ -475,12 +475,21 @@ def test_a_call_with_a_key_runs_although_the_store_is_full(
     machine: Machine, fits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "MAX_WITH_GIVEN", 0.0)
-    monkeypatch.setattr(large_arguments, "fits_in_message", lambda large: fits)
+    monkeypatch.setattr(large_arguments.LargeArguments, "_fits_in_message", lambda self, large: fits)
     if fits:
         monkeypatch.setattr(Reader, "open", None)
     else:
         monkeypatch.setattr(large_arguments, "without_files", None)
     assert machine.total.options(key="once")(VALUES).result(WAIT_S) == SIZE // 8
+
+
+def test_a_client_knows_the_message_limit_of_its_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "MAX_WITH_GIVEN", 0.0)
+    with ExitStack() as stack:
+        machine = Machine(stack, tmp_path, is_durable=True, **{"scheduler.max_message_bytes": SIZE // 2})
+        assert machine.total.options(key="once")(VALUES).result(WAIT_S) == SIZE // 8
 
 
 @durable

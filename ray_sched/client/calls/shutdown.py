@@ -16,9 +16,9 @@ from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls, SentArguments
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import at_exit, ends_normally
-from ray_sched.client.values.large_arguments import LargeArguments, fits_in_message
+from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.core.calls.call import header_of
-from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
+from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 
 PAUSE_S: Final = 0.05
@@ -109,11 +109,11 @@ class ClientShutdown:
             self._channel.confirm(large.timeout_s + len(large.message) / SLOWEST_BYTES_PER_S)
 
         for large in self._large_arguments.leave([*self._table.sent.values()]):
-            if fits_in_message(large):
-                with contextlib.suppress(RaySchedError, OSError):
+            with contextlib.suppress(RaySchedError, OSError):
+                try:
                     replace(large)
-            else:
-                with_files.append(large)
+                except BadMessageError:
+                    with_files.append(large)
         return with_files
 
     def flush_dag(self, name: str, timeout_s: float) -> None:

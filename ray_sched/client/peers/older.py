@@ -15,6 +15,7 @@ from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
 from ray_sched.client.values.arguments import Given
 from ray_sched.code import sources
+from ray_sched.config import Config
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.cloudburst import original_messages
 from ray_sched.errors import BadMessageError, ConfigError, RaySchedError
@@ -25,6 +26,7 @@ from ray_sched.wire.message_types import (
     DURABLE,
     GIVEN_VALUES,
     LINKS_FILES,
+    MAX_MESSAGE,
     OPTIONS,
     OWNS_CALLS,
     PARTS,
@@ -62,22 +64,27 @@ def peer_of(about: str) -> Peer:
             "this group has a version of ray_sched before 0.3.0: upgrade the group first, and then its "
             "clients (docs/upgrading.md)"
         )
-    if ONLY_OURS not in words:
-        return MixedPeer(named[0], is_durable=DURABLE in words)
-    peer = Peer(named[0], is_durable=DURABLE in words)
-    peer.takes_stored_arguments = GIVEN_VALUES in words
-    peer.takes_parts = PARTS in words
-    peer.links_files = peer.takes_stored_arguments and LINKS_FILES in words
+    if ONLY_OURS in words:
+        peer = Peer(named[0], is_durable=DURABLE in words)
+        peer.takes_stored_arguments = GIVEN_VALUES in words
+        peer.takes_parts = PARTS in words
+        peer.links_files = peer.takes_stored_arguments and LINKS_FILES in words
+    else:
+        peer = MixedPeer(named[0], is_durable=DURABLE in words)
+    for word in words:
+        if word.startswith(MAX_MESSAGE):
+            peer.max_message_bytes = int(word.removeprefix(MAX_MESSAGE))
     return peer
 
 
-def own_peer(*, is_durable: bool = False) -> Peer:
+def own_peer(config: Config) -> Peer:
     """Return the peer for an actor of a group.
 
     The actor starts before any executor, and original executors may join later.
     """
-    peer = MixedPeer(is_durable=is_durable)
-    peer.takes_stored_jobs = is_durable
+    peer = MixedPeer(is_durable=bool(config.kvs.path))
+    peer.takes_stored_jobs = peer.is_durable
+    peer.max_message_bytes = config.scheduler.max_message_bytes
     return peer
 
 

@@ -15,6 +15,7 @@ from ray_sched.client.values.arguments import Given
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire.codec import WANTS_REASON
+from ray_sched.wire.sizes import MAX_MESSAGE_BYTES
 
 FAR_STAY_BYTES: Final = 1 << 20
 """A program on another machine gets smaller results at once, unless their calls have inputs.
@@ -56,6 +57,8 @@ class Peer:
     """Whether the executors read arguments that name the files of other calls."""
     links_files = False
     """Whether the scheduler keeps the files of a call with an idempotency key, if they are on its machine."""
+    max_message_bytes = MAX_MESSAGE_BYTES
+    """The size above which the scheduler refuses a call."""
 
     def __init__(self, options: Collection[str] = NAMES, *, is_durable: bool = False) -> None:
         self.is_durable = is_durable

@@ -42,11 +42,10 @@ from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.transport.connection import Connection, OnReply
 from ray_sched.client.values.argument_files import ArgumentFiles
 from ray_sched.client.values.arguments import Given, arguments_in, store_large_values, without_files
-from ray_sched.config import SchedulerConfig
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.values.blobs import STORED_S
-from ray_sched.errors import KvsError, RaySchedError
+from ray_sched.errors import BadMessageError, KvsError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -106,6 +105,9 @@ class LargeArguments:
         elif self._gets_links(call):
             call.change_header(link_files=True)
 
+    def _fits_in_message(self, large: SentArguments) -> bool:
+        return large.size < self._peer.max_message_bytes
+
     def _gets_links(self, call: OpenCall) -> bool:
         return call.options.key is not None and not call.options.detached and self._files.are_linked
 
@@ -115,7 +117,7 @@ class LargeArguments:
         is_kept = call.options.detached or call.options.key is not None
         if is_kept and not self._gets_links(call):
             return any(file.size > MAX_VALUE_BYTES for file in large.files)
-        return self._files.in_files or may_be_in_use or not fits_in_message(large)
+        return self._files.in_files or may_be_in_use or not self._fits_in_message(large)
 
     def _leave_to_group(self, call: OpenCall, large: SentArguments, is_on_disk: bool) -> None:
         """Put the arguments of a call that is sent next into the store, or else into its message."""
@@ -124,7 +126,7 @@ class LargeArguments:
         may_wait = self._may_wait(even_in_loop=call.blocks_caller)
         with contextlib.suppress(OSError):  # the files are gone, which the call's executor will report
             is_stored = may_store and may_wait and self._move_to_store(large)
-            if not is_stored and (fits_in_message(large) or not _has_readable_files(large)):
+            if not is_stored and (self._fits_in_message(large) or not _has_readable_files(large)):
                 _move_to_message(large)
         large.needs_program = large.is_in_files
         stores_later = is_on_disk and not may_wait and self._takes_stored(large)
@@ -175,7 +177,10 @@ class LargeArguments:
         return [large for large in needed if large.needs_program]
 
     def replace(self, large: SentArguments, on_refused: OnReply, *, to_store: bool) -> None:
-        """Give the scheduler arguments that need nothing of this program. Raises RaySchedError, OSError."""
+        """Give the scheduler arguments that need nothing of this program.
+
+        Raises BadMessageError if neither the store nor a message takes them; other RaySchedErrors; OSError.
+        """
         self._files.stop_using()
         if not to_store and self._shared is not None:
             self._shared.forget_files()
@@ -227,8 +232,14 @@ class LargeArguments:
         return peer.takes_stored_arguments or (peer.takes_stored_jobs and header_of(large.header).is_job)
 
     def _move(self, large: SentArguments, *, to_store: bool) -> None:
-        if not (to_store and self._move_to_store(large)):
-            _move_to_message(large)
+        if to_store and self._move_to_store(large):
+            return
+        if not self._fits_in_message(large):
+            raise BadMessageError(
+                f"they have {large.size} bytes, and a message may have {self._peer.max_message_bytes}: "
+                "raise scheduler.max_message_bytes"
+            )
+        _move_to_message(large)
 
     def _move_to_store(self, large: SentArguments) -> bool:
         """Return whether the store has taken the arguments."""
@@ -333,7 +344,3 @@ def _move_to_message(large: SentArguments) -> None:
 def _check_size(size: int) -> None:
     if size > MAX_VALUE_BYTES:
         raise KvsError(f"the store takes up to {MAX_VALUE_BYTES} bytes")
-
-
-def fits_in_message(large: SentArguments) -> bool:
-    return large.size < SchedulerConfig.max_message_bytes
