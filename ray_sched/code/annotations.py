@@ -78,6 +78,20 @@ def callers_signature(
     return signature.replace(parameters=parameters, return_annotation=type_of(signature.return_annotation))
 
 
+def decorators_parameters(function: Any) -> list[str]:
+    """Return the names of the arguments that a decorator takes. `functools.wraps` hides them."""
+    written = _written(function)
+    if not hasattr(written.function, "__wrapped__"):
+        return []
+    try:
+        parameters = [*read_signature(written.function, follow_wrapped=False).parameters.values()]
+    except Exception:  # some callables have none
+        return []
+    positional = [each.name for each in parameters if each.kind == each.POSITIONAL_OR_KEYWORD]
+    keyword_only = [each.name for each in parameters if each.kind == each.KEYWORD_ONLY]
+    return positional[written.left_out :] + keyword_only
+
+
 def field_of(parameter: inspect.Parameter) -> Any:
     """Return a parameter's default if that is a `pydantic.Field(...)`, else None."""
     fields = sys.modules.get("pydantic.fields")

@@ -25,6 +25,7 @@ _MAX_PARSED_AGAIN: Final = 250_000
 _BYTES_PER_VALUE: Final = 24
 """What a value takes in the parsed list, in the checked one, and in pydantic's buffer between them."""
 _BYTES_PER_FLOAT: Final = 32
+_COLLECTIONS: Final = ("list", "tuple", "set", "frozenset", "generator")
 _WITH_FIELDS: Final = ("model", "dataclass")
 
 
@@ -90,6 +91,9 @@ class ArgumentType(_JsonType):
         with _without_own_validators(schema):
             super().__init__(schema)
         self._has_arrays = has_arrays(schema)
+        # The schema itself is a tuple around the type.
+        collections = sum(each.get("type") in _COLLECTIONS for each in parts_of(schema))
+        self._has_collections = self._has_arrays or collections > 1
         has_floats = any(each.get("type") == "float" for each in parts_of(schema))
         self._bytes_per_value = _BYTES_PER_VALUE + _BYTES_PER_FLOAT * has_floats
 
@@ -103,7 +107,8 @@ class ArgumentType(_JsonType):
     def read_fields(self, name: str, fields: Sequence[str | bytes]) -> Any:
         """Return the value of a form's fields or files that have one name. Raises WrongTypeError.
 
-        The value is the first of the `_readings` that fits.
+        The value is the first of the `_readings` that fits. A type that is no collection gets the last of
+        several texts: a checkbox follows a hidden field with its default.
         """
         errors = []
         for body, value in _readings(fields, self._has_arrays):
@@ -111,6 +116,8 @@ class ArgumentType(_JsonType):
                 return self.check(name, value) if body is None else self.read(name, body, value)
             except WrongTypeError as error:
                 errors.append(error)
+        if len(fields) > 1 and not self._has_collections and all(isinstance(each, str) for each in fields):
+            return self.read_fields(name, fields[-1:])
         raise max(errors, key=lambda error: error.depth)
 
 

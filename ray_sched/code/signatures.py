@@ -8,7 +8,7 @@ import inspect
 import json
 import sys
 import typing
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from types import GenericAlias
 from typing import Any, Final
 
@@ -16,6 +16,7 @@ from ray_sched.code.annotations import (
     EMPTY,
     alternatives_of,
     callers_signature,
+    decorators_parameters,
     doc_of,
     field_of,
     is_generator,
@@ -44,8 +45,9 @@ def signature_of(function: Any, names: Mapping[str, Any] | None = None) -> str:
     It is a JSON object: `text`, as Python writes it; `doc`, the first paragraph of the docstring;
     `parameters`, each with `name`, `kind` (as `inspect.Parameter`), `required` and `schema`; the `result`'s
     schema; the `definitions` to which schemas refer; and what the function `sends`, which older versions
-    did not write. A schema is empty if the type is not known. A class has `is_class`, too. Functions without
-    a signature have "".
+    did not write. A schema is empty if the type is not known. A class has `is_class`, too. If a
+    decorator takes further arguments, `decorators_parameters` has their names. Functions without a signature
+    have "".
 
     A process that has not imported pydantic writes `outlines` of the types, and `with_schemas` makes the
     schemas later. `names` are those from `names_in`, if they are known.
@@ -63,6 +65,8 @@ def signature_of(function: Any, names: Mapping[str, Any] | None = None) -> str:
         "result": {},
         "sends": [ITEMS] if is_generator(function) else _sent_by(signature.return_annotation),
     }
+    if further := [name for name in decorators_parameters(function) if name not in signature.parameters]:
+        described["decorators_parameters"] = further
     result = result_of(signature)
     if described["sends"] == [ITEMS]:
         result = _list_of_items(signature.return_annotation)
@@ -98,15 +102,30 @@ def traits_in(signature: bytes) -> Traits:
 
 def first_takes_bytes(described: Mapping[str, Any]) -> bool:
     """Return whether a body can be the first argument of a parsed signature. This needs no pydantic."""
+    return _first_takes(described, "bytes", is_bytes)
+
+
+def first_takes_text(described: Mapping[str, Any]) -> bool:
+    """Return whether the first parameter of a parsed signature is a `str`, alone or in a union."""
+    return _first_takes(described, "str", _is_text)
+
+
+def _first_takes(described: Mapping[str, Any], builtin: str, fits: Callable[[Any], bool]) -> bool:
     try:
         first = described["parameters"][0]
         if "outlines" not in described:
-            return first["kind"].startswith("POSITIONAL") and is_bytes(first["schema"])
+            return first["kind"].startswith("POSITIONAL") and fits(first["schema"])
         outline = described["outlines"]["types"][0]
         ways = outline[1:] if outline[0] == "union" else [outline]
-        return first["kind"].startswith("POSITIONAL") and ["standard", "builtins", "bytes"] in ways
+        return first["kind"].startswith("POSITIONAL") and ["standard", "builtins", builtin] in ways
     except (LookupError, TypeError):  # any client can write any signature
         return False
+
+
+def _is_text(schema: Any) -> bool:
+    if not isinstance(schema, dict):
+        return False
+    return schema.get("type") == "string" or any(map(_is_text, schema.get("anyOf", ())))
 
 
 def is_bytes(schema: Any) -> bool:

@@ -48,7 +48,8 @@ class Access:
     """Middleware that refuses requests without the token, and those that other web pages cause.
 
     `?token=` sets a cookie, so that a browser needs the token once. The cookie's name has the port in it,
-    because browsers send cookies to all ports of a host.
+    because browsers send cookies to all ports of a host. With `SameSite=Strict`, a link from another site
+    would come without it.
     """
 
     def __init__(self, app: ASGIApp, config: Config, call_tokens: CallTokens) -> None:
@@ -75,14 +76,14 @@ class Access:
             if message["type"] == "http.response.start":
                 message["headers"] = [*(_SAFE_HEADERS | dict(message["headers"])).items()]
                 if sets_cookie:
-                    cookie = f"{self._cookie}={self._token.decode()}; Path=/; HttpOnly; SameSite=Strict"
+                    cookie = f"{self._cookie}={self._token.decode()}; Path=/; HttpOnly; SameSite=Lax"
                     message["headers"].append((b"set-cookie", cookie.encode()))
             await send(message)
 
         app, call_token = self._app, None
         try:
             forms.check_count(scope["query_string"])
-            if scope["path"] != HEALTH and self._is_from_other_origin(scope["path"], headers):
+            if scope["path"] != HEALTH and self._is_from_other_origin(scope, headers):
                 app = self._for_other_origins
             elif scope["path"] != HEALTH:
                 call_token = await self._check_call_token(scope, _bearer(headers))
@@ -92,15 +93,17 @@ class Access:
         tokens.current.set(call_token)
         await app(scope, receive, send_safely)
 
-    def _is_from_other_origin(self, path: str, headers: dict[str, str]) -> bool:
+    def _is_from_other_origin(self, scope: Scope, headers: dict[str, str]) -> bool:
         """Return whether a page of `web.origins` has asked. Raises ProblemError for other sites' pages."""
+        # The other site cannot read the answer to a link, and GET changes nothing. The token is still needed.
+        if scope["method"] == "GET" and headers.get("sec-fetch-dest") == "document":
+            return False
         try:
             self._check_origin(headers)
         except ProblemError:
             origin = headers.get("origin")
-            if not (
-                origin and path.startswith(_OF_CALLS) and self._for_other_origins.is_allowed_origin(origin)
-            ):
+            is_call = scope["path"].startswith(_OF_CALLS)
+            if not (origin and is_call and self._for_other_origins.is_allowed_origin(origin)):
                 raise
             return True
         return False

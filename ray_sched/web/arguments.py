@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from ray_sched.client.values.arguments import Bodies
-from ray_sched.code.signatures import first_takes_bytes
+from ray_sched.code.signatures import first_takes_bytes, first_takes_text
 from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.serialization import json_bodies
 from ray_sched.serialization.json_bodies import BodyError, Place
@@ -75,13 +75,10 @@ class CallReader:
 
     async def _query_fields(self, query: bytes) -> list[Field]:
         fields = [each for each in await forms.encoded_fields(query) if each[0] not in OWN_PARAMETERS]
-        parameters = (await self._signature()).get("parameters", []) if fields else []
-        if any(each["kind"] == "VAR_KEYWORD" for each in parameters):
-            return fields
-        named = [each["name"] for each in parameters if each["kind"] in NAMED]
+        signature = await self._signature() if fields else {}
         for name, _ in fields:
-            if name not in named:
-                allowed = ", ".join(dict.fromkeys([*named, *OWN_PARAMETERS[:-1]]))
+            if not _takes_keyword(signature, name):
+                allowed = ", ".join(dict.fromkeys([*_keywords_of(signature), *OWN_PARAMETERS[:-1]]))
                 raise ProblemError(400, f"there is no parameter {name[:100]!r}: use {allowed}")
         return fields
 
@@ -92,11 +89,27 @@ class CallReader:
         elif kind in ("", FORM):
             await self._read_unlabelled(body, kind)
         elif kind == MULTIPART:
-            await self._add_fields(await forms.multipart_fields(body, content_type))
+            await self._add_form(await forms.multipart_fields(body, content_type))
         elif kind.startswith("multipart/"):
             raise ProblemError(415, f"send the form as {MULTIPART}, or send the file itself as the body")
         elif self._is_dag and not first_takes_bytes(await self._signature()):
             await self._add_json(body)
+        elif kind == "text/plain" and not self._is_dag and _begins_as_json(body):
+            await self._read_text(body)
+        else:
+            self._add_bytes(body)
+
+    async def _read_text(self, body: bytes) -> None:
+        """Read a text that may be the arguments as JSON: `fetch` labels every string as `text/plain`."""
+        try:
+            as_json, places = await self._places_in(body)
+        except ProblemError as problem:
+            if problem.status >= 500:  # the body has not been checked
+                raise
+            self._add_bytes(body)
+            return
+        if _are_arguments(as_json, places, await self._signature()):
+            self._add_places(as_json, places)
         else:
             self._add_bytes(body)
 
@@ -111,31 +124,37 @@ class CallReader:
                 raise
             refusal = problem
         signature = await self._signature()
-        first_name, equals, _ = body[:MAX_NAME_BYTES].partition(b"=")
-        is_form = kind == FORM and bool(equals) and not _begins_as_json(body)
+        is_form = kind == FORM and b"=" in body[:MAX_NAME_BYTES] and not _begins_as_json(body)
         if first_takes_bytes(signature):
-            names = [each["name"].encode() for each in signature["parameters"]]
-            if not is_form or first_name not in names:
+            is_form = is_form and any(forms.has_field(body, each["name"]) for each in signature["parameters"])
+            if not is_form:
                 self._add_bytes(body)
                 return
         if not is_form:
             raise refusal
-        await self._add_fields(await forms.encoded_fields(body))
+        await self._add_form(await forms.encoded_fields(body))
 
     def _add_bytes(self, body: bytes) -> None:
         self._set_body(self._arguments().values.add(type=cb.BYTES), memoryview(body))
 
     async def _add_json(self, body: bytes) -> None:
-        if await is_blank(body):
-            return
+        if not await is_blank(body):
+            self._add_places(*await self._places_in(body))
+
+    async def _places_in(self, body: bytes) -> tuple[bytes, list[Place]]:
+        """Return a JSON body as UTF-8, and the places of its arguments there. Raises ProblemError."""
         try:
             if (encoding := json.detect_encoding(body)) != "utf-8":
                 body = await _as_utf8(body, encoding)
             if json_bodies.are_small([body]):
-                places = json_bodies.places_in(body, self._is_dag)
-            else:
-                loop = asyncio.get_running_loop()
-                places = await loop.run_in_executor(_CHECKERS, _places_from_process, body, self._is_dag)
+                return body, json_bodies.places_in(body, self._is_dag)
+            loop = asyncio.get_running_loop()
+            return body, await loop.run_in_executor(_CHECKERS, _places_from_process, body, self._is_dag)
+        except BodyError as error:
+            raise ProblemError(error.status, error.detail) from None
+
+    def _add_places(self, body: bytes, places: list[Place]) -> None:
+        try:
             for function, name, start, end in places:
                 arguments = self._arguments(function)
                 if name is not None:
@@ -144,10 +163,14 @@ class CallReader:
                     self._set_body(
                         arguments.values.add(type=cb.JSON, whole=True), memoryview(body)[start:end]
                     )
-        except BodyError as error:
-            raise ProblemError(error.status, error.detail) from None
         except UnicodeEncodeError:
             raise ProblemError(422, "the name of an argument or a function is not valid Unicode") from None
+
+    async def _add_form(self, fields: list[Field]) -> None:
+        """Add the fields that are parameters. Forms have others, such as a CSRF token and their button."""
+        if signature := await self._signature():
+            fields = [each for each in fields if _takes_keyword(signature, each[0])]
+        await self._add_fields(fields)
 
     async def _add_fields(self, fields: Iterable[Field]) -> None:
         by_name: dict[str, list[str | bytes]] = {}
@@ -171,6 +194,36 @@ class CallReader:
             value.body = bytes(body)
         else:
             self._bodies.append((value, body))
+
+
+def _keywords_of(signature: Signature) -> list[str]:
+    named = [each["name"] for each in signature.get("parameters", []) if each["kind"] in NAMED]
+    return [*named, *map(str, signature.get("decorators_parameters", []))]
+
+
+def _takes_keyword(signature: Signature, name: str) -> bool:
+    takes_any = any(each["kind"] == "VAR_KEYWORD" for each in signature.get("parameters", []))
+    return takes_any or name in _keywords_of(signature)
+
+
+def _are_arguments(body: bytes, places: list[Place], signature: Signature) -> bool:
+    """Return whether the members of a JSON object or array fit a function's parameters."""
+    if not signature:
+        return False
+    parameters = signature["parameters"]
+    if not places:
+        return not any(each["required"] for each in parameters)
+    names = [name for _, name, _, _ in places if name is not None]
+    if names:
+        # `**kwargs` takes the keys of every document. So one of them has to name a parameter.
+        keywords = _keywords_of(signature)
+        names_one = not keywords or any(name in keywords for name in names)
+        return names_one and all(_takes_keyword(signature, name) for name in names)
+    _, _, start, _ = places[0]
+    if first_takes_bytes(signature) or (first_takes_text(signature) and not body.startswith(b'"', start)):
+        return False
+    kinds = [each["kind"] for each in parameters]
+    return "VAR_POSITIONAL" in kinds or len(places) <= sum(kind.startswith("POSITIONAL") for kind in kinds)
 
 
 def _serialized_field(content: str | bytes) -> tuple[bytes, bytes]:

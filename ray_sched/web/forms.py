@@ -1,15 +1,20 @@
-"""The fields of forms and queries. Starlette parses them; this module sets limits, and keeps bytes exact."""
+"""The fields of forms and queries.
+
+python-multipart splits a body into parts. This module sets the limits and decodes the texts, because
+Starlette's reader replaces bytes that it cannot decode, in a way that depends on its version.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator
+from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Final
-from urllib.parse import unquote_to_bytes
+from urllib.parse import parse_qsl
 
-from starlette.datastructures import Headers, QueryParams, UploadFile
-from starlette.formparsers import MultiPartException, MultiPartParser
+from python_multipart import MultipartParser
+from python_multipart.multipart import parse_options_header
 
 from ray_sched.web import large_bodies
 from ray_sched.web.problems import ProblemError
@@ -20,7 +25,13 @@ MAX_TEXT_BYTES: Final = 1 << 20
 """The size of all texts of a form together. Executors may parse them as JSON."""
 _PIECE_BYTES: Final = 1 << 14
 """Other requests have their turn after each piece of this size."""
-_BOUNDARY: Final = re.compile(r';\s*boundary=("[^"]+"|[^;\s]+)', re.IGNORECASE)
+_CHARSET: Final = re.compile(
+    rb"utf-?(8|16|32)(-?[bl]e)?|(iso|windows|cp|latin|euc|gb|big5|koi8|shift)[\w-]*", re.IGNORECASE
+)
+"""Python has further codecs that are no character sets. Some of them take quadratic time."""
+_DEFAULT_LABEL: Final = b"iso-8859-1"
+"""HTTP libraries give this label to parts whose character set they do not know."""
+_ENCODED_FORM: Final = re.compile(rb"[\w%+*.~=&-]+")
 
 Field = tuple[str, str | bytes]
 """A name, and a text or the content of a file."""
@@ -32,6 +43,14 @@ def check_count(encoded: bytes) -> None:
         raise ProblemError(400, f"a query or a form may have at most {MAX_FIELDS} fields: send JSON")
 
 
+def has_field(body: bytes, name: str) -> bool:
+    """Return whether a body of an unknown type is an URL-encoded form with this field."""
+    start = f"{name}=".encode()
+    if body.startswith(start):
+        return True
+    return len(body) <= MAX_TEXT_BYTES and b"&" + start in body and bool(_ENCODED_FORM.fullmatch(body))
+
+
 async def encoded_fields(encoded: bytes) -> list[Field]:
     """Return the fields of a query or an URL-encoded form. Raises ProblemError."""
     _check_texts(len(encoded))
@@ -41,8 +60,7 @@ async def encoded_fields(encoded: bytes) -> list[Field]:
 
 def _decoded(encoded: bytes) -> list[Field]:
     try:
-        unquote_to_bytes(encoded).decode()  # the parser would replace wrong bytes
-        return [*QueryParams(encoded.decode()).multi_items()]
+        return [*parse_qsl(encoded.decode(), keep_blank_values=True, errors="strict")]
     except UnicodeDecodeError:
         raise ProblemError(
             400,
@@ -55,73 +73,111 @@ def _check_texts(size: int) -> None:
         raise ProblemError(413, f"the texts of a form may have {MAX_TEXT_BYTES} bytes: send a file, or JSON")
 
 
-class _Parser(MultiPartParser):
-    """Reads a body piece by piece, and refuses one that was cut off: that would lose its last field."""
+@dataclass
+class _Part:
+    """A text or a file of a multipart form, before it is decoded."""
 
-    def __init__(self, body: bytes, boundary: str) -> None:
-        # Latin-1 keeps all bytes. With UTF-8, the parser would silently use Latin-1 for some texts.
-        headers = Headers({"content-type": f"multipart/form-data; charset=latin-1; boundary={boundary}"})
-        super().__init__(
-            headers, self._pieces(body), max_files=MAX_FIELDS, max_fields=MAX_FIELDS, max_part_size=len(body)
-        )
-        self.spool_max_size = len(body) + 1  # no file goes to the disk
+    name: bytes
+    filename: bytes | None
+    """None for a text."""
+    charset: bytes
+    pieces: list[bytes] = field(default_factory=list)
+
+
+class _PartReader:
+    """Collects the parts that the parser reports. Its methods raise ProblemError and ValueError."""
+
+    def __init__(self, boundary: bytes) -> None:
+        self._parts: list[_Part] = []
+        self._headers: dict[bytes, bytes] = {}
+        self._header_name = bytearray()
+        self._header_value = bytearray()
+        self._files = 0
+        self._text_bytes = 0
         self._is_complete = False
+        self._parser = MultipartParser(
+            boundary,
+            {
+                "on_header_field": lambda data, start, end: self._header_name.extend(data[start:end]),
+                "on_header_value": lambda data, start, end: self._header_value.extend(data[start:end]),
+                "on_header_end": self._end_header,
+                "on_headers_finished": self._begin_content,
+                "on_part_data": self._add_content,
+                "on_end": self._end,
+            },
+        )
 
-    def on_part_data(self, data: bytes, start: int, end: int) -> None:
-        super().on_part_data(data, start, end)
-        _check_texts(len(self._current_part.data))  # before it is decoded, which takes one long step
-
-    def on_end(self) -> None:
-        self._is_complete = True
-
-    async def _pieces(self, body: bytes) -> AsyncGenerator[bytes, None]:
+    async def read(self, body: bytes) -> list[_Part]:
         for start in range(0, len(body), _PIECE_BYTES):
-            yield body[start : start + _PIECE_BYTES]
+            self._parser.write(body[start : start + _PIECE_BYTES])
             if self._is_complete:
-                return
+                return self._parts
             await asyncio.sleep(0)
-        raise MultiPartException("it ends before its last boundary")
+        raise ValueError("it ends before its last boundary")  # its last field would be cut off
+
+    def _end_header(self) -> None:
+        self._headers[bytes(self._header_name).lower()] = bytes(self._header_value)
+        self._header_name.clear()
+        self._header_value.clear()
+
+    def _begin_content(self) -> None:
+        _, disposition = parse_options_header(self._headers.get(b"content-disposition"))
+        if b"name" not in disposition:
+            raise ValueError("a part has no name in its Content-Disposition")
+        _, options = parse_options_header(self._headers.get(b"content-type"))
+        self._headers.clear()
+        part = _Part(disposition[b"name"], disposition.get(b"filename"), options.get(b"charset", b""))
+        self._parts.append(part)
+        self._files += part.filename is not None
+        if max(self._files, len(self._parts) - self._files) > MAX_FIELDS:
+            raise ValueError(f"it may have at most {MAX_FIELDS} texts and {MAX_FIELDS} files")
+        self._count_text(len(part.name))
+
+    def _add_content(self, data: bytes, start: int, end: int) -> None:
+        part = self._parts[-1]
+        part.pieces.append(data[start:end])
+        if part.filename is None:
+            self._count_text(end - start)
+
+    def _count_text(self, size: int) -> None:
+        self._text_bytes += size
+        _check_texts(self._text_bytes)
+
+    def _end(self) -> None:
+        self._is_complete = True
 
 
 async def multipart_fields(body: bytes, content_type: str) -> list[Field]:
     """Return the fields and files of a `multipart/form-data` body. Raises ProblemError."""
-    if (boundary := _BOUNDARY.search(content_type)) is None:
+    _, options = parse_options_header(content_type)
+    if not options.get(b"boundary"):
         raise ProblemError(
             400, "the form's Content-Type has no boundary: let your HTTP client set that header"
         )
     try:
-        form = await _Parser(body, boundary[1]).parse()
-    except (MultiPartException, ValueError) as error:
-        raise ProblemError(400, f"the form cannot be read: {getattr(error, 'message', error)}") from None
-    try:
-        _check_texts(
-            sum(len(name) + (len(each) if isinstance(each, str) else 0) for name, each in form.multi_items())
-        )
-        is_utf8 = "charset=iso-8859-1" not in content_type.lower()
-        fields: list[Field] = []
-        for raw_name, each in form.multi_items():
-            name = raw_name.encode("latin-1").decode(errors="replace") if is_utf8 else raw_name
-            if isinstance(each, str):
-                fields.append((name, _text_or_bytes(each) if is_utf8 else each))
-            elif each.filename or each.size:  # else a browser's user has chosen no file
-                fields.append((name, await _content_of(each)))
-        return fields
-    finally:
-        await form.close()
+        parts = await _PartReader(options[b"boundary"]).read(body)
+    except ValueError as error:
+        raise ProblemError(400, f"the form cannot be read: {error}") from None
+    # Browsers write the character set of a form into the field `_charset_`, if it has one.
+    declared = [part.pieces[0] for part in parts if part.name == b"_charset_" and part.pieces]
+    charset = declared[0] if declared else options.get(b"charset", b"")
+    fields: list[Field] = []
+    for part in parts:
+        name = _text_in(part.name, b"utf-8", charset) or part.name.decode(errors="replace")
+        content = await large_bodies.joined(part.pieces)
+        part.pieces.clear()
+        if part.filename is None:
+            trusted = b"" if part.charset.lower() == _DEFAULT_LABEL else part.charset
+            text = _text_in(content, trusted, charset, b"utf-8", part.charset)
+            fields.append((name, content if text is None else text))
+        elif part.filename or content:  # else a browser's user has chosen no file
+            fields.append((name, content))
+    return fields
 
 
-async def _content_of(file: UploadFile) -> bytes:
-    pieces = []
-    while piece := await file.read(large_bodies.PIECE_BYTES):
-        pieces.append(piece)
-        await asyncio.sleep(0)
-    await file.close()
-    return await large_bodies.joined(pieces)
-
-
-def _text_or_bytes(latin: str) -> str | bytes:
-    content = latin.encode("latin-1")
-    try:
-        return content.decode()
-    except UnicodeDecodeError:
-        return content
+def _text_in(content: bytes, *charsets: bytes) -> str | None:
+    """Decode with the first character set that fits. Return None if none does."""
+    for charset in filter(_CHARSET.fullmatch, charsets):
+        with suppress(LookupError, UnicodeError):
+            return content.decode(charset.decode())
+    return None

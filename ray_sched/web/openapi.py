@@ -157,7 +157,7 @@ def signature_in(body: bytes | None) -> Signature:
                 return {}
         is_whole = isinstance(found["text"], str) and isinstance(found["doc"], str)
         is_whole &= isinstance(found["result"], dict) and isinstance(found.get("definitions", {}), dict)
-        is_whole &= isinstance(found.get("sends", []), list)
+        is_whole &= all(isinstance(found.get(name, []), list) for name in ("sends", "decorators_parameters"))
         return found if is_whole else {}
     except (ValueError, KeyError, TypeError, RecursionError):
         return {}

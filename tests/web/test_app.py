@@ -113,6 +113,10 @@ def request(method: str, path: str, headers: dict[str, str] = TOKEN, **options: 
         ({**TOKEN, "Origin": "http://other.example", "X-Forwarded-Host": "sched.example"}, 403),
         ({**TOKEN, "Sec-Fetch-Site": "cross-site"}, 403),
         ({**TOKEN, "Sec-Fetch-Site": "same-site"}, 403),
+        # A link on another site opens the page. Nothing can embed it.
+        ({**TOKEN, "Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "document"}, 200),
+        ({"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "document"}, 401),
+        ({**TOKEN, "Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "iframe"}, 403),
     ],
 )
 def test_only_the_own_page_and_programs_with_the_token_have_access(
@@ -196,9 +200,14 @@ def test_delays_limits_and_locks_are_parameters() -> None:
         assert request("POST", f"/functions/f?{wrong}").status_code == 422
 
 
+def test_a_form_of_another_site_cannot_call() -> None:
+    headers = {**TOKEN, "Sec-Fetch-Site": "same-site", "Sec-Fetch-Dest": "document"}
+    assert request("POST", "/functions/f", headers).status_code == 403
+
+
 def test_the_token_in_the_url_sets_a_cookie() -> None:
     response = request("GET", "/metrics?token=secret", {})
-    assert response.headers["set-cookie"] == "ray_sched_8266=secret; Path=/; HttpOnly; SameSite=Strict"
+    assert response.headers["set-cookie"] == "ray_sched_8266=secret; Path=/; HttpOnly; SameSite=Lax"
     assert "set-cookie" not in request("GET", "/metrics?token=wrong", {}).headers
 
 

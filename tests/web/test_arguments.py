@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import sys
 from typing import Any
@@ -32,6 +33,16 @@ def classify(image: bytes, top_k: int = 5, limit: int = 0): ...
 
 
 def search(text: str, tags: list[str], **more: str): ...
+
+
+def rank(text: str, top: int = 5): ...
+
+
+def square(x): ...
+
+
+@functools.wraps(rank)
+def guarded(*args, key="", **kwargs): ...
 
 
 class Calls:
@@ -80,9 +91,57 @@ def test_a_form_has_texts_and_files() -> None:
         assert read("search", body, FORM) == ([], {"text": "süß 1", "tags": ["a", ""]})
 
 
+@pytest.mark.parametrize("text", ["café", "日本", "😀", "Ã©", "a\r\n--b", ""])
+def test_the_text_of_a_form_arrives_unchanged(text: str) -> None:
+    assert read("search", *form((f"n{text[:1]}", (None, text)))) == ([], {f"n{text[:1]}": text})
+
+
+def test_a_form_may_name_its_character_set() -> None:
+    for charset, text in ("ISO-8859-1", "café"), ("Shift_JIS", "日本"), ("UTF-16LE", "cafe"):
+        labelled = ("text", (None, text.encode(charset), f"text/plain; charset={charset}"))
+        assert read("rank", *form(labelled)) == ([], {"text": text})
+        unlabelled = ("text", (None, text.encode(charset)))
+        assert read("rank", *form(unlabelled, ("_charset_", (None, charset)))) == ([], {"text": text})
+        body, content_type = form(unlabelled)
+        assert read("rank", body, f"{content_type}; charset={charset}") == ([], {"text": text})
+    for wrong in "ISO-8859-1", "US-ASCII", "punycode", "cp0":
+        labelled = ("text", (None, "日本", f"text/plain; charset={wrong}"))
+        assert read("rank", *form(labelled)) == ([], {"text": "日本"})
+
+
+def test_a_form_may_have_fields_that_are_no_parameters() -> None:
+    csrf = ("csrfmiddlewaretoken", (None, "abc"))
+    assert read("rank", *form(csrf, ("text", (None, "hi")))) == ([], {"text": "hi"})
+    assert read("rank", b"csrfmiddlewaretoken=abc&text=hi&send=", FORM) == ([], {"text": "hi"})
+    assert read("classify", b"csrfmiddlewaretoken=abc&image=hi", FORM) == ([], {"image": "hi"})
+    assert read("guarded", b"csrf=abc&text=hi&key=1", FORM) == ([], {"text": "hi", "key": "1"})
+    for takes_all in "search", "unknown":
+        assert read(takes_all, b"csrf=abc", FORM) == ([], {"csrf": "abc"})
+
+
+@pytest.mark.parametrize("has_pydantic", [True, False])
+def test_a_plain_text_is_json_only_if_it_fits_the_parameters(
+    has_pydantic: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if has_pydantic:
+        pytest.importorskip("pydantic")
+    else:
+        monkeypatch.delitem(sys.modules, "pydantic", raising=False)
+    from_fetch = "text/plain;charset=UTF-8"
+    assert read("rank", b'{"text": "hi", "top": 1}', from_fetch) == ([], {"text": "hi", "top": 1})
+    assert read("rank", b'["hi", 1]', from_fetch) == (["hi", 1], {})
+    assert read("square", b"[12]", from_fetch) == ([12], {})
+    assert read("search", b'{"text": "hi", "any": 1}', from_fetch) == ([], {"text": "hi", "any": 1})
+    for text in b"hi", b'"hi"', b"[1]", b"[sic]", b'["a", "b", "c"]', b"{}", b'{"text": "hi", "author": "X"}':
+        assert read("rank", text, from_fetch) == ([text], {})
+    for function, text in ("search", b'{"any": 1}'), ("classify", b'["a"]'), ("unknown", b'{"x": 1}'):
+        assert read(function, text, from_fetch) == ([text], {})
+    assert read("rank", b'{"text": "hi"}', "application/octet-stream") == ([b'{"text": "hi"}'], {})
+
+
 def test_a_file_that_was_not_chosen_is_no_argument() -> None:
     body, content_type = form(("image", ("none", b"")), ("empty", ("a.txt", b"")))
-    assert read("classify", body.replace(b'"none"', b'""'), content_type) == ([], {"empty": b""})
+    assert read("search", body.replace(b'"none"', b'""'), content_type) == ([], {"empty": b""})
 
 
 def test_a_broken_form_is_refused() -> None:

@@ -59,6 +59,9 @@ def test_fields_get_the_types_of_their_parameters(http: Http) -> None:
         (str | None, ["null"], "null"),
         (int | None, ["null"], None),
         (bool, ["on"], True),
+        (bool, ["0", "1"], True),
+        (str | None, ["a", "b"], "b"),
+        (int, ["1", "2"], 2),
         (date, ["2030-01-02"], date(2030, 1, 2)),
         (Literal[1, 2], ["2"], 2),
         (pydantic.StrictInt, ["2"], 2),
@@ -83,7 +86,9 @@ def test_fields_get_the_types_of_their_parameters(http: Http) -> None:
 def test_a_wrong_field_is_named(http: Http) -> None:
     for annotation, fields, start in [
         (int, ["many"], "x: Input should be a valid integer"),
-        (int, ["1", "2"], "x: Input should be a valid integer"),
+        (int, ["1", "b"], "x: Input should be a valid integer"),
+        (bytes, [b"a", b"b"], "x: Input should be a valid bytes"),
+        (list[int], ["b", "1"], "x[0]: Input should be a valid integer"),
         (list[int], ["1", "b"], "x[1]: Input should be a valid integer"),
         (list[int], ['[1, "b"]'], "x[1]: Input should be a valid integer"),
         (np.ndarray, ["[1,2"], "x: Input should be a JSON array"),

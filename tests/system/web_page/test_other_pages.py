@@ -12,7 +12,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
-from playwright.sync_api import Browser, expect
+from playwright.sync_api import Browser, Page, expect
 
 from ray_sched.client.client import Client
 from ray_sched.web.tokens import new_token
@@ -24,7 +24,8 @@ GROUP = f"http://{CONFIG.host}:{CONFIG.web.port}"
 FORM = """<!doctype html><meta charset="utf-8">
 <form method="post" action="/functions/described" enctype="{}">
 <input type="file" name="image"><input name="title" value="süß &amp; klein"><input name="top_k">
-<input type="checkbox" name="exact" checked><button>Send</button></form>"""
+<input type="hidden" name="csrfmiddlewaretoken" value="abc"><input type="hidden" name="exact" value="0">
+<input type="checkbox" name="exact" value="1" checked><button name="send">Send</button></form>"""
 FETCH = """async ([url, token]) => {
     const headers = { Authorization: `Bearer ${token}` };
     try {
@@ -36,6 +37,7 @@ FETCH = """async ([url, token]) => {
         return "blocked";
     }
 }"""
+POST = "async body => (await fetch('functions/described', {method: 'POST', body})).json()"
 FILE: Any = {"name": "a.jpg", "mimeType": "image/jpeg", "buffer": b"\xff\xd8\xff"}
 
 
@@ -64,6 +66,30 @@ def test_a_form_calls_a_function(browser: Browser, address: str, encoding: str, 
             page.get_by_role("button", name="Send").click()
         assert answer.value.json() == f"süß & klein {image} 5 True"
         expect(page.locator("body")).to_contain_text(f"{image} 5 True")
+
+
+def test_a_script_calls_with_every_kind_of_body(page: Page) -> None:
+    for body in (
+        "JSON.stringify(fields)",
+        "JSON.stringify([fields.title, '', fields.top_k])",
+        "new Blob([JSON.stringify(fields)])",
+        "new URLSearchParams(fields)",
+        "Object.entries(fields).reduce((form, each) => (form.append(...each), form), new FormData())",
+    ):
+        call = f"fields => ({POST})({body})"
+        assert page.evaluate(call, {"title": "café 日本", "top_k": 1}) == "café 日本 nothing 1 False", body
+    assert page.evaluate(POST, "{café}") == "{café} nothing 5 False"
+
+
+def test_a_link_on_another_site_opens_the_page(browser: Browser, address: str, tmp_path: Path) -> None:
+    (tmp_path / "links.html").write_text(f'<a href="{address}">first</a> <a href="{GROUP}/">later</a>')
+    with site(tmp_path, 0) as other, browser.new_page() as page:
+        for link in "first", "later":
+            page.goto(f"{other}/links.html")
+            page.get_by_role("link", name=link).click()
+            expect(page.get_by_text("calls a second").first).to_be_visible()
+            page.reload()
+            expect(page.get_by_text("calls a second").first).to_be_visible()
 
 
 @contextmanager
