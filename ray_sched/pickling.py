@@ -11,7 +11,6 @@ import dataclasses
 import functools
 import importlib
 import io
-import pathlib
 import pickle
 import sys
 from collections.abc import Callable, Mapping
@@ -25,7 +24,7 @@ import cloudpickle
 from ray_sched.errors import OtherPythonError
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization import arrays, own_modules
-from ray_sched.serialization.lazy_annotations import with_readable_annotations
+from ray_sched.serialization.pickler import REDUCERS, Pickler
 
 OnBuffer = Callable[[pickle.PickleBuffer], Any]
 References = Mapping[int, tuple[str, str]]
@@ -177,7 +176,7 @@ def _public_objects(package: str, module_count: int) -> dict[int, Variable]:
     }
 
 
-class _WithCode(cloudpickle.Pickler):  # type: ignore[misc]
+class _WithCode(Pickler):
     keeps_files: bool
     """Whether a memmap stands for its file: see `serialization/arrays.py`."""
 
@@ -295,11 +294,10 @@ def other_python(what: str) -> OtherPythonError:
 def _reduce_code(code: CodeType) -> Any:
     if executors_python:
         raise other_python(f"they cannot run {code.co_name!r}")
-    return _reduce_any_code(code)
+    return cloudpickle.Pickler.dispatch_table[CodeType](code)
 
 
-_reduce_any_code: Final = cloudpickle.CloudPickler.dispatch_table[CodeType]
-cloudpickle.CloudPickler.dispatch_table[CodeType] = _reduce_code
+REDUCERS[CodeType] = _reduce_code
 
 
 def _reduce_cached(function: Any) -> Any:
@@ -309,7 +307,7 @@ def _reduce_cached(function: Any) -> Any:
     return functools.lru_cache(**function.cache_parameters()), (function.__wrapped__,)
 
 
-cloudpickle.CloudPickler.dispatch_table[_CACHED] = _reduce_cached
+REDUCERS[_CACHED] = _reduce_cached
 
 
 def _reduce_missing(missing: object) -> Any:
@@ -317,22 +315,4 @@ def _reduce_missing(missing: object) -> Any:
     return Variable("dataclasses", "MISSING").__reduce__()
 
 
-cloudpickle.CloudPickler.dispatch_table[type(dataclasses.MISSING)] = _reduce_missing
-
-
-def _reduce_despite_annotations(pickler: Any, obj: Any) -> Any:
-    """Reduce an object as cloudpickle does. It reads the annotations of a function, which may raise."""
-    try:
-        return _reduce_any(pickler, obj)
-    except Exception:
-        if type(obj) is not FunctionType or (readable := with_readable_annotations(obj)) is obj:
-            raise
-    return _reduce_any(pickler, readable)
-
-
-_reduce_any: Final = cloudpickle.Pickler.reducer_override
-if sys.version_info >= (3, 14):
-    cloudpickle.Pickler.reducer_override = _reduce_despite_annotations
-
-for _name in pathlib.__all__:  # Python 3.13 writes the name of a module that other versions do not have
-    getattr(pathlib, _name).__module__ = "pathlib"
+REDUCERS[type(dataclasses.MISSING)] = _reduce_missing

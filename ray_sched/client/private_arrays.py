@@ -13,11 +13,10 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-import cloudpickle
-
 from ray_sched.blobs import shared_files
 from ray_sched.code.captured import is_code
 from ray_sched.serialization import arrays
+from ray_sched.serialization.pickler import Pickler
 
 Task = tuple[Any, Sequence[Any], dict[str, Any]]
 """A function, its arguments, and its keyword arguments."""
@@ -49,7 +48,7 @@ def _has_large_array(obj: Any) -> bool:
     return False
 
 
-class _Finder(cloudpickle.Pickler):  # type: ignore[misc]
+class _Finder(Pickler):
     has_found = False
 
     def __init__(self) -> None:
@@ -62,7 +61,7 @@ class _Finder(cloudpickle.Pickler):  # type: ignore[misc]
         return NotImplemented
 
 
-class _Copier(cloudpickle.Pickler):  # type: ignore[misc]
+class _Copier(Pickler):
     """Leaves objects out of a pickle. `objects` has what stands for them in the copy."""
 
     def __init__(self, file: io.BytesIO, kept: set[int]) -> None:

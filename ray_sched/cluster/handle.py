@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
-import cloudpickle
 import ray
 
 from ray_sched import pickling
@@ -25,6 +24,7 @@ from ray_sched.code.process_objects import refuse_reference
 from ray_sched.code.served import Served
 from ray_sched.errors import BadMessageError
 from ray_sched.runtime import placeholders
+from ray_sched.serialization.pickler import REDUCERS
 from ray_sched.serialization.values import PROTOCOL, loads_pickle
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -73,7 +73,7 @@ def _reduce_ref(ref: Any) -> Any:
     return placeholders.result_of, (str(len(refs) - 1),)
 
 
-cloudpickle.CloudPickler.dispatch_table[ray.ObjectRef] = _reduce_ref
+REDUCERS[ray.ObjectRef] = _reduce_ref
 
 
 class Upload(NamedTuple):

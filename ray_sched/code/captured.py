@@ -26,14 +26,13 @@ from types import (
 )
 from typing import Any, Final, NamedTuple
 
-import cloudpickle
-
 from ray_sched import pickling
 from ray_sched.code.byte_code import Path, uses_of
 from ray_sched.code.served import Served
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization import own_modules
 from ray_sched.serialization.own_modules import is_own
+from ray_sched.serialization.pickler import Pickler
 
 MISSING: Final = object()
 CONSTANTS: Final = frozenset((int, float, complex, bool, str, bytes, type(None), type(...), range))
@@ -267,7 +266,7 @@ class Captured:
         self.values.append((place, value))
 
 
-class _Walker(cloudpickle.Pickler):  # type: ignore[misc]
+class _Walker(Pickler):
     """Walks through objects as pickling does, and adds the code in them to a list. It writes nothing."""
 
     def __init__(self, found: list[Any]) -> None:

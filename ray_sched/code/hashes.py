@@ -7,11 +7,10 @@ from collections.abc import Callable, Iterator
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
-import cloudpickle
-
 from ray_sched import pickling
 from ray_sched.code.captured import CACHED, HasFunction, is_imported, parts_of
 from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.serialization.pickler import Pickler, module_of
 
 
 def hash_of(value: Any, on_code: Callable[[Any], None] = lambda code: None) -> str:
@@ -40,7 +39,7 @@ def _parts(code: CodeType) -> Iterator[Any]:
         yield [*_parts(constant)] if isinstance(constant, CodeType) else hash_of(constant)
 
 
-class _Hashing(cloudpickle.Pickler):  # type: ignore[misc]
+class _Hashing(Pickler):
     """Pickles without the order of sets, the ids of classes, and the identity of strings."""
 
     def __init__(self, on_code: Callable[[Any], None]) -> None:
@@ -63,7 +62,7 @@ class _Hashing(cloudpickle.Pickler):  # type: ignore[misc]
         if issubclass(kind, (type, FunctionType)):
             self._on_code(obj)
             if kind is not FunctionType or is_imported(obj) or pickling.home_of(obj):
-                return f"{obj.__module__}.{obj.__qualname__}[]"
+                return f"{module_of(obj)}.{obj.__qualname__}[]"
         return None
 
     def reducer_override(self, obj: Any) -> Any:

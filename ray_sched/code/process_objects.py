@@ -15,9 +15,8 @@ import threading
 import warnings
 from typing import Any, Final, NoReturn
 
-import cloudpickle
-
 import ray_sched
+from ray_sched.serialization.pickler import Pickler
 
 _OURS: Final = os.path.dirname(ray_sched.__file__) + os.sep
 _GLOBAL: Final = {"random": "_inst", "numpy.random.mtrand": "_rand"}
@@ -34,7 +33,7 @@ _sent: Final = _Sent()
 def watch() -> None:
     """Take notice of such objects when they are pickled, in the modules that are loaded by now."""
     _sent.generator = ""
-    reducers = cloudpickle.Pickler.dispatch_table
+    reducers = Pickler.dispatch_table
     for (module, name), reduce in _REDUCERS.items():
         kind = getattr(sys.modules.get(module), name, None)
         if kind is not None and kind not in reducers:

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from ray_sched.code.annotations import UNIONS, is_known
 from ray_sched.serialization.json_arrays import ARRAY_CLASSES, name_of
+from ray_sched.serialization.pickler import module_of
 
 Outline = list[Any]
 _ANY: Final[Outline] = ["any"]
@@ -59,8 +60,8 @@ class OutlineWriter:
         return self.outline(annotation.__supertype__) if isinstance(annotation, typing.NewType) else _ANY
 
     def _of_class(self, cls: type, arguments: tuple[Any, ...]) -> Outline:
-        if cls.__module__ in _STANDARD:
-            return ["standard", cls.__module__, cls.__name__, *map(self.outline, arguments)]
+        if module_of(cls) in _STANDARD:
+            return ["standard", module_of(cls), cls.__name__, *map(self.outline, arguments)]
         if name_of(cls) in ARRAY_CLASSES:
             return ["array", name_of(cls)]
         if not (issubclass(cls, enum.Enum) or dataclasses.is_dataclass(cls) or hasattr(cls, "__total__")):

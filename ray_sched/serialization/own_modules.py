@@ -35,6 +35,8 @@ _spec_of: Final = attrgetter("__spec__")
 _count = -1
 """How many modules there were."""
 _version = 0
+_tops: set[str] = set()
+"""The program's top-level modules, besides those that it has registered with cloudpickle."""
 _found: set[str] = set()
 """The top-level modules that `find` has added."""
 _has_program = True
@@ -45,12 +47,12 @@ copy_of: Callable[[Path], Path] = Path
 def is_own(name: str) -> bool:
     """Return whether a module belongs to the program, as `find` has last seen it."""
     top = name.partition(".")[0]
-    return top in ("", "__main__") or top in cloudpickle.list_registry_pickle_by_value()
+    return top in ("", "__main__") or top in _tops or top in cloudpickle.list_registry_pickle_by_value()
 
 
 def tops() -> list[str]:
     """Return the top-level modules that belong to the program, without `__main__`."""
-    return sorted(cloudpickle.list_registry_pickle_by_value())
+    return sorted(_tops | cloudpickle.list_registry_pickle_by_value())
 
 
 def find() -> int:
@@ -96,12 +98,14 @@ def set_has_program(has_program: bool) -> None:
 
 def add(module: ModuleType) -> None:
     """Count a top-level module as the program's own."""
-    cloudpickle.register_pickle_by_value(module)
+    _tops.add(module.__name__)
 
 
 def forget(names: Iterable[str]) -> None:
     """Undo `add` for the top-level modules with these names."""
-    for name in cloudpickle.list_registry_pickle_by_value() & set(names):
+    forgotten = set(names)
+    _tops.difference_update(forgotten)
+    for name in cloudpickle.list_registry_pickle_by_value() & forgotten:  # the program has registered it
         cloudpickle.unregister_pickle_by_value(ModuleType(name))
 
 

@@ -9,10 +9,9 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-import cloudpickle
-
 from ray_sched.client.graphs.tasks import ShuffleFolder
 from ray_sched.errors import BadMessageError
+from ray_sched.serialization import pickler
 
 Key = Any
 Graph = dict[Key, Any]
@@ -67,7 +66,7 @@ def make_shuffle_folders(graph: Graph, at_end: contextlib.ExitStack) -> None:
     for key, node in graph.items():
         is_single = type(key) is tuple and len(key) == 1 and not node.dependencies
         if is_single and str(key[0]).startswith(("partd-", "zpartd-")):
-            folder = ShuffleFolder(pickle.loads(cloudpickle.dumps(node))({}))  # a copy has no buffer
+            folder = ShuffleFolder(pickle.loads(pickler.dumps(node))({}))  # a copy has no buffer
             at_end.callback(shutil.rmtree, folder.path, ignore_errors=True)
             graph[key] = DataNode(key, folder)
 

@@ -13,10 +13,9 @@ import sys
 from numbers import Number
 from typing import Any, Final
 
-import cloudpickle
-
 from ray_sched.client.graphs import locks
 from ray_sched.errors import BadMessageError
+from ray_sched.serialization.pickler import Pickler
 
 _NOT_TO_HDF5: Final = (
     "executors cannot write to an HDF5 file that your program has open: use to_zarr or xarray's to_netcdf, "
@@ -56,7 +55,7 @@ def _only_a_copy(target: Any) -> BadMessageError:
     )
 
 
-class _Digester(cloudpickle.Pickler):  # type: ignore[misc]
+class _Digester(Pickler):
     def __init__(self) -> None:
         super().__init__(io.BytesIO())
         self.hash = hashlib.sha256()

@@ -17,14 +17,13 @@ from dataclasses import dataclass, field
 from types import FunctionType, GeneratorType, ModuleType
 from typing import Any, Final
 
-import cloudpickle
-
 from ray_sched.client.future import Future
 from ray_sched.client.graphs import files, locks, targets
 from ray_sched.code.captured import is_code
 from ray_sched.pickling import by_value
 from ray_sched.runtime import placeholders
 from ray_sched.serialization import own_modules
+from ray_sched.serialization.pickler import Pickler, dumps
 
 _LAZY: Final = (GeneratorType, map, filter, zip, enumerate, itertools.chain, itertools.islice)
 _APPENDING: Final = ("dask.dataframe.io.hdf", "_pd_to_hdf"), ("dask.dataframe.io.sql", "_to_sql_chunk")
@@ -93,7 +92,7 @@ class ShuffleFolder:
         self.path: str = file.path
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _open_shuffle_folder, (self.path, cloudpickle.dumps(self._store))
+        return _open_shuffle_folder, (self.path, dumps(self._store))
 
 
 class KeptPart:
@@ -133,7 +132,7 @@ class PickledTask:
         return _runner((name, tuple(self.code)))
 
 
-class TaskPickler(cloudpickle.Pickler):  # type: ignore[misc]
+class TaskPickler(Pickler):
     """Pickles tasks without the program's code, and notes what else a task needs."""
 
     def __init__(self) -> None:
@@ -151,7 +150,7 @@ class TaskPickler(cloudpickle.Pickler):  # type: ignore[misc]
         task = self._task = PickledTask()
         self._arguments = node, values
         try:
-            pickle.Pickler.dump(self, (node, keys, values))
+            self.dump((node, keys, values))
             task.body = self._file.getvalue()
             return task
         finally:

@@ -16,14 +16,13 @@ from functools import cached_property
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
-import cloudpickle
-
 from ray_sched.client.calls.job_calls import JobFuture
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
 from ray_sched.code.captured import CONSTANTS, is_imported
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization import arrays, own_modules
+from ray_sched.serialization.pickler import Pickler
 
 SMALL_BYTES: Final = 4096
 _ALONE: Final = CONSTANTS | {Future, JobFuture, Shared, CloudburstReference}
@@ -124,7 +123,7 @@ def _plain_pickler(*args: Any, **keywords: Any) -> pickle.Pickler:
     return pickler
 
 
-class _AnyPickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _AnyPickler(Pickler):
     def reducer_override(self, obj: Any) -> Any:
         return _without_values(obj) if arrays.is_array(obj) else super().reducer_override(obj)
 

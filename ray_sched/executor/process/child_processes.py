@@ -27,9 +27,8 @@ from types import FrameType, FunctionType
 from typing import Any, ClassVar, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-import cloudpickle
-
 from ray_sched.executor.process import forks
+from ray_sched.serialization.pickler import Pickler
 
 MAX_BYTES: Final = 1_000_000
 """Functions that refer to more data are only sent to forked processes, which have the data already."""
@@ -143,8 +142,8 @@ def _load(number: int, name: str, body: bytes) -> Any:
 _reducers: Final = ForkingPickler._extra_reducers  # type: ignore[attr-defined]
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    dispatch_table: ClassVar[Any] = ChainMap(_reducers, cloudpickle.Pickler.dispatch_table)
+class _Pickler(Pickler):
+    dispatch_table: ClassVar[Any] = ChainMap(_reducers, Pickler.dispatch_table)
 
 
 class _SmallFile(io.BytesIO):
