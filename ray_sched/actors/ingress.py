@@ -131,6 +131,10 @@ class IngressActor:
         """Return whether the loop answers, and accepts calls."""
         return self._in_loop(lambda now: self._loop.calls.takes_calls)
 
+    def unserved_kinds(self) -> dict[str, float]:
+        """Return the kinds that have waiting calls and no executor, and for how many seconds that is so."""
+        return self._in_loop(self._loop.calls.unserved_kinds)
+
     def recent_calls(self, most: int) -> list[CallReport]:
         """Return the latest, the running and the first waiting calls: see `call_reports.recent_calls`."""
         from ray_sched.ingress import call_reports

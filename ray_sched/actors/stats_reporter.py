@@ -1,5 +1,6 @@
 """The StatsReporter actor, which sends statistics of calls to the management node, or logs them
-without one. Its process also has the relay (`relay/server.py`)."""
+without one. Its process also has the relay (`relay/server.py`), and it answers the commands that only read.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +10,9 @@ import threading
 from collections import Counter
 from typing import Any, Final
 
+import ray
+
+from ray_sched.cluster import reports
 from ray_sched.cluster.actor_process import prepare_process
 from ray_sched.config import Config
 from ray_sched.core.stats.arrivals import ArrivalBatch, PeriodStatistics
@@ -24,6 +28,8 @@ MAX_LOGGED: Final = 50
 
 
 class StatsReporterActor:
+    CONCURRENCY_GROUPS: Final = {"reports": 8}
+
     def __init__(self, config: Config) -> None:
         prepare_process(config, "stats")
         self._config = config
@@ -41,6 +47,11 @@ class StatsReporterActor:
         with self._lock:
             self._period.add(batch)
             self.counts["function_calls"] += sum(batch.functions.values())
+
+    @ray.method(concurrency_group="reports")
+    def report(self, request: bytes) -> bytes:
+        """From the Ingress: a request of a `RemoteGroup`."""
+        return reports.answer(self._config.group_name, request)
 
     def ready(self) -> dict[str, Any]:
         return {"reports_to": self._config.mgmt or "the log"}

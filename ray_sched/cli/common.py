@@ -24,7 +24,7 @@ _SETTINGS: Final = {
     "no_web": "web.port",
 }
 """The setting of each option."""
-_CONNECT_S: Final = 5.0
+CONNECT_S: Final = 5.0
 
 host_option = click.option("--host", metavar="HOST", help="Address of the group.  [default: 127.0.0.1]")
 keys_option = click.option(
@@ -44,7 +44,12 @@ def load_config(file: str | None = None, **options: Any) -> Config:
     return config_loading.load(file, os.environ, given)
 
 
-def connect_to(host: str | None, keys: Path | None, timeout_s: float = _CONNECT_S) -> Any:
+def given_host(host: str | None) -> str:
+    """Return the host for a command that is a client. It may have a port, or be a list with commas."""
+    return host or os.environ.get("RAY_SCHED_HOST") or Config.host
+
+
+def connect_to(host: str | None, keys: Path | None, timeout_s: float = CONNECT_S) -> Any:
     import ray_sched
 
-    return ray_sched.connect(load_config(host=host).host, timeout_s=min(timeout_s, _CONNECT_S), keys=keys)
+    return ray_sched.connect(given_host(host), timeout_s=min(timeout_s, CONNECT_S), keys=keys)

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from ray_sched.cluster import names
 from ray_sched.cluster.launch import running_groups
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import DETACHED
@@ -14,6 +15,7 @@ from ray_sched.errors import NotRunningError
 
 if TYPE_CHECKING:
     from ray_sched.cluster.group import Group
+    from ray_sched.cluster.remote_group import RemoteGroup
 
 _SIZES: Final = {"actors": "actor", "executors": "executor", "dags": "DAG", "functions": "function"}
 """The lists whose sizes are in `counts`, and the name of an item."""
@@ -21,7 +23,7 @@ _SIZES: Final = {"actors": "actor", "executors": "executor", "dags": "DAG", "fun
 
 @contextlib.contextmanager
 def attached(config: Config) -> Iterator[Group]:
-    """Connect to the group on the configured host. Raises NotRunningError."""
+    """Connect to the group on the configured host through Ray. Raises NotRunningError."""
     entry = running_groups.find(config.host)
     ray_address = config.ray_address or (entry.ray_address if entry else "")
     if not ray_address:
@@ -48,14 +50,12 @@ def read(config: Config) -> dict[str, Any]:
         return of_group(group)
 
 
-def of_group(group: Group) -> dict[str, Any]:
+def of_group(group: Group | RemoteGroup) -> dict[str, Any]:
     """Return the state of a group: the object that `ray-sched status --json` prints."""
     return _gather(group.name, group.status())
 
 
 def _gather(group: str, answers: dict[str, dict[str, Any]]) -> dict[str, Any]:
-    from ray_sched.cluster import names
-
     scheduler, policy, ingress = (answers.get(role, {}) for role in ("scheduler", "policy", "ingress"))
     pinned = {executor["address"]: executor["pinned_for"] for executor in policy.get("executors", [])}
     state: dict[str, Any] = {

@@ -3,47 +3,44 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from ray_sched.cluster.launch import running_groups
-from ray_sched.config import Config
-from ray_sched.errors import NotRunningError
+import click
 
-_POLL_S: Final = 0.3
+from ray_sched.cli import reading
+from ray_sched.observe import log_files
+
+_POLL_S: Final = 0.5
+
+_Read = Callable[[Any, "int | None"], tuple[list[str], Any, list[str]]]
+"""As `Group.logs`."""
 
 
-def read(config: Config, last: int, follow: bool) -> Iterator[str]:
-    """Return the last lines, sorted by time; with `follow` also the lines that come from then on."""
-    entry = running_groups.find(config.host)
+def read(host: str | None, address: str | None, keys: Path | None, last: int, follow: bool) -> Iterator[str]:
+    """Yield the last lines, sorted by time; with `follow` also the lines that come from then on."""
+    entry = reading.local_group(host)
     if entry is None or not entry.folder:
-        raise NotRunningError(
-            f"no group on {config.host} keeps its logs on this machine; for one in an existing Ray cluster, "
-            "see: ray logs"
-        )
-    sizes: dict[Path, int] = {}
-    lines = _new_lines(Path(entry.folder), sizes)
-    yield from lines[max(0, len(lines) - last) :]
-    while follow:
+        with reading.group_at(host, address, keys) as group:
+            yield from _lines(group.logs, last, follow)
+        return
+
+    def read_folder(offsets: log_files.Offsets, last: int | None) -> tuple[list[str], Any, list[str]]:
+        lines, ends = log_files.read(Path(entry.folder).rglob("worker-*.???"), offsets, last)
+        return [text for _, text in lines], ends, []
+
+    yield from _lines(read_folder, last, follow)  # its Ray cluster has only this machine, and only this group
+
+
+def _lines(read_more: _Read, last: int | None, follow: bool) -> Iterator[str]:
+    offsets: Any = {}
+    while True:
+        lines, offsets, silent = read_more(offsets, last)
+        yield from lines
+        if silent:
+            click.echo(f"ray-sched: warning: the lines of {', '.join(silent)} are missing", err=True)
+        if not follow:
+            return
+        last = None
         time.sleep(_POLL_S)
-        yield from _new_lines(Path(entry.folder), sizes)
-
-
-def _new_lines(folder: Path, sizes: dict[Path, int]) -> list[str]:
-    """Return the new lines of all files, sorted by time. `sizes` has how much of each file was read."""
-    found = []
-    for file in folder.rglob("worker-*.???"):
-        with file.open("rb") as content:
-            content.seek(sizes.get(file, 0))
-            new = content.read()
-        complete = new[: new.rfind(b"\n") + 1]
-        sizes[file] = sizes.get(file, 0) + len(complete)
-        logged_at = ""
-        for line in complete.decode(errors="replace").splitlines():
-            if line and not line.startswith((":actor_name:", ":job_id:")):
-                # A line without a time belongs to the one before it.
-                if line.startswith("time="):
-                    logged_at = line.partition(" ")[0]
-                found.append((logged_at, line))
-    return [line for _, line in sorted(found, key=lambda entry: entry[0])]

@@ -188,22 +188,23 @@ def restore(file: str, kvs_path: str) -> None:
 @main.command()
 @host_option
 @_address
+@keys_option
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
 @click.option("--watch", is_flag=True, help="Repeat every second until Ctrl-C.")
-def status(host: str | None, address: str | None, as_json: bool, watch: bool) -> None:
+def status(host: str | None, address: str | None, keys: Path | None, as_json: bool, watch: bool) -> None:
     """Show the queue, actors, executors, DAGs and functions of a group.
 
     The columns of an executor: PINNED has the functions that it keeps ready for DAGs, UTILIZATION the share
     of the last seconds in which it was busy, and RUNNING what it runs now, and for how long.
     """
-    from ray_sched.cli import group_status
+    from ray_sched.cli import group_status, reading
 
     # A KeyboardInterrupt that is raised while Ray's own code runs can get lost. `Event.set` would wait
     # for ever if the signal came while `Event.wait` has the lock.
     signals: queue.SimpleQueue[int] = queue.SimpleQueue()
     if watch:
         signal.signal(signal.SIGINT, lambda number, _: signals.put(number))
-    with group_status.attached(load_config(host=host, address=address)) as group:
+    with reading.group_at(host, address, keys) as group:
         while signals.empty():
             state = group_status.of_group(group)
             if watch:
@@ -230,25 +231,29 @@ def status(host: str | None, address: str | None, as_json: bool, watch: bool) ->
     help="Number of earlier lines to print.",
 )
 @host_option
+@_address
+@keys_option
 @click.argument("id", metavar="[ID]", required=False)
-def logs(id: str | None, host: str | None, follow: bool, last: int) -> None:
-    """Print the logs of a group, and what functions print.
+def logs(
+    id: str | None, host: str | None, address: str | None, keys: Path | None, follow: bool, last: int
+) -> None:
+    """Print the logs of a group, and what functions print on all its machines.
 
     With the ID of a call, print what this call has printed and logged.
     """
-    from ray_sched.cli import group_status, log_lines
+    from ray_sched.cli import log_lines, reading
 
     if id is not None:
         if follow:
             raise click.UsageError("--follow is for the logs of the whole group: leave out ID")
-        with group_status.attached(load_config(host=host)) as group:
+        with reading.group_at(host, address, keys) as group:
             lines = group.prints(id)
         if not lines:
             _fail(f"call {id!r} has printed nothing that its executor remembers; see: ray-sched why {id}")
         click.echo("\n".join(lines))
         return
 
-    for line in log_lines.read(load_config(host=host), last, follow):
+    for line in log_lines.read(host, address, keys, last, follow):
         click.echo(line)
 
 
@@ -260,16 +265,18 @@ for _command in (*apps.COMMANDS, tokens.token, *job_commands.COMMANDS, *schedule
 @click.argument("name")
 @host_option
 @_address
+@keys_option
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of lines.")
-def why(name: str, host: str | None, address: str | None, as_json: bool) -> None:
+def why(name: str, host: str | None, address: str | None, keys: Path | None, as_json: bool) -> None:
     """Show what happened to a call, a DAG, a function or an executor.
 
     NAME is the id of a call or the store key of its result, the name of a DAG or a function, or an executor
     as IP:THREAD.
     """
-    from ray_sched.cli import trace_report
+    from ray_sched.cli import reading, trace_report
 
-    report = trace_report.read(load_config(host=host, address=address), name)
+    with reading.group_at(host, address, keys) as group:
+        report = trace_report.gather(name, group.why(name))
     click.echo(json.dumps(report) if as_json else trace_report.as_text(report))
     if not report["events"] and not report["now"]:
         _fail(

@@ -5,16 +5,6 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from ray_sched.cli import group_status
-from ray_sched.config import Config
-
-
-def read(config: Config, name: str) -> dict[str, Any]:
-    """Return the report on a call (its id, or its result's key), a DAG, a function, or an executor
-    `IP:THREAD`."""
-    with group_status.attached(config) as group:
-        return gather(name, group.why(name))
-
 
 def gather(name: str, accounts: dict[str, Any]) -> dict[str, Any]:
     """Return the report from the actors' accounts, by role. Times are in Unix seconds."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-import socket
+import random
 import threading
 import time
 from functools import partial
@@ -12,15 +12,17 @@ from typing import Final
 from ray_sched import pickling
 from ray_sched.client.client import Client
 from ray_sched.client.peers.contact import Contact
+from ray_sched.client.peers.follower import Follower
+from ray_sched.client.peers.greeting import Greeting, greet
 from ray_sched.client.peers.older import peer_of
-from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
-from ray_sched.client.transport.port_probe import find_ports
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.port_probe import find_ports, greeting_address
+from ray_sched.client.transport.routes import GroupRoute, hosts_in, local_ip_for, resolve
 from ray_sched.errors import NotRunningError, TimedOutError
 from ray_sched.inside_ray import group_host
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime import nesting
 from ray_sched.wire import ports
-from ray_sched.wire.codec import WANTS_REASON, parse_text
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.relay_protocol import REACH
 from ray_sched.wire.versions import PYTHON, Versions
@@ -28,6 +30,10 @@ from ray_sched.wire.versions import PYTHON, Versions
 CONNECT_S: Final = 5.0
 REACH_S: Final = 0.2
 """How long the group may take to connect to this client, on top of the network's delay."""
+PAUSE_S: Final = 0.1
+HOW_TO_START: Final = (
+    "To get a group, run `ray-sched up` in a terminal, or use ray_sched.start() in place of connect()."
+)
 
 
 def connect(
@@ -73,14 +79,7 @@ def connect(
     if home is not None and host is None:
         host, local_ip, own_keys = home.host, local_ip or home.local_ip, own_keys or home.keys
         kvs_routing_ports = home.kvs_routing_ports
-    host = host or default_host()
-    found = find_ports(host)
-    contact = open_contact(found, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
-    # A relay listens before its scheduler does, and while that restarts. Now the scheduler has answered.
-    if found != host and _split(found)[1] and (direct := find_ports(host)) != found:
-        contact.connection.close()
-        contact.kvs.close()
-        contact = open_contact(direct, local_ip or "", kvs_routing_ports, own_keys, timeout_s)
+    contact = open_contact(host or default_host(), local_ip or "", kvs_routing_ports, own_keys, timeout_s)
     return Client(contact, timeout_s=timeout_s, shows_prints=prints, reopen=reconnect)
 
 
@@ -93,67 +92,96 @@ def open_contact(
     host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, timeout_s: float
 ) -> Contact:
     """Connect to a scheduler and its store. For the arguments and the errors see `connect`."""
-    ip, relay_port = _split(host)
-    local_ip = local_ip or _local_ip(ip)
-    connection = Connection(ip, local_ip, own_keys, relay_port)
+    connection, greeting = open_connection(host, local_ip, own_keys, timeout_s)
     try:
-        began = time.monotonic()
-        kvs_address, group = _greet(connection, timeout_s)
-        peer = peer_of(group or "")
-        is_open = relay_port or nesting.home is not None or connection.is_near or not group
-        if not is_open and not _is_reached(connection, time.monotonic() - began):
-            connection.close()
-            ip, relay_port = ports.endpoint(ip, ports.RELAY)
-            connection = Connection(ip, local_ip, own_keys, relay_port)
-            _greet(connection, timeout_s)
+        peer = peer_of(greeting.about)
         kvs = KvsClient(
-            kvs_address,
-            local_ip,
+            greeting.kvs_address,
+            connection.local_ip,
             timeout_s=min(timeout_s, 3.0),
             routing_ports=kvs_ports,
             keys=own_keys,
-            relay=connection if relay_port else None,
+            relay=connection if connection.route.relay_port else None,
         )
-    except TimedOutError as error:
-        connection.close()
-        raise NotRunningError(
-            f"{str(error).rstrip('?')}. To get a group, run `ray-sched up` in a terminal, or use "
-            "ray_sched.start() in place of connect()."
-        ) from None
     except BaseException:
         connection.close()
         raise
     is_program = nesting.home is None
     if is_program:
-        versions = Versions.parse(group or "")
+        versions = Versions.parse(greeting.about)
         pickling.executors_python = versions.python if versions and versions.python != PYTHON else None
+    is_at_home = nesting.home is not None and host == nesting.home.host
     return Contact(
         connection,
         kvs,
         peer,
-        open_ip=local_ip if own_keys is None and not relay_port else "",
+        open_ip=connection.local_ip if own_keys is None and not connection.route.relay_port else "",
         is_program=is_program,
         again=partial(open_contact, host, local_ip, kvs_ports, own_keys),
+        follower=None if is_at_home else Follower(host, connection, kvs, peer, greeting),
     )
 
 
-def _split(host: str) -> tuple[str, int]:
-    """Return the scheduler's address (see `wire/ports.py`) and 0, or the host and the port of a relay."""
-    name, _, port = host.partition(":")
-    if not port.isdecimal() or int(port) in {layout.connect for layout in ports.LAYOUTS.values()}:
-        return host, 0
-    return name, int(port)
+def open_connection(
+    host: str, local_ip: str, own_keys: Keys | None, timeout_s: float, *, spreads: bool = True
+) -> tuple[Connection, Greeting]:
+    """Connect to a scheduler of `host`: a random one if `spreads`, else the first. Raises as `connect`."""
+    deadline = time.monotonic() + timeout_s
+    addresses = resolve(hosts_in(host))
+    if len(addresses) < 2:  # its scheduler may still start
+        return _open_at((addresses or [host])[0], host, local_ip, own_keys, timeout_s)
+    if spreads:
+        random.SystemRandom().shuffle(addresses)
+    failure = NotRunningError(f"no scheduler answers at any of {', '.join(addresses)}. {HOW_TO_START}")
+    while True:
+        for address in filter(greeting_address, addresses):
+            try:
+                return _open_at(address, host, local_ip, own_keys, timeout_s)
+            except NotRunningError as error:
+                failure = error
+        if time.monotonic() >= deadline:
+            raise failure
+        time.sleep(PAUSE_S)
 
 
-def _greet(connection: Connection, timeout_s: float) -> tuple[str, str | None]:
-    """Return the address of the store, and the group's description (None for an original scheduler)."""
-    # An original scheduler accepts any string here, and replies with one part. Ours adds a second part to the
-    # reply to this string. Only then may later requests ask for reasons: they would crash an original one.
-    kvs_address, *about = connection.request(
-        ports.CONNECT, [WANTS_REASON], f"connect to {connection.host}", timeout_s, attempts=READ_ATTEMPTS
-    )
-    address = parse_text("address of the key-value store", kvs_address)
-    return address, parse_text("description of the group", about[0]) if about else None
+def _open_at(
+    address: str, name: str, local_ip: str, own_keys: Keys | None, timeout_s: float
+) -> tuple[Connection, Greeting]:
+    """Connect to the scheduler at an address, over the best route that works."""
+    local_ip = local_ip or local_ip_for(GroupRoute.parse(address).host)
+    route = GroupRoute.parse(find_ports(address))
+    connection = Connection(route.host, local_ip, own_keys, route.relay_port, name=name)
+
+    def reconnect_to(other: GroupRoute) -> tuple[Greeting, float]:
+        nonlocal connection
+        if other != connection.route:
+            connection.close()
+            connection = connection.other(other)
+        began = time.monotonic()
+        return greet(connection, timeout_s), time.monotonic() - began
+
+    try:
+        greeting, took_s = reconnect_to(route)
+        # A relay listens before its scheduler does, and while that restarts. Now the scheduler has answered.
+        if route.relay_port and (direct := GroupRoute.parse(find_ports(address))) != route:
+            greeting, took_s = reconnect_to(route := direct)
+        member = greeting.membership
+        if member.others and not route.relay_port and route.host != member.address:
+            # A load balancer would lead each port to another member.
+            is_direct = greeting_address(member.address) == member.address
+            greeting, took_s = reconnect_to(
+                route := GroupRoute(member.address) if is_direct else route.through_relay
+            )
+        is_open = route.relay_port or nesting.home is not None or connection.is_near or not greeting.about
+        if not is_open and not _is_reached(connection, took_s):
+            greeting, _ = reconnect_to(route.through_relay)
+    except TimedOutError as error:
+        connection.close()
+        raise NotRunningError(f"{str(error).rstrip('?')}. {HOW_TO_START}") from None
+    except BaseException:
+        connection.close()
+        raise
+    return connection, greeting
 
 
 def _is_reached(connection: Connection, connected_s: float) -> bool:
@@ -166,18 +194,6 @@ def _is_reached(connection: Connection, connected_s: float) -> bool:
     except TimedOutError:  # a firewall may admit only the other ports
         return True
     return reached.wait(REACH_S + 2 * connected_s)
-
-
-def _local_ip(host: str) -> str:
-    """Return the address from which packets to `host` are sent. Raises NotRunningError."""
-    try:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.connect(ports.endpoint(host, ports.CONNECT))  # this sends nothing
-            return str(probe.getsockname()[0])
-    except (OSError, ValueError) as error:
-        raise NotRunningError(
-            f"{host!r} cannot be reached from here: {error}; give an IP address or a name, or HOST:PORT"
-        ) from error
 
 
 _shared: dict[str, Client] = {}

@@ -23,7 +23,6 @@ from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.request_builders import DagFunction, build_dag, build_dag_call
 from ray_sched.client.session import RENEW_S, Session
-from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.client.uploads.registration import Registration, Snapshot
 from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.code.function_code import build_function
@@ -282,7 +281,7 @@ class RemoteDag(Generic[P, R]):
             raise InvalidDagError(f"a DAG cannot enqueue {self!r}: do that in one of its functions")
         self._client.warn_unless_durable(stacklevel=3)
         values, began = self._values(args, keywords), time.monotonic()
-        with unless_down(self._client._host):
+        with self._client.unless_down():
             self._registration.register()
             try:
                 return self._call(values, self._options.of_job, enqueues=True)

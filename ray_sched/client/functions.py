@@ -17,7 +17,6 @@ from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.request_builders import build_arguments, check_consistency
 from ray_sched.client.session import Session
 from ray_sched.client.streams import Items, Stream
-from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.client.uploads.registration import Registration, qualified_name
 from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.code.captured import HasFunction, is_code, is_imported
@@ -312,7 +311,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         client = remote._client
         client.warn_unless_durable(stacklevel=3)
         in_position = remote._in_position(args, keywords) if keywords else ()
-        with unless_down(client._host):
+        with client.unless_down():
             name = remote._registered()
             return client.calls.maker.call_function(
                 name,

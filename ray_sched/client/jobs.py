@@ -17,7 +17,6 @@ from ray_sched.client.future import Future
 from ray_sched.client.peers.peer import Feature
 from ray_sched.client.stored_values import StoredValues
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
-from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.client.transport.replies import response_in
 from ray_sched.client.values.arguments import parse_given, store_large_values
 from ray_sched.errors import BadMessageError, RefusedError
@@ -273,7 +272,7 @@ class Jobs(StoredValues):
     def job_with_note(self, id: str) -> tuple[Job | None, bytes]:
         """Not for users: return a listed job and its `CallHeader.note`."""
         wanted = pb.ListJobs(ids=[id[:MAX_NAME_BYTES].encode(errors="replace").decode()], with_notes=True)
-        with unless_down(self._host):
+        with self.unless_down():
             found = self._job_requests().page(wanted).jobs
         return (job_in(found[0]), found[0].note) if found else (None, b"")
 

@@ -22,6 +22,7 @@ from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.peer import Feature
 from ray_sched.client.request_builders import DagFunction, build_dag, check_replicas
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
+from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.client.transport.replies import refusal, response_in
 from ray_sched.code import sources
 from ray_sched.code.large_variables import Piece
@@ -363,6 +364,11 @@ class Session:
             except NoSuchDagError:  # the name is that of a DAG
                 raise not_registered(name) from None
         self._found_at[name] = now
+
+    def unless_down(self) -> contextlib.AbstractContextManager[None]:
+        """Not for users: return a context that fails at once while the group is known to be down."""
+        follower = self._contact.follower
+        return unless_down(self._host, follower.hosts if follower else ())
 
     def timeout_or_default(self, timeout_s: float | None) -> float:
         return self._timeout_s if timeout_s is None else timeout_s

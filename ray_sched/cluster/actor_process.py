@@ -20,7 +20,7 @@ from typing import Final
 
 import ray
 
-from ray_sched.cluster import local_mode, names, ray_internals
+from ray_sched.cluster import local_mode, names, node_logs, ray_internals
 from ray_sched.cluster.launch.processes import MARK
 from ray_sched.config import Config
 from ray_sched.observe.logs import configure
@@ -60,6 +60,7 @@ def prepare_hot_process(config: Config, role: str) -> None:
     """
     if not local_mode.is_on():
         configure(config, role)
+        node_logs.note_process(config.group_name)
         raise_file_limit()
         set_kill_order(role)
         take_own_share()

@@ -24,7 +24,7 @@ import ray
 from ray.exceptions import GetTimeoutError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_sched.cluster import local_mode, names, reservations
+from ray_sched.cluster import local_mode, names, node_logs, reservations
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
 from ray_sched.cluster.launch.bound_ports import group_ports
@@ -32,6 +32,7 @@ from ray_sched.cluster.ray_environment import HASH_SEED, new_hash_seed
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, NotRunningError, TimedOutError
+from ray_sched.observe.log_files import Offsets
 from ray_sched.wire.kinds import GPU
 
 log = logging.getLogger(__name__)
@@ -177,6 +178,12 @@ class Group:
         """Return what the executors remember of a call's prints."""
         answers = self.ask("prints", {role: (call_id,) for role in self.handles if names.is_executor(role)})
         return [line for lines in answers.values() if isinstance(lines, list) for line in lines]
+
+    def logs(
+        self, offsets: Mapping[str, Offsets], last: int | None
+    ) -> tuple[list[str], dict[str, Offsets], list[str]]:
+        """Return lines that the group's processes have logged and printed: see `node_logs.read`."""
+        return node_logs.read(self.name, offsets, last)
 
     def drain(self, timeout_s: float) -> Iterator[int | None]:
         """Let no further call start, and yield how many still run; None if that is not known.

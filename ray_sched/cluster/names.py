@@ -1,12 +1,12 @@
-"""Names of a group's actors in Ray, and the handles that belong to them."""
+"""Names of a group's actors in Ray, and the handles that belong to them.
+
+Ray is imported only where it is needed: commands use the roles without it.
+"""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-import ray
-
-from ray_sched.cluster import local_mode
 from ray_sched.errors import NotRunningError
 from ray_sched.wire.ports import FIRST_PLACED
 
@@ -52,6 +52,10 @@ def group_and_role(name: str) -> tuple[str, str]:
 
 def roles_by_group() -> dict[str, list[str]]:
     """Return the roles of the running actors in the connected Ray cluster, for each group."""
+    import ray
+
+    from ray_sched.cluster import local_mode
+
     if local_mode.is_on():
         actors = local_mode.actor_names()
     else:
@@ -66,6 +70,10 @@ def roles_by_group() -> dict[str, list[str]]:
 
 def executors() -> dict[str, str]:
     """Return the group of each executor in the Ray cluster, by role; nothing without a connection."""
+    import ray
+
+    from ray_sched.cluster import local_mode
+
     if not local_mode.is_on() and not ray.is_initialized():  # listing actors would start a cluster
         return {}
     return {role: group for group, roles in roles_by_group().items() for role in roles if is_executor(role)}
@@ -73,6 +81,8 @@ def executors() -> dict[str, str]:
 
 def find(group: str, role: str) -> Any:
     """Return the handle of a running actor. Raises NotRunningError."""
+    import ray
+
     try:
         return ray.get_actor(actor_name(group, role), namespace=NAMESPACE)
     except ValueError:
@@ -81,6 +91,8 @@ def find(group: str, role: str) -> Any:
 
 def find_for_actor(group: str, role: str) -> Any:
     """Return the handle for another actor, whose calls bypass Ray in local mode. Raises NotRunningError."""
+    from ray_sched.cluster import local_mode
+
     if not local_mode.is_on():
         return find(group, role)
     actor = local_mode.find(actor_name(group, role))

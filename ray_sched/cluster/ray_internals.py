@@ -14,6 +14,7 @@ import logging
 import sys
 import weakref
 from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 from typing import Any, Final
 
 log = logging.getLogger(__name__)
@@ -117,6 +118,15 @@ def _forget_module(name: str) -> None:
     if sys.modules.pop(name, None):
         package, _, attribute = name.rpartition(".")
         delattr(sys.modules[package], attribute)
+
+
+def logs_folder() -> Path | None:
+    """Return the folder with the logs of this process's node. Fallback: None."""
+    with _guarded("say where its logs are"):
+        import ray
+
+        return Path(ray.get_runtime_context().worker.node.get_logs_dir_path())
+    return None
 
 
 def draining_nodes() -> set[str]:

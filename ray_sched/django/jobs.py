@@ -22,7 +22,6 @@ from ray_sched.client import declared
 from ray_sched.client.client import Client
 from ray_sched.client.future import Future
 from ray_sched.client.options import Options
-from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.core.calls.programs import ID_LENGTH, detached
 from ray_sched.django.framework import task_backends
 from ray_sched.django.results import Note
@@ -72,7 +71,7 @@ def check_deployed(client: Client, function: str) -> None:
     """Raise FunctionNotFoundError unless the group has a task, and NotRunningError if the group is down."""
     client.warn_unless_durable(stacklevel=2)
     try:
-        with unless_down(client._host):
+        with client.unless_down():
             client.check_function(function, None)
     except FunctionNotFoundError:
         module = os.environ.get("DJANGO_SETTINGS_MODULE", "SETTINGS")
@@ -109,7 +108,7 @@ def send_jobs(jobs: Sequence[TaskJob]) -> dict[str, Exception]:
     with nesting.keeping_executor():
         for client, offer in offers:
             try:
-                with unless_down(client._host):
+                with client.unless_down():
                     offer.raw()
             except RaySchedError as error:
                 errors[offer.id] = error

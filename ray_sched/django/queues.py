@@ -10,7 +10,6 @@ from django.core.exceptions import ImproperlyConfigured
 from ray_sched.client.client import Client
 from ray_sched.client.jobs import limit_message
 from ray_sched.client.options import Options
-from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.errors import BadMessageError
 
 OF_CALLS: Final = ("retries", "retry_delay_s", "time_limit_s")
@@ -51,7 +50,7 @@ class TaskQueues:
         """Return the options of a queue's jobs. The first time, this sets the queue's limit in the group."""
         options, limit, _ = self.named(name)
         if options.limit and _limits.get((client, options.limit)) != limit:
-            with unless_down(client._host):
+            with client.unless_down():
                 client.limit(options.limit, **limit)
             _limits[client, options.limit] = limit
         return options

@@ -1,6 +1,6 @@
-"""Forwards requests to the Scheduler and events to the Policy.
+"""Forwards requests to the Scheduler and to the StatsReporter, and events to the Policy.
 
-Both classes are for the loop's thread. The actors' answers come back through its mailbox.
+All classes are for the loop's thread. The actors' answers come back through its mailbox.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from ray_sched.cluster.actor_client import ActorClient, Worker
+from ray_sched.cluster.actor_client import ActorClient, Worker, unwrap_error
 from ray_sched.cluster.call_trace import RequestIds
 from ray_sched.cluster.messages import Event
 from ray_sched.core.stats.history import Ring, serving
@@ -27,6 +27,8 @@ MAX_FORWARDED: Final = 512
 """The most unanswered requests of each kind. Further ones are refused at once."""
 MAX_FORWARDED_BYTES: Final = 512 * 2**20
 """The limit for the size of the unanswered requests of each kind."""
+MAX_REPORTS: Final = 64
+"""The most unanswered requests for reports."""
 FLUSH_S: Final = 0.01
 """Time in which events are collected for a batch, unless one is urgent."""
 RETRY_S: Final = 0.2
@@ -163,6 +165,36 @@ class RequestForwarding:
     def _note(self, request: str, now: float, what: str, *facts: object) -> None:
         with serving(request):
             self._history.note(now, (), what, *facts)
+
+
+class ReportForwarding:
+    """Passes the requests of commands such as `status` on. They leave no trace in what these show."""
+
+    def __init__(
+        self, stats: ActorClient, worker: Worker, mailbox: LoopMailbox, reply: Callable[[Peer, Reply], None]
+    ) -> None:
+        self._stats = stats
+        self._worker = worker
+        self._mailbox = mailbox
+        self._reply = reply
+        self._unanswered = 0
+
+    def forward(self, body: bytes, peer: Peer, now: float) -> None:
+        """Forward a request; the reply goes out later. Raises NoResourcesError if too many are unanswered."""
+
+        def answered(report: bytes, error: BaseException | None) -> None:
+            reply = Reply(report)
+            if isinstance(error, Exception):
+                reply = refusal(unwrap_error(self._stats.role, error))
+            self._mailbox.put(lambda now: self._answer(peer, reply))
+
+        if self._unanswered >= MAX_REPORTS or not self._worker.ask(self._stats, "report", (body,), answered):
+            raise NoResourcesError("the group has too many unanswered requests for reports: try again")
+        self._unanswered += 1
+
+    def _answer(self, peer: Peer, reply: Reply) -> None:
+        self._unanswered -= 1
+        self._reply(peer, reply)
 
 
 class EventForwarding:

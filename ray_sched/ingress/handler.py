@@ -153,6 +153,7 @@ class CallHandler:
         """How many executors the calls can use, as far as the Policy knows."""
         self._sent_before = 0
         self._supply: Supply = {}
+        self._unserved_since: dict[str, float] = {}
         self.history = Ring(config.constants.remembered)
         """The history of the requests that were forwarded to the Scheduler."""
         self.history.report_to(entry_logger(log, logging.DEBUG))
@@ -332,6 +333,7 @@ class CallHandler:
         self.owner.tick(now)
         self.jobs.tick(now)
         self._report_needed(now)
+        self._note_unserved(now)
         self._request_releases()
         if missing := self.programs.missing(now):
             self._outside.check_programs(missing)
@@ -386,6 +388,14 @@ class CallHandler:
         if needed != self._reported or (needed and repeats):
             self._events.add(CallsWaiting(needed), urgent=not self._reported)
             self._reported = needed
+
+    def _note_unserved(self, now: float) -> None:
+        kinds = {kind for _, _, kind in self._waiting.number if not self.table.reporting[kind].items}
+        self._unserved_since = {kind: self._unserved_since.get(kind, now) for kind in kinds}
+
+    def unserved_kinds(self, now: float) -> dict[str, float]:
+        """Return the kinds that have waiting calls and no executor, and for how many seconds that is so."""
+        return {kind: now - since for kind, since in self._unserved_since.items()}
 
     def _request_releases(self) -> None:
         """Tell the Scheduler which functions with `setup` have calls, but no release."""

@@ -36,7 +36,7 @@ from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.ingress.executor_sender import LINGER_MS, ExecutorSender
-from ray_sched.ingress.forwarding import EventForwarding, RequestForwarding
+from ray_sched.ingress.forwarding import EventForwarding, ReportForwarding, RequestForwarding
 from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.held_requests import Handle, HeldRequests
 from ray_sched.ingress.linked_files import LinkedFiles
@@ -159,6 +159,7 @@ class IngressLoop:
             calls.history,
             calls.on_registered,
         )
+        self._reports = ReportForwarding(self._stats, self._worker, self.mailbox, self.reply)
         self._readiness = Readiness((), self.mailbox.waker)
         self._local_peers = LocalPeers(self._readiness, self._handlers, self.out.local)
         for port, socket in sockets.items():
@@ -246,6 +247,7 @@ class IngressLoop:
             message_types.LOCATE: when_serving(requests.on_locate),
             message_types.RELEASE: when_serving(requests.on_release),
             message_types.APPS: forward,
+            message_types.REPORT: self._reports.forward,
         }
         typed = {name: self._held.following(handle) for name, handle in typed.items()}
         # A call's acceptance comes with the next sweep, unless it waits for the start or for the disk.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import logging
+import math
 import os
 import random
 import threading
@@ -139,6 +140,10 @@ class KvsClient:
             retries=retries,
             rng=random.Random(),
         )
+        self._routing_host = routing_host
+        self._has_moved = False
+        self._silent_since = math.inf
+        """When the first request since the latest answer was sent."""
         self._tasks = Tasks(self._start)
         self._submitted: deque[Task] = deque()
         self._on_done: dict[Operation, OnDone] = {}
@@ -272,6 +277,21 @@ class KvsClient:
         """Return the lattice that `put_bytes` writes, for callers that may have to write it again."""
         return LWW(self._timestamps.next(key), value)
 
+    def take_silence(self, seconds: float) -> bool:
+        """Return whether the store has answered nothing for this time since a request. That counts once."""
+        is_silent = time.monotonic() >= self._silent_since + seconds
+        if is_silent:
+            self._silent_since = math.inf
+        return is_silent
+
+    def move(self, routing_host: str) -> None:
+        """Continue with a store at this address, and with the relay's present addresses for answers."""
+        addresses = self._relay.receive_from_store(self._on_relayed) if self._relay else self.addresses
+        with self._lock:
+            if (routing_host, addresses) != (self._routing_host, self.addresses) and not self._closed:
+                self._routing_host, self.addresses, self._has_moved = routing_host, addresses, True
+                self._wake.wake()
+
     def is_in_callback(self) -> bool:
         """Return whether this thread runs a callback, which must not wait for the store."""
         return threading.current_thread() is self._thread
@@ -345,6 +365,8 @@ class KvsClient:
                 due = self._exchange.next_due()
                 ready, woken = readiness.wait(None if due is None else max(0.0, due - time.monotonic()))
                 if woken:
+                    if self._has_moved:
+                        self._follow_move()
                     while self._submitted:
                         self._tasks.begin(self._submitted.popleft())
                 while self._relayed:
@@ -368,6 +390,11 @@ class KvsClient:
             self._context.destroy(0)
             self._fail_all()
 
+    def _follow_move(self) -> None:
+        self._has_moved = False
+        self._servers.close()
+        self._carry_out(self._exchange.move(self._routing_host, *self.addresses, time.monotonic()))
+
     def _start(self, operation: Operation, on_done: OnDone) -> None:
         self._on_done[operation] = on_done
         self._carry_out(self._exchange.submit(operation, time.monotonic()))
@@ -379,6 +406,7 @@ class KvsClient:
                 self._wake.wake()
 
     def _on_answer(self, origin: bytes, answer: bytes) -> None:
+        self._silent_since = math.inf
         handle = self._exchange.on_response if origin == FROM_STORE else self._exchange.on_addresses
         try:
             self._carry_out(handle(answer, time.monotonic()))
@@ -395,6 +423,8 @@ class KvsClient:
                 self._on_done.pop(effect.operation)(effect.error)
 
     def _send(self, effect: SendRequest) -> None:
+        if self._silent_since == math.inf:
+            self._silent_since = time.monotonic()
         try:
             send = self._servers.send if self._relay is None else self._relay.send_to_store
             sent = send(effect.address, effect.message)

@@ -234,6 +234,14 @@ class Exchange:
         self._operations[operation.number] = operation
         return self._try(operation, now)
 
+    def move(self, routing_host: str, respond_to: str, respond_addresses_to: str, now: float) -> list[Effect]:
+        """Use other addresses from now on, and try all operations again."""
+        self._routing = [tcp(routing_host, KVS_ROUTING + thread) for thread in range(len(self._routing))]
+        self._respond_to, self._respond_addresses_to = respond_to, respond_addresses_to
+        self._servers.clear()
+        self._servers_of_all = ()
+        return [effect for each in [*self._operations.values()] for effect in self._try(each, now)]
+
     def tick(self, now: float) -> list[Effect]:
         """Handle the time-outs and pauses that have ended."""
         effects: list[Effect] = []

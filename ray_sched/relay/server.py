@@ -230,7 +230,8 @@ class Relay:
             if self._keys is not None:
                 self._keys.bind(socket, admits)
             before = ADDRESS.match(addresses[number]) if addresses else None
-            socket.bind(f"tcp://{self._config.host}:{before[2] if before else '*'}")
+            port = before[2] if before and before[1] == self._config.host else "*"
+            socket.bind(f"tcp://{self._config.host}:{port}")
             self._watch(client, socket, origin)
 
     def _forward(self, client: _Client, destination: bytes, parts: list[bytes]) -> None:

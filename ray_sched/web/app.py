@@ -35,10 +35,10 @@ from ray_sched.runtime.current_call import progress_in
 from ray_sched.runtime.remote_errors import title
 from ray_sched.web import history, large_bodies, recent_calls
 from ray_sched.web.access import HEADERS, HEALTH, Access
-from ray_sched.web.app_health import SharedAnswer, is_failing
 from ray_sched.web.arguments import CallReader, RequestParts
 from ray_sched.web.event_streams import EVENTS, event, event_stream
 from ray_sched.web.group_view import GroupView
+from ray_sched.web.health import Health
 from ray_sched.web.http_calls import Call, HttpCalls, end_of, is_set, json_of_state, state_of
 from ray_sched.web.live import Live
 from ray_sched.web.openapi import CALL_OPTIONS, MAX_KEY, Signatures, as_page, describe
@@ -131,7 +131,7 @@ class _Pages:
         self._report = b""
         self._reported_at = 0.0
         self._lock = asyncio.Lock()
-        self._takes_calls = SharedAnswer(lambda: view.takes_calls())  # noqa: PLW0108
+        self._health = Health(view, calls)
 
     # --- for programs ---
 
@@ -245,16 +245,7 @@ class _Pages:
         return _accepted(request, call_id)
 
     async def health(self, request: Request) -> Response:
-        """Answer a health check. It needs no token, so it shows no errors, and seldom asks the actors."""
-        answer: dict[str, Any] = {"takes_calls": await self._takes_calls.get()}
-        if answer["takes_calls"] and (app := request.query_params.get("app")) is not None:
-            if (release := await self._calls.apps.release_of(app)) is None:
-                raise ProblemError(404, f"no app {app[:100]!r} serves")
-            if is_failing(release):
-                answer = {
-                    "takes_calls": False,
-                    "reason": "the app cannot start an executor: see `ray-sched apps`",
-                }
+        answer = await self._health.answer(request.query_params.get("app"))
         return JSONResponse(answer, 200 if answer["takes_calls"] else 503)
 
     async def metrics(self, request: Request) -> Response:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from ray_sched.cluster import names
@@ -39,6 +39,16 @@ class GroupView:
             return bool(self._ask_ingress("takes_calls"))
         except NotRunningError:
             return False
+
+    def not_ready(self, roles: Sequence[str]) -> list[str]:
+        """Return which of these actors do not answer, or still read their state. Raises NotRunningError."""
+        answers = self._ask("ready", dict.fromkeys(roles, ()))
+        return [role for role in roles if role not in answers]
+
+    def unserved_kinds(self) -> dict[str, float]:
+        """Return what `IngressActor.unserved_kinds` does. Raises NotRunningError."""
+        found: dict[str, float] = self._ask_ingress("unserved_kinds")
+        return found
 
     def recent_calls(self, most: int) -> list[CallReport]:
         """Return the Ingress's latest calls. Raises NotRunningError if the Ingress does not answer."""

@@ -23,6 +23,7 @@ USES: Final = b"ray_sched:uses"
 LOCATE: Final = b"ray_sched:locate"
 RELEASE: Final = b"ray_sched:release"
 APPS: Final = b"ray_sched:apps"
+REPORT: Final = b"ray_sched:report"
 
 # Requests to the scheduler's port for calls, and messages to an executor's port for calls.
 CANCELLATION: Final = b"ray_sched:cancellation"

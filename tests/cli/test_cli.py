@@ -19,7 +19,7 @@ import ray
 from click.testing import CliRunner, Result
 
 import ray_sched
-from ray_sched.cli import group_status, starting
+from ray_sched.cli import group_status, reading, starting
 from ray_sched.cli.main import main
 from ray_sched.cluster.launch import ray_cluster
 from ray_sched.config import Config
@@ -128,7 +128,7 @@ def test_ctrl_c_ends_a_watch_at_any_moment(monkeypatch: pytest.MonkeyPatch) -> N
         sys.setprofile(lambda *_: signal.raise_signal(signal.SIGINT))
         return "the tables"
 
-    monkeypatch.setattr(group_status, "attached", contextlib.nullcontext)
+    monkeypatch.setattr(reading, "group_at", lambda *options: contextlib.nullcontext())
     monkeypatch.setattr(group_status, "of_group", lambda group: {})
     monkeypatch.setattr(group_status, "as_tables", interrupt_each_step)
     handler = signal.getsignal(signal.SIGINT)

@@ -443,7 +443,7 @@ class Program(Process):
 
     # --- Connection and Presence ---
 
-    def subscribe(self, on_message: Callable[[str, bytes], None], on_failure: object) -> None:
+    def subscribe(self, on_message: Callable[[str, bytes], None], *others: object) -> None:
         self._on_message = on_message
 
     def call_later(self, delay_s: float, act: Callable[[], None]) -> None:

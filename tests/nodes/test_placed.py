@@ -19,6 +19,7 @@ import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.cluster import names
 from ray_sched.cluster.group import Group
+from ray_sched.cluster.remote_group import RemoteGroup
 from ray_sched.config import Config, KindConfig
 from tests.nodes.clusters import UNCLOSED, Nodes
 from tests.nodes.state import executors, policy_status, supply
@@ -57,12 +58,15 @@ def all_have_left() -> bool:
     return not executors(HOST) and ray.available_resources().get("CPU") == 3
 
 
-def test_long_calls_run_on_all_nodes_which_hash_alike(client: Client) -> None:
+def test_long_calls_run_on_all_nodes_which_hash_alike_and_whose_prints_are_in_the_logs(
+    client: Client,
+) -> None:
     def meet(others: int) -> tuple[str, int]:
         """Return this node's address and a hash when so many others run at the same time."""
         import ray_sched
 
         client = ray_sched.connect()
+        print("printed on", ray.util.get_node_ip_address())
         client.counter("met").add(1)
         while client.counter("met").value < others:
             time.sleep(0.02)
@@ -71,6 +75,10 @@ def test_long_calls_run_on_all_nodes_which_hash_alike(client: Client) -> None:
     calls = [client.submit(meet, 3) for _ in range(3)]
     nodes, hashes = zip(*[call.result(timeout=START_S) for call in calls], strict=True)
     assert {*nodes} == {"127.0.0.1", RIGHT, LEFT} and len({*hashes}) == 1
+    ray.get(ray.remote(num_cpus=0)(lambda: print("printed on behalf of another program")).remote())
+    lines, _, silent = RemoteGroup(client._connection, WAIT_S).logs({}, 1000)
+    printed = sorted(line for line in lines if line.startswith("printed on"))
+    assert (printed, silent) == ([f"printed on {node}" for node in sorted(nodes)], [])
 
 
 APP = """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import secrets
 import sys
 import threading
@@ -12,6 +13,7 @@ import pytest
 
 import ray_sched
 from ray_sched.client import connecting
+from ray_sched.client.client import Client
 from ray_sched.client.transport.port_probe import find_ports
 from ray_sched.cluster.group import Group
 from ray_sched.wire.ports import CONNECT, RELAY
@@ -45,7 +47,7 @@ def test_a_client_finds_out_that_it_needs_the_relay(group: Group, reachable: tup
     program = """
 import ray_sched
 with ray_sched.connect("127.0.0.1") as client:
-    print(client.submit(pow, 2, 10).result(60), client._connection.host)
+    print(client.submit(pow, 2, 10).result(60), client._connection.route)
 """
     command, ports = [sys.executable, "-c", program], {port: port for port in reachable}
     with program_with_ports(command, CONFIG.host, ports) as client:
@@ -59,5 +61,31 @@ def test_a_client_that_found_only_the_relay_of_a_starting_group_connects_directl
     early = [f"{CONFIG.host}:{RELAY}"]
     monkeypatch.setattr(connecting, "find_ports", lambda host: early.pop() if early else find_ports(host))
     with ray_sched.connect(CONFIG.host) as client:
-        assert client._connection.host == CONFIG.host
+        assert str(client._connection.route) == CONFIG.host
         assert client.submit(pow, 2, 10).result(60) == 1024
+
+
+WITHOUT_RAY = """
+import json, sys
+sys.modules["ray"] = None
+from click.testing import CliRunner
+from ray_sched.cli.main import main
+results = [CliRunner().invoke(main, [*each.split(), "--host", "localhost:15009"]) for each in sys.argv[1:]]
+print(json.dumps([result.output if result.exit_code == 0 else repr(result) for result in results]))
+"""
+
+
+def test_the_commands_that_only_read_need_one_port_and_no_ray(group: Group, client: Client) -> None:
+    call = client.submit(print, "said on a far machine")
+    call.result(60)
+    commands = ["status", f"why {call.id}", f"logs {call.id}", "logs -n 10000", "apps", "jobs", "schedules"]
+    program = [sys.executable, "-c", WITHOUT_RAY, *commands]
+    with program_with_ports(program, CONFIG.host, {15009: RELAY}) as laptop:
+        output, _ = laptop.communicate()
+    status, why, prints, logs, *lists = json.loads(output)
+    assert status.startswith(f"Group {group.name}: ") and "not answering" not in status
+    assert "Web page: http://" in status and "secret" not in status
+    assert "last event:" in why
+    assert prints == "[print] said on a far machine\n"
+    assert "said on a far machine\n" in logs and "level=INFO" in logs
+    assert not any(text.startswith("<Result") for text in lists), lists

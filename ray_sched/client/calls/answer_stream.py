@@ -124,6 +124,14 @@ class AnswerStream:
             else:
                 self._connection.send_request(ports.FUNCTION_CALL, parts, what, CONFIRM_S, self._on_confirmed)
 
+    def on_moved(self) -> None:
+        """Introduce this client to another scheduler. The reply begins a new stream."""
+        self.changes += 1
+        self._missed, self._next_check = 0, 0.0
+        self.confirm()
+        with contextlib.suppress(NotRunningError):
+            self.check_scheduler(time.monotonic())
+
     def _map_states(self) -> Iterator[pb.MapState]:
         maps = filter(None, (each() for each in self.maps.valuerefs()))
         return itertools.islice(filter(None, (each.state() for each in maps)), MAX_MAPS)

@@ -113,8 +113,8 @@ class Finder:
         if not call.is_own:
             raise _not_found(name)
         raise NotRunningError(
-            f"the scheduler no longer knows this call of {call.future.what}, which may have run: the group "
-            "was started anew, or this program was out of reach for too long"
+            f"the scheduler no longer knows this call of {call.future.what}, which may have run: its "
+            "scheduler was lost or started anew, or this program was out of reach for too long"
         )
 
     # --- jobs ---

@@ -5,6 +5,7 @@ A client keeps nothing of a job from `enqueue`. The job's future asks for the re
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -12,10 +13,10 @@ from concurrent.futures._base import PENDING
 from typing import Any, Final, TypeVar
 
 from ray_sched.client.future import Future
-from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.connection import Connection, MovedError
 from ray_sched.code import sources
 from ray_sched.core.catalog.registry import FUNCTIONS, PROGRAM, is_private
-from ray_sched.errors import RaySchedError
+from ray_sched.errors import NotRunningError, RaySchedError
 from ray_sched.wire import jobs_pb2, ports
 from ray_sched.wire.message_types import USES
 
@@ -65,19 +66,22 @@ class JobNeeds:
                     self.add(FUNCTIONS + PROGRAM + sources.given.digest)
             for start in range(self._sent.get(program, 0), len(self._keys), MAX_KEYS):
                 uses = jobs_pb2.Uses(program=program, keys=self._keys[start : start + MAX_KEYS])
-                parts = [uses.SerializeToString(), USES]
-                self._connection.send_request(
-                    ports.FUNCTION_CALL, parts, "keep store keys", REPLY_S, self._on_reply
-                )
+                self._request([uses.SerializeToString(), USES])
             self._sent[program] = len(self._keys)
 
     def repeat(self) -> None:
         """Let the next job name all store keys again, because a request may have been lost."""
         self._repeat_at = 0.0
 
-    def _on_reply(self, reply: list[bytes] | RaySchedError) -> None:
-        if isinstance(reply, RaySchedError) or any(reply[1:]):
-            self.repeat()
+    def _request(self, parts: list[bytes]) -> None:
+        def on_reply(reply: list[bytes] | RaySchedError) -> None:
+            if isinstance(reply, RaySchedError) or any(reply[1:]):
+                self.repeat()
+            if isinstance(reply, MovedError):  # the job is sent again, too
+                with contextlib.suppress(NotRunningError):
+                    self._request(parts)
+
+        self._connection.send_request(ports.FUNCTION_CALL, parts, "keep store keys", REPLY_S, on_reply)
 
 
 class JobFuture(Future[R]):

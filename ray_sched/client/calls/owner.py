@@ -93,7 +93,7 @@ class Calls:
         )
         self._build_maker(contact, shows_prints, submit)
         # This comes last, because another thread may then deliver messages.
-        connection.subscribe(self.reader.on_message, self.table.fail_sent)
+        connection.subscribe(self.reader.on_message, self.table.fail_sent, self.channel.answers.on_moved)
 
     def _build_sending(self, contact: Contact, is_for_server: bool) -> None:
         connection, peer = contact.connection, contact.peer

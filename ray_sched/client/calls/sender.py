@@ -2,6 +2,9 @@
 
 The scheduler owns a call once it has accepted it. A client sends a call again only if it was not accepted, or
 could not run because the group was started anew and lacks its function.
+
+If the connection has moved, a call without a reply may run at the earlier scheduler. It is sent again only if
+it has never left this program, or if it is a job or has an idempotency key: one scheduler has all of these.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from ray_sched.client.calls.open_block import OpenBlock
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.future import Future
-from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.connection import Connection, MovedError
 from ray_sched.client.transport.replies import response_in
 from ray_sched.client.values import inputs
 from ray_sched.client.values.large_arguments import LargeArguments
@@ -27,6 +30,7 @@ from ray_sched.core.calls.call import header_of
 from ray_sched.errors import (
     NoSuchDagError,
     NoSuchLimitError,
+    NotRunningError,
     QueueFullError,
     RaySchedError,
     TimedOutError,
@@ -132,6 +136,9 @@ class Sender:
             if self._offers.get(call) is not token:
                 return
             del self._offers[call]
+            if isinstance(reply, MovedError):
+                self._on_moved(call, reply)
+                return
             try:
                 id = response_in(reply, f"call {call.future.what}").response_id or call.future.id
             except RaySchedError as error:
@@ -175,11 +182,14 @@ class Sender:
         """Handle a refusal or a missing reply: send the call again, or fail it."""
         if self._table.sent.get(call.future.id) is not call:
             return
-        if isinstance(reply, TimedOutError) and _was_resumed(call):
+        if type(reply) is TimedOutError and _was_resumed(call):
             return
         if isinstance(call, OpenBlock):
             for item in call.all_but({}):
                 self.on_refused(item, reply)
+            return
+        if isinstance(reply, MovedError):
+            self._on_moved(call, reply)
             return
         try:
             response_in(reply, f"call {call.future.what}")
@@ -191,6 +201,15 @@ class Sender:
             is_renewed = isinstance(error, NoSuchDagError) and self.renew(call, is_new=False)
             if not is_renewed and not self._mend(call, error):
                 self._table.fail(call, error)
+
+    def _on_moved(self, call: OpenCall, moved: MovedError) -> None:
+        if moved.was_sent and not call.options.detached and call.options.key is None:
+            reason = "its scheduler was lost before it replied, so the call may have run"
+            self._table.fail(call, NotRunningError(f"call {call.future.what}: {reason}"))
+        else:
+            if self._channel.reply_to:
+                call.change_header(reply_to=self._channel.reply_to)  # another relay has another address
+            self.send_again(call)
 
     def _mend(self, call: OpenCall, error: RaySchedError) -> bool:
         """Send a refused call again with the limit or the inputs that the scheduler lacks, if possible."""

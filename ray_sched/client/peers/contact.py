@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from ray_sched.client.peers.follower import Follower
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import NotRunningError
@@ -23,6 +24,8 @@ class Contact:
     """Whether the calls are this program's own. On an executor or in an actor, they belong to others."""
     again: Callable[[float], Contact] | None = None
     """Connects to the same group again, within a time."""
+    follower: Follower | None = None
+    """None on an executor or in an actor: they end with their group."""
 
     def reopen(self, timeout_s: float) -> Contact:
         """Return another contact with the same group. Raises NotRunningError."""

@@ -64,6 +64,10 @@ class Peer:
         self.is_durable = is_durable
         self._options = options
 
+    def update(self, other: Peer) -> None:
+        """Take over what a new greeting says about the options and the jobs."""
+        self.is_durable, self._options = other.is_durable, other._options
+
     # --- refusing what it lacks ---
 
     def why_not(self, feature: Feature) -> str:

@@ -6,6 +6,8 @@ saves a switch between threads for each call. While no thread waits, the connect
 Usually there is a connection for each port of the scheduler, and the scheduler sends results to an address of
 this machine. If the scheduler runs on this machine, calls and their results share a local channel. With
 `relay_port`, everything goes over a single connection to the relay (see `link.py`).
+
+A connection can `move` to another scheduler. `peers/follower.py` decides when.
 """
 
 from __future__ import annotations
@@ -42,6 +44,7 @@ from ray_sched.client.transport.port_sockets import (
     socket_for_results,
     take_messages,
 )
+from ray_sched.client.transport.routes import GroupRoute
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.wire.codec import ACCEPTED, OK, WORKING
 from ray_sched.wire.curve import Authenticator, Keys
@@ -70,6 +73,13 @@ _NO_WAIT: Final = (False,)
 _on_reply_of: Final = attrgetter("on_reply")
 
 
+class MovedError(TimedOutError):
+    """The connection has moved to another scheduler before a request had its reply."""
+
+    was_sent = True
+    """If False, no scheduler has got the request."""
+
+
 class _Request(NamedTuple):
     """A request without a reply."""
 
@@ -82,6 +92,7 @@ class _Request(NamedTuple):
 class _Subscriber(NamedTuple):
     on_message: Callable[[str, bytes], None]
     on_failure: Callable[[str], None]
+    on_moved: Callable[[], None]
 
 
 class _CallbackState(threading.local):
@@ -94,16 +105,21 @@ class Connection:
     Callbacks run in the thread that receives, and must not block.
     """
 
-    def __init__(self, host: str, local_ip: str, keys: Keys | None = None, relay_port: int = 0) -> None:
+    def __init__(
+        self, host: str, local_ip: str, keys: Keys | None = None, relay_port: int = 0, *, name: str = ""
+    ) -> None:
         """Receive results at `local_ip`, or through the relay at `relay_port`.
 
         Raises ConfigError if `local_ip` is not an address of this machine, and NotRunningError if `host` is
         not an address.
         """
-        self.host = f"{host}:{relay_port}" if relay_port else host
-        """The scheduler's address, as `connect` takes it."""
-        self._ip = host
-        self._relay_port = relay_port
+        self.route = GroupRoute(host, relay_port)
+        """Where the connection leads now."""
+        self.host = name or str(self.route)
+        """The group's host, as `connect` takes it. It stays the same if the connection moves."""
+        self.timeouts = 0
+        """How many requests have timed out."""
+        self.local_ip = local_ip
         self._subscribers: list[_Subscriber] = []
         self._keys = keys
         self._context = new_context()
@@ -133,6 +149,8 @@ class Connection:
         self._numbers = itertools.count(1)
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         """A heap of (time, number, function to call)."""
+        self._after_move: list[Callable[[], None]] = []
+        """Callbacks that come before those of all further messages."""
         self._deadlines = Deadlines(self._requests)
         """Time-outs may be up to `IDLE_S` late."""
         self._checks_deadlines_at = 0.0
@@ -166,12 +184,23 @@ class Connection:
 
     def address_of(self, port: int) -> str:
         """Return the address to which requests for a port of the scheduler are sent."""
-        return tcp(self._ip, self._relay_port or port)
+        return tcp(self.route.host, self.route.relay_port or port)
 
     @property
     def is_near(self) -> bool:
         """Whether the scheduler runs on this machine, for this user."""
-        return self._link is None and self._keys is None and is_near(tcp(self._ip, FUNCTION_CALL))
+        return self._link is None and self._keys is None and is_near(self.address_of(FUNCTION_CALL))
+
+    @property
+    def heard_at(self) -> float:
+        """When the scheduler has last replied, on the monotonic clock."""
+        return self._deadlines.heard_at
+
+    @property
+    def oldest_request(self) -> int:
+        """The number of the oldest request without a reply; 0 if there is none."""
+        with self._lock:
+            return next(iter(self._requests), 0)
 
     # --- sending ---
 
@@ -218,6 +247,16 @@ class Connection:
         A request that only reads may be sent several times within `timeout_s`, since messages can be lost.
         Raises TimedOutError, NotRunningError: see `send_request`.
         """
+        while True:
+            try:
+                return self._request(port, parts, what, timeout_s, attempts)
+            except MovedError as error:
+                if error.was_sent and attempts == 1:
+                    raise TimedOutError(str(error)) from None
+
+    def _request(
+        self, port: int, parts: list[bytes], what: str, timeout_s: float, attempts: int
+    ) -> list[bytes]:
         replied: concurrent.futures.Future[list[bytes]] = concurrent.futures.Future()
 
         def on_reply(reply: list[bytes] | RaySchedError) -> None:
@@ -229,7 +268,7 @@ class Connection:
                 replied.set_result(reply)
 
         def on_early_reply(reply: list[bytes] | RaySchedError) -> None:
-            if not isinstance(reply, TimedOutError):  # the scheduler may be working on a later attempt
+            if type(reply) is not TimedOutError:  # the scheduler may be working on a later attempt
                 on_reply(reply)
 
         since = time.monotonic()
@@ -290,12 +329,13 @@ class Connection:
         self,
         on_message: Callable[[str, bytes], None],
         on_failure: Callable[[str], None] = lambda reason: None,
+        on_moved: Callable[[], None] = lambda: None,
     ) -> None:
         """Call `on_message` with the two parts of each further message to `reply_to`.
 
-        `on_failure` is called if an error closes the connection.
+        `on_failure` is called if an error closes the connection, and `on_moved` after a `move`.
         """
-        self._subscribers.append(_Subscriber(on_message, on_failure))
+        self._subscribers.append(_Subscriber(on_message, on_failure, on_moved))
 
     def is_in_callback(self) -> bool:
         """Return whether this thread runs a callback. It can make requests, but must not wait for results."""
@@ -408,6 +448,8 @@ class Connection:
                             due += self._replies_in(message, now)
                 if now >= self._next_due or now >= self._checks_deadlines_at:
                     self._add_due(due, now)
+                while self._after_move:
+                    due.appendleft((self._after_move.pop(), ()))
             state.is_in_callback = True
             while due:
                 callback, arguments = due[0]
@@ -437,7 +479,11 @@ class Connection:
         if self._link is None or not messages:
             return messages
         self._readiness.check(self._link.socket)  # it may send something
-        return self._link.take(messages)
+        messages = self._link.take(messages)
+        if self._link.has_moved:
+            self._link.has_moved = False
+            self._leave_requests()
+        return messages
 
     def _deliver_results(self) -> None:
         """Pass the results to the subscribers, in order. Only one thread at a time does so."""
@@ -450,7 +496,7 @@ class Connection:
                     return
                 while results:
                     kind, body = results.popleft()
-                    for on_message, _ in self._subscribers:
+                    for on_message, _, _ in self._subscribers:
                         try:
                             on_message(kind.decode(errors="replace"), body)
                         except BaseException as error:
@@ -525,6 +571,7 @@ class Connection:
                     self._deadlines.add(number, time.monotonic() + request.timeout_s)
                     return
                 del port.unsent[number]
+            self.timeouts += 1
         if self._keys is None:
             hint = "If it requires access keys, connect with keys=FOLDER"
         else:  # a scheduler does not answer clients that it does not admit
@@ -541,11 +588,55 @@ class Connection:
             )
         )
 
+    # --- moving ---
+
+    def other(self, route: GroupRoute) -> Connection:
+        """Return a new connection with this one's local address and keys. Raises as the constructor does."""
+        return Connection(route.host, self.local_ip, self._keys, route.relay_port, name=self.host)
+
+    def move(self, route: GroupRoute) -> None:
+        """Send all further requests along another route, which has a relay if the present one has.
+
+        The subscribers' `on_moved` is called, and then each request without a reply gets MovedError. No
+        request is sent again by itself. Through a relay, that happens when the new relay has answered.
+        """
+        with self._lock:
+            if self._closed:
+                return
+            self.route = route
+            if self._link is None:
+                self._leave_requests()
+            else:
+                self._link.move(*route)
+                self._readiness.check(self._link.socket)
+            self._wake.wake()
+
+    def _leave_requests(self) -> None:
+        """Close the ports, and let the thread that receives end their requests. The lock must be held."""
+        unsent = {number for port in self._ports.values() for number in port.unsent}
+        requests = self._requests.copy()
+        self._requests.clear()
+        while self._ports:
+            self._ports.popitem()[1].close()
+
+        def end_requests() -> None:
+            for subscriber in self._subscribers:
+                self._run_callback(subscriber.on_moved)
+            for number, request in requests.items():
+                error = MovedError(
+                    f"{request.what}: the scheduler was lost before it replied, and may have carried out the "
+                    f"request; the client continues at {self.route}"
+                )
+                error.was_sent = number not in unsent
+                self._run_callback(request.on_reply, error)
+
+        self._after_move.append(end_requests)
+
     # --- opening and closing ---
 
     def _linked(self) -> Link:
         try:
-            return Link(self._context, self._ip, self._relay_port, self._keys)
+            return Link(self._context, *self.route, self._keys)
         except zmq.ZMQError as error:
             raise NotRunningError(f"cannot connect to {self.address_of(0)}: {error}") from error
 
@@ -554,14 +645,14 @@ class Connection:
             relayed = self._ports[port] = RelayedPortSocket(self._link, port, self._readiness)
             return relayed
         if port == FUNCTION_CALL and self._keys is None:
-            local = LocalPortSocket(tcp(self._ip, port), self._address, self._readiness)
+            local = LocalPortSocket(self.address_of(port), self._address, self._readiness)
             if local.connect():
                 self._local = self._ports[port] = local
                 return local
         return self._connect_over_tcp(port)
 
     def _connect_over_tcp(self, port: int) -> PortSocket:
-        socket = socket_for_requests(self._context, self._keys, self._ip, port)
+        socket = socket_for_requests(self._context, self._keys, self.route.host, port)
         connected = self._ports[port] = ZeroMqPortSocket(socket, self._readiness)
         self._readiness.add(socket)
         return connected
@@ -591,5 +682,7 @@ class Connection:
             if self._own_epoll is not None:
                 self._own_epoll.close()
             self._wake.close()
+        for end_requests in self._after_move:
+            end_requests()
         for request in requests.values():
             self._run_callback(request.on_reply, NotRunningError(f"{request.what}: the client was closed"))

@@ -37,6 +37,11 @@ class Deadlines:
         self._heard: list[tuple[int, float]] = []
         """The first request for which a sign of life counts, and its time. Both ascend."""
 
+    @property
+    def heard_at(self) -> float:
+        """When the latest sign of life came, to within `PRECISION_S`."""
+        return max((at for _, at in self._heard[-1:]), default=-math.inf)
+
     def add(self, number: int, deadline: float) -> None:
         self._deadlines[number] = deadline
 

@@ -50,8 +50,11 @@ class Link:
         self.addresses: list[str] = []
         """Where the relay receives for this client: results, the store's answers, those of its routing tier.
         Empty until there was a connection."""
+        self.has_moved = False
+        """Set when another relay has taken the place of the earlier one. The link's owner resets it."""
         self._id = uuid.uuid4().bytes
         self._session = RelaySession()
+        self._is_moving = False
         self.is_open = False
         """Whether the relay has answered over the present connection."""
         self.socket: zmq.Socket[bytes] = context.socket(zmq.DEALER)
@@ -62,7 +65,19 @@ class Link:
             keys.connect(self.socket, RELAY)
         self.events: zmq.Socket[bytes] = self.socket.get_monitor_socket(int(zmq.EVENT_HANDSHAKE_SUCCEEDED))
         """Has a message after each reconnect."""
-        self.socket.connect(tcp(host, port))
+        self._endpoint = tcp(host, port)
+        self.socket.connect(self._endpoint)
+
+    def move(self, host: str, port: int) -> None:
+        """Connect to another relay. What the earlier one has not confirmed is not sent again."""
+        self.socket.disconnect(self._endpoint)
+        self._begin_session()
+        self._endpoint = tcp(host, port)
+        self.socket.connect(self._endpoint)
+
+    def _begin_session(self) -> None:
+        self._id, self._session = uuid.uuid4().bytes, RelaySession()
+        self.is_open, self._is_moving = False, True
 
     def send(self, destination: bytes, parts: Sequence[bytes]) -> bool:
         """Send a message to a port of the scheduler or a server of the store. It arrives even if the
@@ -88,6 +103,8 @@ class Link:
                 self._say_hello()
                 continue
             message = Message.parse(raw[0])
+            if self._is_moving and (message.number or message.received):  # it is of the earlier session
+                continue
             origin, *parts = self._session.take(message) or [FROM_SCHEDULER]
             if not message.number:
                 self._on_welcome(*parts)
@@ -108,14 +125,22 @@ class Link:
         self.is_open = False
         has_message(self.socket)  # this lets ZeroMQ notice the new connection
         confirmed = b"%d" % self._session.confirmed
-        self._send(self._session.unnumbered(HELLO, self._id, confirmed, " ".join(self.addresses).encode()))
+        addresses = "" if self._is_moving else " ".join(self.addresses)
+        self._send(self._session.unnumbered(HELLO, self._id, confirmed, addresses.encode()))
 
     def _on_welcome(self, addresses: bytes = b"") -> None:
-        if addresses:  # else the message only confirms
-            self.addresses = addresses.decode().split()
-            self.is_open = True
-            for message in self._session.unconfirmed():
-                self._send(message)
+        if not addresses:  # the message only confirms
+            return
+        if self.addresses not in ([], addresses.decode().split()) and not self._is_moving:
+            # A load balancer has led to another group's relay. A call that is sent again might run twice.
+            self._send(self._session.unnumbered(GOODBYE))
+            self._begin_session()
+            self._say_hello()
+            return
+        self.addresses, self.is_open = addresses.decode().split(), True
+        self.has_moved, self._is_moving = self.has_moved or self._is_moving, False
+        for message in self._session.unconfirmed():
+            self._send(message)
 
     def _send(self, message: bytes) -> None:
         try:

@@ -5,13 +5,15 @@ The same probe shows whether a scheduler that was down is back.
 
 from __future__ import annotations
 
+import enum
 import selectors
 import socket
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
+from ray_sched.client.transport.routes import GroupRoute, hosts_in, resolve
 from ray_sched.errors import NotRunningError, TimedOutError
 from ray_sched.wire.ports import CLASSIC, CONNECT, HIGH, RELAY, endpoint
 
@@ -26,6 +28,8 @@ This time is used up only if a firewall drops the packets to that port.
 """
 PROBE_PAUSE_S: Final = 4.0
 """The pause after a probe that has used up its time, as when the scheduler's machine is off."""
+LIVENESS_S: Final = 1.5
+"""Time for a scheduler's machine to accept a connection. TCP repeats a lost first packet after a second."""
 
 _down: dict[str, float] = {}
 """The hosts whose schedulers have not answered, and when each may be probed again."""
@@ -42,13 +46,50 @@ def find_ports(host: str) -> str:
     return _probe(_schedulers(host), _relays(host)) or host
 
 
+def greeting_address(host: str) -> str:
+    """Return what `find_ports` does, if a scheduler or a relay greets there; else ""."""
+    name, _, port = host.partition(":")
+    if not port:
+        return _probe(_schedulers(host), _relays(host))
+    return _probe({host: (name, int(port))}, {}) if port.isdecimal() else ""
+
+
+class Liveness(enum.Enum):
+    UP = enum.auto()
+    STALLED = enum.auto()
+    """The group's machine runs, but its scheduler restarts or is suspended."""
+    GONE = enum.auto()
+
+
+def liveness_of(route: GroupRoute) -> Liveness:
+    """Probe the scheduler or the relay at the end of a route."""
+    target = (route.host, route.relay_port) if route.relay_port else endpoint(route.host, CONNECT)
+    try:
+        probe = socket.create_connection(target, LIVENESS_S)
+    except ConnectionRefusedError:
+        has_relay = not route.relay_port and greeting_address(str(route.through_relay))
+        return Liveness.STALLED if has_relay else Liveness.GONE
+    except OSError:
+        return Liveness.GONE
+    with probe:
+        try:
+            return Liveness.UP if probe.recv(len(GREETING)) == GREETING else Liveness.GONE
+        except TimeoutError:
+            return Liveness.STALLED
+        except OSError:
+            return Liveness.GONE
+
+
 @contextmanager
-def unless_down(host: str) -> Iterator[None]:
-    """Raise NotRunningError at once if an earlier block got no answer, and the host still does not greet."""
+def unless_down(host: str, others: Sequence[str] = ()) -> Iterator[None]:
+    """Raise NotRunningError at once if an earlier block got no answer, and the host still does not greet.
+
+    `host` may be a list with commas. `others` are further hosts at which its group may be found.
+    """
     if host in _down:
         if (began := time.monotonic()) < _down.get(host, 0.0):
             raise _still_down(host)
-        if not _is_there(host):
+        if not any(map(greeting_address, resolve([*hosts_in(host), *others]))):
             ended = time.monotonic()
             if ended - began >= PROBE_S:
                 _down[host] = ended + PROBE_PAUSE_S
@@ -66,13 +107,6 @@ def _still_down(host: str) -> NotRunningError:
         f"the scheduler on {host} did not answer before, and is still down, so nothing was sent: start it "
         "with `ray-sched up`"
     )
-
-
-def _is_there(host: str) -> bool:
-    name, _, port = host.partition(":")
-    if not port:
-        return bool(_probe(_schedulers(host), _relays(host)))
-    return not port.isdecimal() or bool(_probe({host: (name, int(port))}, {}))
 
 
 def listening(host: str) -> str:

@@ -50,7 +50,8 @@ class PortSocket(ABC):
         """Return whether the scheduler that now has the port needs another kind of connection."""
         return False
 
-    def close(self) -> None:  # noqa: B027  # ZeroMQ's sockets are closed with their context
+    @abstractmethod
+    def close(self) -> None:
         """Close the connection."""
 
 
@@ -78,6 +79,10 @@ class ZeroMqPortSocket(PortSocket):
     def check(self) -> None:
         self._readiness.check(self._socket)
 
+    def close(self) -> None:
+        self._readiness.remove(self._socket)
+        self._socket.close(0)
+
 
 class RelayedPortSocket(ZeroMqPortSocket):
     """A port of the scheduler that is reached through the relay."""
@@ -89,6 +94,9 @@ class RelayedPortSocket(ZeroMqPortSocket):
 
     def send(self, frames: list[bytes]) -> bool:
         return self._link.has_room and self._link.send(self._port, frames)
+
+    def close(self) -> None:
+        """Do nothing: the socket is the link's."""
 
 
 class LocalPortSocket(PortSocket):

@@ -29,7 +29,10 @@ class Presence:
         self._connection = connection
         self._id = id
         self._has_reported = False
-        host, port = connection.address_of(CONNECT).removeprefix("tcp://").rsplit(":", 1)
+        self._note_port()
+
+    def _note_port(self) -> None:
+        host, port = self._connection.address_of(CONNECT).removeprefix("tcp://").rsplit(":", 1)
         _scheduler_ports.add((socket.gethostbyname(host), int(port)))
 
     def report(self, timeout_s: float, on_reply: OnReply) -> None:
@@ -37,6 +40,7 @@ class Presence:
         if not self._has_reported:
             self._has_reported = True
             at_exit(self._on_exit)
+        self._note_port()  # the connection may have moved
         report = PROGRAM + f"{self._id} {self._connection.reply_to} {_describe()}".encode()
         self._connection.send_request(
             CONNECT, [report, WANTS_REASON], "check the scheduler", timeout_s, on_reply

@@ -115,6 +115,9 @@ class Callers:
         if stream is None:
             return 0
         stream.heard_at = now
+        if confirmation.reply_to != stream.recipient[1]:  # the client has moved to another relay
+            self._effects.closed.append(stream.recipient[1])
+            stream.recipient = confirmation.caller, confirmation.reply_to
         if confirmation.stream == stream.id:
             self._let_go(stream.sent.confirm(confirmation.receipt.received), now)
             if stream.sent.has_to_repeat(confirmation.receipt):

@@ -1,0 +1,65 @@
+"""Finds the group for the commands that only read: `status`, `why` and `logs`.
+
+They ask the group over a client's connection. On the group's own machine, and with `--address`, they ask its
+actors through Ray. That needs no access keys, and also works while the Ingress hangs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from ray_sched.cli import group_status
+from ray_sched.cli.common import CONNECT_S, given_host, load_config
+from ray_sched.client.connecting import open_connection
+from ray_sched.client.transport.port_probe import greeting_address
+from ray_sched.client.transport.routes import hosts_in, resolve
+from ray_sched.cluster.launch import running_groups
+from ray_sched.cluster.launch.running_groups import RunningGroup
+from ray_sched.cluster.remote_group import RemoteGroup
+from ray_sched.errors import ConfigError, NotRunningError
+from ray_sched.wire.curve import Keys
+
+if TYPE_CHECKING:
+    from ray_sched.cluster.group import Group
+
+REPLY_S: Final = 10.0
+"""Time for which the group may be silent."""
+
+
+def local_group(host: str | None) -> RunningGroup | None:
+    """Return the group at `--host`, if this user has started it on this machine."""
+    addresses = resolve(hosts_in(given_host(host)))
+    return running_groups.find(addresses[0]) if len(addresses) == 1 else None
+
+
+@contextlib.contextmanager
+def group_at(host: str | None, address: str | None, keys: Path | None) -> Iterator[Group | RemoteGroup]:
+    """Connect to a group. Raises NotRunningError, ConfigError."""
+    if local_group(host) is not None or load_config(host="localhost", address=address).ray_address:
+        with group_status.attached(load_config(host=host, address=address)) as group:
+            yield group
+        return
+    named = given_host(host)
+    if re.fullmatch(r"127\.[\d.]+", named):
+        _check_listens(named)
+    own_keys = None if keys is None else Keys.of_client(keys)
+    connection, greeting = open_connection(named, "", own_keys, CONNECT_S, spreads=False)
+    with contextlib.closing(connection):
+        if not greeting.membership.address:
+            raise ConfigError(
+                f"the group on {connection.host} has version 0.4 or earlier, or is Cloudburst's: run this "
+                "command on its machine, or upgrade it"
+            )
+        yield RemoteGroup(connection, REPLY_S)
+
+
+def _check_listens(loopback: str) -> None:
+    """Raise NotRunningError at once, and not after a time-out: this is the usual mistake."""
+    if not greeting_address(loopback):
+        raise NotRunningError(
+            f"no scheduler group runs on {loopback}; start one with: ray-sched up --host {loopback}"
+        )

@@ -1,0 +1,73 @@
+"""The logs of a group's processes, on all nodes of its Ray cluster.
+
+Ray names a log file after its worker process, and other programs may use the same cluster. So each process of
+a group leaves its worker id in a folder beside the logs. A short task on each node reads their files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import ray
+from ray.exceptions import RayError
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from ray_sched.cluster import ray_internals
+from ray_sched.cluster.ray_nodes import living_nodes
+from ray_sched.observe import log_files
+from ray_sched.observe.log_files import Line, Offsets
+
+NODES_S: Final = 20.0
+"""Time that the nodes have to answer. Each may have to start a process for that."""
+
+
+def note_process(group: str) -> None:
+    """Count this process's log files among those of a group."""
+    if (logs := ray_internals.logs_folder()) is not None:
+        with contextlib.suppress(OSError):  # a process must start on a full disk, too
+            _workers(logs, group).mkdir(exist_ok=True)
+            (_workers(logs, group) / ray.get_runtime_context().get_worker_id()).touch()
+
+
+def read(
+    group: str, offsets: Mapping[str, Offsets], last: int | None
+) -> tuple[list[str], dict[str, Offsets], list[str]]:
+    """Read the logs of all nodes, as `log_files.read` does for one.
+
+    Returns the lines, the offsets by node id, and the addresses of the nodes that have not answered.
+    """
+    here, nodes = ray.get_runtime_context().get_node_id(), living_nodes()
+    addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in nodes}
+    asked = {}
+    for node in addresses.keys() - {here}:
+        on_node = _read_there.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False))
+        asked[node] = on_node.remote(group, offsets.get(node, {}), last)
+    answers = {here: _read_here(group, offsets.get(here, {}), last)}
+    ray.wait([*asked.values()], num_returns=len(asked), timeout=NODES_S)
+    for node, answer in asked.items():
+        try:
+            answers[node] = ray.get(answer, timeout=0)
+        except RayError:
+            ray.cancel(answer)
+    lines = log_files.latest([line for found, _ in answers.values() for line in found], last)
+    ends = {**offsets, **{node: own for node, (_, own) in answers.items()}}
+    return [text for _, text in lines], ends, [addresses[node] for node in asked if node not in answers]
+
+
+def _read_here(group: str, offsets: Offsets, last: int | None) -> tuple[list[Line], Offsets]:
+    if (logs := ray_internals.logs_folder()) is None:
+        return [], {}
+    workers = {file.name for file in _workers(logs, group).glob("*")}
+    files = [file for file in logs.glob("worker-*.???") if file.name.split("-")[1] in workers]
+    return log_files.read(files, offsets, last)
+
+
+_read_there: Final = ray.remote(num_cpus=0, max_retries=0)(_read_here)
+
+
+def _workers(logs: Path, group: str) -> Path:
+    """Return the folder with the worker ids of this node. The nodes of one machine may share `logs`."""
+    return logs / f"ray_sched-{group}-{ray.get_runtime_context().get_node_id()}"

@@ -1,0 +1,60 @@
+"""The state of a group, read over a client's connection. This needs no Ray.
+
+A request is a JSON list with the name of a report and its arguments. The Ingress passes it to the
+StatsReporter, which asks the actors (`reports.py`). The reply is JSON, too.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.replies import response_in
+from ray_sched.cluster.call_trace import ActorTrace
+from ray_sched.observe.log_files import Offsets
+from ray_sched.wire import ports
+from ray_sched.wire.message_types import REPORT
+
+
+class RemoteGroup:
+    """Has the methods of `Group` that only read. They raise TimedOutError, NotRunningError, RefusedError."""
+
+    def __init__(self, connection: Connection, timeout_s: float) -> None:
+        self._connection = connection
+        self._timeout_s = timeout_s
+
+    @property
+    def name(self) -> str:
+        return str(self._report("name"))
+
+    def status(self) -> dict[str, dict[str, Any]]:
+        """Return each actor's status by role. The address of the web page comes without its token."""
+        found: dict[str, dict[str, Any]] = self._report("status")
+        return found
+
+    def why(self, name: str) -> dict[str, Any]:
+        found = self._report("why", name)
+        return {role: each if "error" in each else ActorTrace(**each) for role, each in found.items()}
+
+    def prints(self, call_id: str) -> list[str]:
+        found: list[str] = self._report("prints", call_id)
+        return found
+
+    def logs(
+        self, offsets: Mapping[str, Offsets], last: int | None
+    ) -> tuple[list[str], dict[str, Offsets], list[str]]:
+        lines, ends, silent = self._report("logs", offsets, last)
+        return lines, ends, silent
+
+    def ask_ingress(self, method: str, *args: Any) -> Any:
+        """Return the result of one of `reports.OF_INGRESS`, as JSON has it."""
+        return self._report(method, *args)
+
+    def _report(self, name: str, *args: Any) -> Any:
+        parts, what = [json.dumps([name, *args]).encode(), REPORT], f"read the group's {name}"
+        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, self._timeout_s, attempts=2)
+        if any(reply[1:]):
+            response_in(reply, what)
+        return json.loads(reply[0])
