@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from ray_sched.cluster.messages import SupplyOfKind
 from tests.world.group import Group
 
 
 def test_the_time_counts_until_an_executor_comes() -> None:
-    group = Group(0, **{"ray_address": "10.0.0.1:6379"})
+    group = Group(0)
+    group.handler.on_supply({"cpu": SupplyOfKind(wanted=1)})
     group.call("f")
     group.handler.tick(group.now)
     before = group.handler.unserved_kinds(group.now)["cpu"]
