@@ -2,14 +2,17 @@
 #   make demo          start a cluster, run functions and a DAG, stop it
 #   make check         check style, types, generated code and documentation
 #   make docs          build the documentation: build/site/index.html
+#   make test-unit     run the tests that need no group, in about a minute
 #   make test          run the tests that are not marked `slow`, and test-local (ARGS="-k name" for some, slow or not)
 #   make test-slow     run the tests that are marked `slow`, and test-metrics
 #   make test-local    run the tests of Ray's local mode, with the last Ray that has it
 #   make test-metrics  run the tests of metrics and `ray list`, with ray[default]
 #   make test-deploy   run the commands of the files that deploy the project, in containers that tests make
 #   make prepare       install what all these tests need, for example at the same time as make check
-#   make test-lowest   run the core tests with the lowest versions that pyproject.toml allows (QUICK=1 for a part)
-#   make test-latest   run the tests with the newest releases, whatever pyproject.toml allows
+#   make test-lowest   run the version-sensitive tests on the wheel, with the lowest Python and dependencies
+#   make test-latest   the same with the newest Python and dependencies (UNBOUNDED=1: beyond our upper bounds)
+#   make test-released run the black-box tests and examples of the last release (or of RELEASE=0.3.0) on this code
+#   make nightly       run the tests that are marked `nightly`, test-released, and the long random searches
 #   make faults        kill processes and fill the memory for SECONDS=120, and simulate SEEDS=1000 groups from SEED=1 on
 #   make fuzz          send random messages to every kind of port, for SECONDS=60 each
 #   make soak          create, call and delete for SECONDS=300, and look for leaks
@@ -36,6 +39,9 @@ UV ?= $(BIN)/uv
 locked = --quiet --require-hashes --requirement requirements/$(1).txt
 install = $(UV) pip install --python $(1)/bin/python $(call locked,$(2)) $(3) || \
 	$(1)/bin/python -m pip install $(call locked,$(2)) $(3)
+# $(call upgrade,ENVIRONMENT,REQUIREMENTS) installs the newest versions that fit, in the same two ways.
+upgrade = $(UV) pip install --python $(1)/bin/python --quiet --upgrade $(2) || \
+	$(1)/bin/python -m pip install --quiet --upgrade --upgrade-strategy eager $(2)
 # pip does not allow hashes together with an editable install. Without `compat`, Python takes a clone's folder for the
 # package if the clone is named `ray_sched` and lies in the working directory.
 install-project = $(1)/bin/python -m pip install --quiet --no-deps --no-build-isolation \
@@ -61,15 +67,21 @@ CONDA := $(firstword $(shell command -v micromamba) $(shell command -v conda))
 # For tests with packages outside of the environment.
 PACKAGES := build/packages
 
-# These versions have wheels only for Python 3.10 and 3.11.
+LOWEST_PYTHON := 3.10
 LOWEST_VENV := .venv-lowest
-QUICK_LOWEST_TESTS := tests/core/jobs tests/serialization tests/wire_format tests/web tests/kvs/test_client.py \
-	tests/cli/test_arguments.py tests/programs/test_dask.py
-LOWEST_TESTS := tests/core tests/code tests/serialization tests/wire_format tests/config tests/client tests/executor \
-	tests/ingress tests/kvs tests/web tests/cli/test_arguments.py tests/programs/test_dask.py \
-	tests/system/test_scheduler_handle.py
-
+LATEST_PYTHON := 3.14
 LATEST_VENV := .venv-latest
+
+SOURCES := pyproject.toml README.md $(shell find ray_sched -type f -not -name '*.pyc')
+WHEEL := build/wheel-to-test
+
+# What depends on the version of Python or of a library: pickles, captured code, the executor, the web server,
+# Django, Dask and joblib. The tests in `programs` share one real group.
+VERSION_TESTS := tests/serialization tests/code tests/wire_format tests/executor/run tests/executor/code tests/web \
+	tests/client/test_versions.py tests/core/jobs tests/kvs/test_client.py tests/cli/test_arguments.py \
+	$(addprefix tests/programs/test_,$(addsuffix .py,kinds_of_code modules dask joblib frameworks))
+
+UNIT_TESTS := $(addprefix tests/,core wire_format config serialization code web journal runtime test_architecture.py)
 
 # Code that uses the public types.
 FOR_USERS := examples tests/client/check_types.py
@@ -81,8 +93,10 @@ PAGE := ray_sched/web/static
 
 # pytest would import and rewrite all packages that bring a plugin, which takes seconds.
 PLUGINS := --disable-plugin-autoload -p xdist -p timeout -p hypothesispytest
-# All tests that have no target of their own. If a shared group breaks, each of its tests waits for a time limit.
-SUITE := $(PLUGINS) -n $(JOBS) --maxfail=10 --durations=25 $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED))
+# If a shared group breaks, each of its tests waits for a time limit.
+PARALLEL := $(PLUGINS) -n $(JOBS) --maxfail=10 --durations=25
+# All tests that have no target of their own.
+SUITE := $(PARALLEL) $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED))
 
 # What tests need besides the environment.
 FOR_TESTS := $(PACKAGES)/.installed $(LOCAL_VENV)/.installed
@@ -90,25 +104,28 @@ FOR_SLOW_TESTS := $(PACKAGES)/.installed $(METRICS_VENV)/.installed
 FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
 FOR_MACHINES := $(if $(shell command -v debootstrap),$(MACHINE))
 
-.PHONY: prepare demo test test-slow test-local test-metrics test-deploy test-containers test-machines test-lowest test-latest faults check docs build lock proto reference page bench bench-quick fuzz soak clean
+.PHONY: prepare demo test-unit test test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-containers test-machines test-lowest test-latest faults check docs build lock proto reference page bench bench-quick fuzz soak clean
 
-prepare: $(VENV)/.installed-dev $(FOR_TESTS) $(FOR_SLOW_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
+prepare: $(VENV)/.installed-dev $(LOWEST_VENV)/.installed $(FOR_TESTS) $(FOR_SLOW_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
 
 demo: $(VENV)/.installed
 	$(BIN)/python examples/demo.py
+
+test-unit: $(VENV)/.installed-dev
+	$(BIN)/python -m pytest -q $(PLUGINS) -n 2 -m "not slow and not cluster" $(UNIT_TESTS)
 
 # The tests with other versions of Ray follow those that use JOBS processes (tests/conftest.py). Beside these, two slow
 # cores cannot start a node within Ray's fixed 30 s.
 test: $(VENV)/.installed-dev $(if $(ARGS),$(PACKAGES)/.installed,$(FOR_TESTS))
 ifeq ($(ARGS),)
-	$(BIN)/python -m pytest $(SUITE) -m "not slow"
+	$(BIN)/python -m pytest $(SUITE) -m "not slow and not nightly"
 	$(MAKE) --no-print-directory test-local
 else
 	$(BIN)/python -m pytest $(ARGS)
 endif
 
 test-slow: $(VENV)/.installed-dev $(FOR_SLOW_TESTS)
-	$(BIN)/python -m pytest $(SUITE) -m slow
+	$(BIN)/python -m pytest $(SUITE) -m "slow and not nightly"
 	$(MAKE) --no-print-directory test-metrics
 
 # That version of Ray leaves files open.
@@ -117,9 +134,6 @@ test-local: $(LOCAL_VENV)/.installed
 
 test-metrics: $(METRICS_VENV)/.installed
 	$(METRICS_VENV)/bin/python -m pytest -q $(METRICS_TESTS)
-
-# Print the names of all dependencies, without their bounds.
-NAMES := import importlib.metadata as m, re; print(*{re.match("[\w-]+", each)[0] for each in m.requires("ray-sched")} - {"ray-sched"})
 
 # The tests say what is missing.
 test-deploy: $(VENV)/.installed-dev
@@ -131,14 +145,40 @@ test-containers: $(FOR_CONTAINERS)
 test-machines: $(FOR_MACHINES)
 	$(BIN)/python -m pytest --timeout=1200 $(PLAYED)/test_machines.py
 
-test-lowest: $(LOWEST_VENV)/.installed
-	$(LOWEST_VENV)/bin/python -m pytest -q -W ignore::ResourceWarning $(if $(QUICK),$(QUICK_LOWEST_TESTS),$(LOWEST_TESTS)) $(ARGS)
+# $(call test-versions,ENVIRONMENT) installs the wheel, and runs the tests in a folder without the package's source.
+define test-versions
+	$(1)/bin/python -m pip install --quiet --force-reinstall --no-deps --no-index $(WHEEL)/*.whl
+	rm -rf $(1)/work && mkdir $(1)/work && cp -r tests benchmarks docs examples pyproject.toml $(1)/work
+	$(1)/bin/python --version
+	cd $(1)/work && ../bin/python -m pytest $(PARALLEL) -W ignore::ResourceWarning $(or $(ARGS),-m "not slow" $(VERSION_TESTS))
+endef
 
-test-latest: | $(LATEST_VENV)/bin/python
-	$(LATEST_VENV)/bin/python -m pip install --quiet --upgrade setuptools
-	$(call install-project,$(LATEST_VENV))
-	$(LATEST_VENV)/bin/python -c '$(NAMES)' | xargs $(LATEST_VENV)/bin/python -m pip install --quiet --upgrade --upgrade-strategy eager
-	RAY_SCHED_ANY_RAY=1 $(LATEST_VENV)/bin/python -m pytest $(SUITE) $(ARGS)
+test-lowest: $(LOWEST_VENV)/.installed $(WHEEL)/.built
+	$(call test-versions,$(LOWEST_VENV))
+
+# Print the names of a list of requirements, without their versions.
+NAMES := sed -n 's/==.*//p'
+
+# No lock file: this environment is what a user gets today.
+test-latest: export RAY_SCHED_ANY_RAY := $(UNBOUNDED)
+test-latest: $(WHEEL)/.built | $(LATEST_VENV)/bin/python
+	$(call upgrade,$(LATEST_VENV),"$$(echo $(WHEEL)/*.whl)[version-tests]")
+ifdef UNBOUNDED
+	$(call upgrade,$(LATEST_VENV),$$($(LATEST_VENV)/bin/python -m pip freeze | $(NAMES)))
+endif
+	$(LATEST_VENV)/bin/python -m pip freeze | xargs
+	$(call test-versions,$(LATEST_VENV))
+
+test-released: $(VENV)/.installed-dev $(PACKAGES)/.installed
+	$(BIN)/python -m tests.released $(if $(RELEASE),--release $(RELEASE)) $(PLUGINS) -n $(JOBS) $(ARGS)
+
+# The seeds differ from day to day. A failure prints its seed.
+nightly: export SEED ?= $(shell date +%y%j)000
+nightly: $(VENV)/.installed-dev $(PACKAGES)/.installed
+	$(MAKE) --no-print-directory --keep-going test-nightly test-released faults fuzz
+
+test-nightly: $(VENV)/.installed-dev $(PACKAGES)/.installed
+	$(BIN)/python -m pytest $(SUITE) -m nightly
 
 faults: export SECONDS ?= 120
 faults: export SEED ?= 1
@@ -198,9 +238,8 @@ lock: $(VENV)/.installed-dev
 	$(call compile,packages,--constraint requirements/dev.txt,h5netcdf h5py pandas tables xarray zarr)
 	$(LOCK_LOWEST)
 
-# With the build tools, and the oldest pandas that this Dask takes.
-LOCK_LOWEST = printf '%s\n' 'setuptools>=77' 'pandas>=2.0' | $(UV_COMPILE) --resolution lowest-direct --extra lowest \
-	--output-file requirements/lowest.txt pyproject.toml -
+LOCK_LOWEST = $(UV_COMPILE) --resolution lowest-direct --extra version-tests \
+	--output-file requirements/lowest.txt pyproject.toml
 
 # $(call compile,LOCK,OPTIONS,PACKAGES): without packages, those of pyproject.toml and the build tools.
 compile = printf '%s\n' $(or $(3),setuptools) | $(UV_COMPILE) $(2) --output-file requirements/$(1).txt $(if $(3),,pyproject.toml) -
@@ -272,9 +311,17 @@ $(LOCAL_VENV)/.installed: requirements/local-mode.txt pyproject.toml | $(LOCAL_V
 	$(call install-project,$(LOCAL_VENV))
 	@touch $@
 
-$(LOWEST_VENV)/.installed: requirements/lowest.txt pyproject.toml | $(LOWEST_VENV)/bin/python $(VENV)/.installed
+$(LOWEST_VENV)/bin/python: PYTHON = $(shell .ci/find-python $(LOWEST_PYTHON) $(UV))
+$(LATEST_VENV)/bin/python: PYTHON = $(shell .ci/find-python $(LATEST_PYTHON) $(UV))
+
+$(LOWEST_VENV)/.installed: requirements/lowest.txt | $(BIN)/uv $(LOWEST_VENV)/bin/python
 	$(call install,$(LOWEST_VENV),lowest)
-	$(call install-project,$(LOWEST_VENV))
+	@touch $@
+
+# From a copy, because setuptools would add the files that an earlier build has left.
+$(WHEEL)/.built: $(SOURCES) | $(VENV)/.installed
+	rm -rf $(WHEEL) && mkdir -p $(WHEEL)/source && cp -r pyproject.toml README.md LICENSE ray_sched $(WHEEL)/source
+	$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir $(WHEEL) $(WHEEL)/source
 	@touch $@
 
 $(MACHINE): cluster.yaml requirements/cluster.txt $(shell find ray_sched -name '*.py') | $(VENV)/.installed-dev

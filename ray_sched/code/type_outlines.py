@@ -55,6 +55,8 @@ class OutlineWriter:
             return self.outline(arguments[0])
         if origin in UNIONS:
             return ["union", *map(self.outline, arguments)]
+        if type(alias := origin or annotation).__name__ == "TypeAliasType":  # from a `type` statement
+            return self.outline(alias.__value__)
         if isinstance(cls := origin or annotation, type) and is_known(cls):
             return self._of_class(cls, arguments)
         return self.outline(annotation.__supertype__) if isinstance(annotation, typing.NewType) else _ANY

@@ -6,10 +6,12 @@ import asyncio
 import functools
 import json
 import sys
+import typing
 from typing import Any
 
 import httpx
 import pytest
+import typing_extensions
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -17,6 +19,7 @@ from ray_sched.client.functions import plain
 from ray_sched.client.uploads.fingerprints import hash_arguments
 from ray_sched.client.values.arguments import ArgumentDependencies, without_files
 from ray_sched.code.signatures import signature_of
+from ray_sched.code.type_outlines import OutlineWriter
 from ray_sched.core.calls.call import header_of
 from ray_sched.serialization import json_bodies
 from ray_sched.serialization.values import from_value
@@ -178,6 +181,11 @@ def test_a_body_that_is_not_json_goes_to_a_function_that_takes_bytes(
     assert read("classify", b"top_k=3&image=text", FORM) == ([], {"top_k": "3", "image": "text"})
     assert read("classify", JPEG, JSON) == read("search", JPEG) == read("search", JPEG, FORM) == 400
     assert read("search", b'{"text": "a=b"', FORM) == 400 and read("search", b"12", FORM) == 422
+
+
+def test_a_type_statement_names_its_value() -> None:
+    alias = getattr(typing, "TypeAliasType", typing_extensions.TypeAliasType)("Image", bytes)
+    assert OutlineWriter({}).outline(alias) == OutlineWriter({}).outline(bytes)
 
 
 def test_a_query_has_arguments_beside_our_own_parameters() -> None:

@@ -281,7 +281,8 @@ def test_a_default_is_converted_if_its_field_asks_for_that(http: Http) -> None:
 
 @pytest.mark.parametrize("item_type", [np.uint8, np.int64, np.float32, np.floating, np.bool_, np.str_])
 def test_an_array_takes_the_items_that_its_schema_allows(item_type: Any) -> None:
-    (schema, _), _ = schemas_of([NDArray[item_type]], None, {})
+    (schema, _), definitions = schemas_of([NDArray[item_type]], None, {})
+    schema["$defs"] = definitions  # newer versions of NumPy define NDArray with a `type` statement
     known: Any = argument_type(NDArray[item_type], {})
     items = [1, -1, 256, 0.5, 1e100, True, None, "a", {}]
     arrays = [each for item in items for each in ([item], [[item]], [[[[item]]]])]

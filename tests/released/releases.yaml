@@ -1,0 +1,36 @@
+# The releases for `make test-released`, the latest first.
+#
+#   commit     the last commit that counts as this release
+#   moved      internal modules that its tests import, with their present names
+#   corrected  by reason: tests that expect a wrong result. They must fail.
+#   internal   by reason: tests that use internal names, or read the source tree. They are skipped.
+
+0.4.0:
+  commit: 451e09fa
+  internal:
+    it reads the source tree: &source-tree
+      - tests/system/test_examples.py::test_the_files_of_the_architecture_page_exist
+      - tests/system/test_examples.py::test_the_architecture_page_names_every_folder
+
+0.3.0:
+  commit: 4967ebc7
+  moved:
+    ray_sched.client.in_flight: ray_sched.client.calls
+    ray_sched.client.in_flight.leaving: ray_sched.client.calls.shutdown
+  internal:
+    it reads the source tree: *source-tree
+    it patches an internal object:
+      - tests/system/test_batches.py::test_closures_that_differ_in_small_values_are_one_function
+    its module imports an internal module, also on the executors:
+      - tests/system/test_batches.py::test_no_call_sees_what_another_one_wrote_into_a_large_variable
+    it counts pins or kinds of executors, and a function with `setup` now has executors of its own:
+      - tests/system/test_http.py::test_the_page_sees_the_group_and_its_calls
+      - tests/system/test_models.py::test_what_setup_sets_stays_and_its_pins_end_with_the_program
+      - tests/system/test_models.py::test_no_call_waits_for_a_load_after_a_kill_or_with_new_code
+      - tests/system/test_processes.py::test_functions_with_setup_stay_ready_through_the_death_of_all_actors_but_the_store
+    it builds the web server from internal parts:
+      - tests/system/web_page/test_page.py::test_a_group_without_functions_shows_how_to_make_one
+      - tests/system/web_page/test_page.py::test_pages_fit_the_screen
+  corrected:
+    multipart forms are accepted now, so one without a boundary gets status 400 instead of 415:
+      - tests/system/test_http_connections.py::test_a_good_request_admits_no_other_one[headers2-415]
