@@ -1,11 +1,12 @@
 """The six types of values that Anna stores, and how two values of one type merge.
 
 Anna's servers copy values to each other without agreeing on an order of writes. This works because its values
-are lattices: the result of a merge depends neither on the order of the writes nor on how often one arrives. A
-value can only grow, so a write never takes back another one.
+are lattices: the result of a merge depends neither on the order of the writes nor on how often one arrives.
 
-Where a type's rule leaves a tie, the order of the values' bytes decides. Lattices are immutable.
-They serialize as `anna.proto` says, always to the same bytes.
+Only a tie depends on the order, as in Anna. With an equal timestamp or an equal vector clock, the later write
+wins. With an equal priority, the earlier write stays.
+
+Lattices are immutable. They serialize as `anna.proto` says, always to the same bytes.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class Lattice:
     type: ClassVar[anna.LatticeType]
 
     def merge(self: L, other: L) -> L:
-        """Return the least value that includes both. Raises LatticeMismatchError if the types differ."""
+        """Return the value after a write of `other`. Raises LatticeMismatchError if the types differ."""
         if other.type != self.type:
             raise LatticeMismatchError(
                 f"a {type_name(other.type)} lattice cannot be merged into a {type_name(self.type)} lattice"
@@ -53,7 +54,7 @@ class Lattice:
 
 @dataclass(frozen=True)
 class LWW(Lattice):
-    """The last writer wins: the highest timestamp, then the greatest value."""
+    """The last writer wins: the highest timestamp, then the later write."""
 
     timestamp: int
     value: bytes
@@ -69,9 +70,7 @@ class LWW(Lattice):
         return LWW(timestamp, self.value)
 
     def _merge(self, other: LWW) -> LWW:
-        if self.timestamp != other.timestamp:  # most often, and large values are not compared
-            return self if self.timestamp > other.timestamp else other
-        return self if self.value >= other.value else other
+        return self if self.timestamp > other.timestamp else other
 
     def serialize(self) -> bytes:
         return _bytes(anna.LWWValue(timestamp=self.timestamp, value=self.value))
@@ -118,7 +117,8 @@ class Causal(Lattice):
     """The concurrent versions of a key, by vector clock. A version that includes another one replaces it.
 
     Messages have one clock for all values. A merged value keeps the versions apart all the same: only with
-    the clock of each is it known which values a later version replaces.
+    the clock of each is it known which values a later version replaces. Anna has only the merged clock. So
+    after concurrent writes it keeps replaced values, and drops a write that repeats an earlier clock.
     """
 
     versions: Mapping[VectorClock, Content]
@@ -144,11 +144,11 @@ class Causal(Lattice):
     def _content(self) -> Content:
         merged: Content = {}, frozenset()
         for content in self.versions.values():
-            merged = merge_contents(merged, content)
+            merged = _merge_contents(merged, content)
         return merged
 
     def _merge(self: C, other: C) -> C:
-        return self.of_versions(merge_versions(self.versions, other.versions, merge_contents))
+        return self.of_versions(merge_versions(self.versions, other.versions))
 
     @classmethod
     def of_versions(cls: builtins.type[C], versions: Mapping[VectorClock, Content]) -> C:
@@ -206,7 +206,7 @@ class MultiCausal(Causal):
 
 @dataclass(frozen=True)
 class Priority(Lattice):
-    """The lowest priority wins, then the least value. NaN counts as infinity."""
+    """The lowest priority wins, then the earlier write. NaN counts as infinity."""
 
     priority: float
     value: bytes
@@ -222,7 +222,7 @@ class Priority(Lattice):
         object.__setattr__(self, "priority", priority)
 
     def _merge(self, other: Priority) -> Priority:
-        return min(self, other, key=lambda lattice: (lattice.priority, lattice.value))
+        return other if other.priority < self.priority else self
 
     def serialize(self) -> bytes:
         return _bytes(anna.PriorityValue(priority=self.priority, value=self.value))
@@ -253,7 +253,7 @@ def type_name(lattice_type: int) -> str:
     return known.name if known else str(lattice_type)
 
 
-def merge_contents(left: Content, right: Content) -> Content:
+def _merge_contents(left: Content, right: Content) -> Content:
     dependencies = dict(left[0])
     for key, clock in right[0].items():
         dependencies[key] = clock.merge(dependencies.get(key, clock))

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
-from ray_sched.kvs.lattices import LWW, Causal, Content, Lattice, Priority, SetLattice, merge_contents
+from ray_sched.kvs.lattices import LWW, Causal, Content, Lattice, Priority, SetLattice
 from ray_sched.kvs.timestamps import HIGHEST, timestamp_of
 from ray_sched.kvs.value_parts import LargeLWW
 from ray_sched.kvs.vector_clock import VectorClock
@@ -218,9 +218,8 @@ class CausalVersions(StoredValue):
         for clock, content in written.versions.items():
             known = self._versions.get(clock)
             if known is not None:
-                joined = merge_contents(known[1], content)
-                if joined != known[1]:
-                    replace(clock, (known[0], joined))
+                if content != known[1]:
+                    replace(clock, (known[0], content))
                 continue
             comparable = list(self._comparable(clock))
             if any(other.dominates(clock) for other in comparable):

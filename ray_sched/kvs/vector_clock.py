@@ -7,7 +7,7 @@ they are concurrent.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -33,14 +33,9 @@ class VectorClock(dict[str, int]):
         return self != other and all(self.get(writer, 0) >= count for writer, count in other.items())
 
 
-def merge_versions(
-    left: Mapping[VectorClock, T], right: Mapping[VectorClock, T], join: Callable[[T, T], T]
-) -> dict[VectorClock, T]:
-    """Return the versions of both that no other one replaces. `join` combines the contents of equal
-    clocks."""
-    versions = dict(left)
-    for clock, content in right.items():
-        versions[clock] = join(versions[clock], content) if clock in versions else content
+def merge_versions(stored: Mapping[VectorClock, T], written: Mapping[VectorClock, T]) -> dict[VectorClock, T]:
+    """Return the versions of both that no other one replaces. Of equal clocks, the written one counts."""
+    versions = {**stored, **written}
     return {
         clock: content
         for clock, content in versions.items()

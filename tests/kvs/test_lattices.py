@@ -21,6 +21,7 @@ from ray_sched.kvs.lattices import (
     SingleCausal,
     parse_lattice,
 )
+from ray_sched.kvs.store import Store
 from ray_sched.wire import anna_pb2 as anna
 
 # Few different values, so that ties, replaced versions and concurrent ones are all frequent.
@@ -38,6 +39,7 @@ STRATEGIES: dict[int, st.SearchStrategy[Lattice]] = {
     anna.MULTI_CAUSAL: st.builds(MultiCausal, clocks, dependencies, sets),
     anna.PRIORITY: st.builds(Priority, priorities, values),
 }
+RANKS = "timestamp", "vector_clock", "priority"
 all_types = pytest.mark.parametrize("number", STRATEGIES, ids=anna.LatticeType.Name)
 
 
@@ -45,16 +47,29 @@ def merged(lattices: list[Lattice]) -> Lattice:
     return reduce(lambda left, right: left.merge(right), lattices)
 
 
+def rank_of(write: Lattice) -> object:
+    """Return what two writes have in common if they tie."""
+    return next((getattr(write, name) for name in RANKS if hasattr(write, name)), write)
+
+
 @all_types
 @settings(deadline=None, max_examples=50)
 @given(data=st.data())
-def test_merging_is_commutative_associative_and_idempotent(number: int, data: st.DataObject) -> None:
-    lattices = st.lists(STRATEGIES[number], min_size=1, max_size=3).map(merged)
-    a, b, c = data.draw(lattices), data.draw(lattices), data.draw(lattices)
-    assert a.merge(b) == b.merge(a)
-    assert a.merge(b).merge(c) == a.merge(b.merge(c))
-    assert a.merge(b).merge(b) == a.merge(b)
-    assert a.merge(b).serialize() == b.merge(a).serialize()
+def test_the_order_of_writes_decides_only_ties(number: int, data: st.DataObject) -> None:
+    writes = data.draw(st.lists(STRATEGIES[number], min_size=1, max_size=5, unique_by=rank_of))
+    again = data.draw(st.lists(st.sampled_from(writes), max_size=3))
+    reordered = merged(data.draw(st.permutations(writes + again)))
+    assert (reordered, reordered.serialize()) == (merged(writes), merged(writes).serialize())
+
+
+@all_types
+@settings(deadline=None, max_examples=50)
+@given(data=st.data())
+def test_the_store_merges_by_the_same_rules(number: int, data: st.DataObject) -> None:
+    writes, store = data.draw(st.lists(STRATEGIES[number], min_size=1, max_size=5)), Store()
+    for write in writes:
+        store.put("key", write)
+    assert store.get("key") == merged(writes)
 
 
 @all_types
@@ -70,9 +85,9 @@ def test_serializing_loses_nothing(number: int, data: st.DataObject) -> None:
     ("left", "right", "expected"),
     [
         (LWW(2, b"a"), LWW(1, b"z"), LWW(2, b"a")),
-        (LWW(1, b"a"), LWW(1, b"b"), LWW(1, b"b")),
+        (LWW(1, b"b"), LWW(1, b"a"), LWW(1, b"a")),
         (Priority(2, b"a"), Priority(1, b"z"), Priority(1, b"z")),
-        (Priority(1, b"b"), Priority(1, b"a"), Priority(1, b"a")),
+        (Priority(1, b"b"), Priority(1, b"a"), Priority(1, b"b")),
         (Priority(math.nan, b"a"), Priority(1e300, b"b"), Priority(1e300, b"b")),
         (SetLattice(frozenset({b"b"})), SetLattice(frozenset({b"a"})), SetLattice(frozenset({b"a", b"b"}))),
         (OrderedSetLattice((b"c", b"b")), OrderedSetLattice((b"a",)), OrderedSetLattice((b"a", b"b", b"c"))),
@@ -80,6 +95,16 @@ def test_serializing_loses_nothing(number: int, data: st.DataObject) -> None:
             SingleCausal({"a": 1}, frozenset({b"old"})),
             SingleCausal({"a": 2}, frozenset({b"new"})),
             SingleCausal({"a": 2}, frozenset({b"new"})),
+        ),
+        (
+            SingleCausal({"a": 1}, frozenset({b"first"})),
+            SingleCausal({"a": 1}, frozenset({b"second"})),
+            SingleCausal({"a": 1}, frozenset({b"second"})),
+        ),
+        (
+            MultiCausal({"a": 1}, {"j": {"w": 2}}, frozenset({b"first"})),
+            MultiCausal({"a": 1}, {"k": {"w": 1}}, frozenset({b"second"})),
+            MultiCausal({"a": 1}, {"k": {"w": 1}}, frozenset({b"second"})),
         ),
         (
             MultiCausal({"a": 1}, {"j": {"w": 2}}, frozenset({b"x"})),
