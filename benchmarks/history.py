@@ -19,6 +19,7 @@ import ray_sched
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.states import END, SEND, SUCCEEDED, Sent, Transition
 from ray_sched.core.calls.table import TransitionLog
+from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.stats.books import Books
 from ray_sched.wire.calls_pb2 import CallHeader
 
@@ -29,7 +30,7 @@ CALLS: Final = 200
 
 def main() -> int:
     log: TransitionLog = defaultdict(list)
-    books, target = Books(log, {}), header_of(CallHeader(name="f").SerializeToString()).target
+    books, target = Books(log, Plans()), header_of(CallHeader(name="f").SerializeToString()).target
     sent = Transition(SEND, 1.0, Sent(("10.0.0.1", 0), 1, ((1, 0),)), None)
     ended = Transition(END, 2.0, SUCCEEDED, sent)
 

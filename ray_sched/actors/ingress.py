@@ -23,9 +23,10 @@ from ray_sched.cluster.actor_process import (
     was_restarted,
 )
 from ray_sched.cluster.call_trace import ActorTrace
-from ray_sched.cluster.messages import Send, Supply
+from ray_sched.cluster.messages import HandedOverResults, Send, Supply
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.config import Config
+from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.slices import Work
@@ -86,6 +87,11 @@ class IngressActor:
         self._loop.mailbox.put(lambda now: self._loop.calls.on_supply(supply))
 
     @ray.method(concurrency_group="events")
+    def set_retired(self, pins: frozenset[tuple[Address, str]]) -> None:
+        """From the Policy: the functions that original executors hold only for deleted DAGs."""
+        self._loop.mailbox.put(lambda now: self._loop.executors.set_retired(pins))
+
+    @ray.method(concurrency_group="events")
     def set_cached_keys(self, keys: dict[str, list[str]]) -> None:
         """From the Policy: the store keys that are cached at each IP address."""
         self._loop.mailbox.put(lambda now: self._loop.executors.set_cached_keys(keys))
@@ -110,7 +116,7 @@ class IngressActor:
         """Return the store keys of each DAG's latest results: see `HandedOverCalls.latest_keys`."""
         return self._in_loop(lambda now: self._loop.calls.owner.handed_over.latest_keys(dags))
 
-    def drained_dags(self, dags: list[str]) -> dict[str, set[str]]:
+    def drained_dags(self, dags: list[DagId]) -> dict[DagId, HandedOverResults]:
         """Return which of these deleted DAGs have no open calls: see `DrainSearch.run`."""
         return self._report(lambda now: self._loop.calls.drained_dags(dags))
 

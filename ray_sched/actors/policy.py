@@ -119,6 +119,8 @@ class PolicyActor:
         }
         self._died: dict[Address, float] = {}
         """When Ray reported that executors died; their earlier statuses do not count any more."""
+        self._retired: frozenset[tuple[Address, str]] | None = None if was_restarted() else frozenset()
+        """The value of `Pinning.retired` that the Ingress has; None if that is not known."""
         self._batch = (0, 0)
         """The process of the Ingress that sent the last events, and the number of their batch."""
         self._recovered = threading.Event()
@@ -142,6 +144,8 @@ class PolicyActor:
                 return
             if sender != self._batch[0]:
                 self._ingress.notify("supply", self._supply)
+                if self._batch[0]:  # the Ingress has restarted
+                    self._retired = frozenset()
             self._batch = (sender, number)
             for event in events:
                 self._on_event(event, now)
@@ -176,6 +180,12 @@ class PolicyActor:
         """Unpin the functions of a deleted DAG: see `Pinning.release`."""
         with serving(request), self._lock:
             self._carry_out(self._pinning.release(dag, time.monotonic(), unused))
+
+    @ray.method(concurrency_group="pins")
+    def retire_dag(self, dag: str, name: str, request: str, unused: Sequence[PinRequest]) -> None:
+        """Let a deleted DAG keep its pins under another name: see `Pinning.retire`."""
+        with serving(request), self._lock:
+            self._carry_out(self._pinning.retire(dag, name, time.monotonic(), unused))
 
     @ray.method(concurrency_group="pins")
     def reconcile(self, dags: dict[str, list[PinRequest]], creating: list[str], as_of: float) -> None:
@@ -367,6 +377,9 @@ class PolicyActor:
             self._reservations.compare_soon()
         if sends:
             self._ingress.notify("send", tuple(sends))
+        if (retired := self._pinning.retired()) != self._retired:
+            self._retired = retired
+            self._ingress.notify("set_retired", retired)
 
     def _missing_pins(self) -> dict[str, list[str]]:
         """Return the functions of DAGs that lack a pin, unless all executors left because they were idle."""

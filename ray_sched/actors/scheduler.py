@@ -160,7 +160,7 @@ class SchedulerActor:
         if port == ports.FUNCTION_CREATE:
             function = parse(cb.Function, body)
             check_texts(function, self._config.constants.max_name_bytes)
-            self._dags.wait_until_replaceable(function.name)
+            self._dags.draining.wait_until_replaceable(function.name)
             self._functions.create_function(function)
             return OK._replace(registered="" if function.expires else function.name)
         elif port == ports.LIST:

@@ -146,6 +146,15 @@ class PinResult(NamedTuple):
     """True if nothing is pinned yet, because executors have to start."""
 
 
+class HandedOverResults(NamedTuple):
+    """The latest calls of a DAG that went to original executors, which do not report the end of a call."""
+
+    keys: set[str]
+    """The store keys of their results."""
+    is_busy: bool
+    """True if one of their executors runs a function now."""
+
+
 class Partner(NamedTuple):
     """The executor whose node and resources an executor of a nameless release shares."""
 

@@ -363,7 +363,8 @@ def _has_name(owner: CallOwner, call: Call, name: str) -> bool:
 
 def _functions_of(owner: CallOwner, call: Call) -> tuple[str, ...]:
     """Return the functions that go to executors together with a call."""
-    plan = owner.dispatcher.plans.get(call.header.name) if call.header.is_dag else None
+    target = call.header.target
+    plan = owner.dispatcher.plans.of(target.name, target.generation) if target.is_dag else None
     return (call.header.name,) if plan is None else plan.names
 
 

@@ -6,10 +6,14 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import Final
 
+from ray_sched.cluster.messages import HandedOverResults
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.states import GIVE_UP, Ended, Forgotten, HandedOver, Paused
+from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.cloudburst.handed_over_calls import LATEST_CALLS
 from ray_sched.core.jobs.ledger import Ledger
+from ray_sched.core.placement.executor import Address
+from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -18,40 +22,45 @@ from ray_sched.wire.calls_pb2 import Outcome
 SKIPPING_COST: Final = 25
 """Skipping a slice of other calls counts as dealing with this many calls."""
 LONGEST_PAUSE_S: Final = 60.0
-"""A call that would wait longer for its time fails, because it would block its DAG's name and pins."""
+"""A call that would wait longer for its time fails, because it would block its DAG's pins."""
+BUSY_S: Final = 7.5
+"""An original executor that is silent for this time runs a function. An idle one reports every 5 s."""
 
 
 class DrainSearch:
     """One search for the calls of these DAGs. A DAG that still accepts calls here has not drained."""
 
-    def __init__(self, ledger: Ledger, work: LongWork, dags: Iterable[str]) -> None:
+    def __init__(
+        self, ledger: Ledger, executors: ExecutorTable, work: LongWork, dags: Iterable[DagId]
+    ) -> None:
         self._ledger = ledger
         self._owner = ledger.owner
+        self._executors = executors.executors
         self._work = work
-        self._dags = self._owner.dispatcher.draining.intersection(dags)
+        self._dags = self._owner.dispatcher.plans.draining.keys() & dags
         self._drained = {*self._dags}
-        self._keys: dict[str, deque[str]] = defaultdict(lambda: deque(maxlen=LATEST_CALLS))
+        self._keys: dict[DagId, deque[str]] = defaultdict(lambda: deque(maxlen=LATEST_CALLS))
+        self._originals: dict[DagId, set[Address]] = defaultdict(set)
 
-    def run(self) -> Work[dict[str, set[str]]]:
-        """Return the DAGs without open calls. Raises KvsError.
-
-        Original executors do not report the end of a call. So each DAG comes with the store keys at which
-        they write its latest results.
-        """
+    def run(self) -> Work[dict[DagId, HandedOverResults]]:
+        """Return the DAGs whose only open calls are with original executors. Raises KvsError."""
         for calls in in_slices([*self._owner.table.calls.values()]):
             own = [call for call in calls if not self._dags.isdisjoint(call.header.dags)]
             for call in own:
                 self._look_at(call)
             yield SKIPPING_COST + len(own)
-        last = 0
+        last, names = 0, {dag.name for dag in self._dags}
         while self._drained and (rows := self._ledger.rows.waiting(last, SLICE)):  # shelved jobs
             for _, id, name in rows:
-                if name in self._dags and (job := self._ledger.recall_id(id, self._work.now)):
+                if name in names and (job := self._ledger.recall_id(id, self._work.now)):
                     self._look_at(job)
                     yield 1
             last = rows[-1][0]
             yield SKIPPING_COST
-        return {dag: {*self._keys[dag]} for dag in self._drained}
+        return {
+            dag: HandedOverResults({*self._keys[dag]}, any(map(self._is_busy, self._originals[dag])))
+            for dag in self._drained
+        }
 
     def _look_at(self, call: Call) -> None:
         header, now = call.header, self._work.now
@@ -59,11 +68,16 @@ class DrainSearch:
             match call.state:
                 case Ended() | Forgotten():
                     pass
-                case HandedOver():
+                case HandedOver(executors):
                     if not header.to.address and GIVE_UP not in call.marks:
                         self._keys[dag].append(header.key_of(call.id))
+                        self._originals[dag].update(executors)
                 case Paused(until) if until > now + LONGEST_PAUSE_S:
-                    reason = f"DAG {dag!r} was deleted before this call was due"
+                    reason = f"DAG {dag.name!r} was deleted before this call was due"
                     self._owner.interrupt(call, Outcome.NOT_RUN, reason, failure(reason, cb.NO_SUCH_DAG), now)
                 case _:
                     self._drained.discard(dag)
+
+    def _is_busy(self, original: Address) -> bool:
+        executor = self._executors.get(original)
+        return executor is None or self._work.now - executor.last_seen >= BUSY_S

@@ -414,6 +414,10 @@ class ExecutorUpdates:
             accepted.append((function, address))
         table.merge_locations(accepted, now)
 
+    def set_retired(self, pins: frozenset[tuple[Address, str]]) -> None:
+        """Set the functions that original executors hold only for deleted DAGs."""
+        self._table.retired = pins
+
     def set_cached_keys(self, keys: dict[str, list[str]]) -> None:
         """Set the store keys that are cached at each IP address."""
         for ip, cached in keys.items():

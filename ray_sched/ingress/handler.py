@@ -28,12 +28,12 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from ray_sched.cluster.call_trace import ActorTrace
-from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, Known, Supply, to_add_of
+from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, HandedOverResults, Known, Supply, to_add_of
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import RESULTS, Destination
 from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.programs import Program, Programs, detached, program_of
-from ray_sched.core.catalog.dag_plans import plan_of
+from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.catalog.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.clock import SteadyClock
 from ray_sched.core.cloudburst.original_messages import CALL
@@ -64,8 +64,7 @@ from ray_sched.journal.record_file import PendingRecords
 from ray_sched.journal.runtime_folder import SCRATCH_FILE
 from ray_sched.observe.logs import entry_logger, fields
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import Reply, parse, parse_text
+from ray_sched.wire.codec import Reply, parse_text
 
 log = logging.getLogger(__name__)
 
@@ -451,13 +450,9 @@ class CallHandler:
         self._dispatcher.routes.clear()
         if update.is_snapshot:
             plans.clear()
-        for name, dag in update.dags.items():
-            if dag is None:
-                plans.pop(name, None)
-                self.owner.books.arrivals.forget_dag(name)
-            else:
-                plans[name] = plan_of(parse(cb.Dag, dag))
-        self._dispatcher.draining = update.draining
+        plans.learn(update.dags, update.draining)
+        for name in update.dags.keys() - plans.keys():
+            self.owner.books.arrivals.forget_dag(name)
         self._functions.learn(update.settings, update.kinds, update.versions)
         self.owner.deployed_options = update.options
         self._dispatcher.codes.update(update.functions)
@@ -532,7 +527,7 @@ class CallHandler:
 
     def status(self, now: float) -> dict[str, Any]:
         return {
-            "dags": len(self._dispatcher.plans) - len(self._dispatcher.draining),
+            "dags": len(self._dispatcher.plans),
             **call_reports.status(self.owner, now),
             **self.jobs.status(now),
             "maps": self.requests.maps.shown(now),
@@ -540,9 +535,11 @@ class CallHandler:
             "program_names": dict(self.programs.names),
         }
 
-    def drained_dags(self, dags: Sequence[str]) -> Work[dict[str, set[str]]]:
+    def drained_dags(self, dags: Sequence[DagId]) -> Work[dict[DagId, HandedOverResults]]:
         """Return which of these deleted DAGs have no open calls: see `DrainSearch.run`."""
-        return DrainSearch(self._ledger, self.work, dags if self.startup.is_restored else ()).run()
+        return DrainSearch(
+            self._ledger, self.table, self.work, dags if self.startup.is_restored else ()
+        ).run()
 
     def one_call(self, name: str, now: float) -> call_reports.CallReport | None:
         """Return the report of a call, also of a job that is only a row: see `call_reports.one_call`."""

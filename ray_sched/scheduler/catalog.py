@@ -114,7 +114,7 @@ class Catalog:
 
     def dags(self) -> dict[str, cb.Dag]:
         with self.lock:
-            return dict(sorted(self.registry.dags().items()))
+            return {name: known.dag for name, known in sorted(self.registry.dags().items())}
 
     def lasting_callees(self) -> set[str]:
         with self.lock:

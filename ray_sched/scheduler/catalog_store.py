@@ -31,12 +31,13 @@ from ray_sched.core.catalog.function_settings import (
     from_stored,
     to_stored,
 )
-from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, kinds_in
+from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, KnownDag, kinds_in
 from ray_sched.core.catalog.releases import DEPLOYED, REMOVED
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
+from ray_sched.kvs.objects import payload_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2
 from ray_sched.wire.apps_pb2 import DeployedFunction
@@ -47,6 +48,7 @@ log = logging.getLogger(__name__)
 FUNCTION_INDEX: Final = "funcs/index-allfuncs"
 DAG_INDEX: Final = "ray_sched/dags/"
 DRAINING: Final = "ray_sched/draining/"
+GENERATIONS: Final = "ray_sched/generations/"
 INDEX_KEYS: Final = 256
 MAX_UNERASED: Final = 100_000
 SIGNATURES_AT_ONCE: Final = 500
@@ -194,6 +196,11 @@ class CatalogStore:
         """Write a function that expires after `EXPIRES_S`, and is not in the index."""
         self._kvs.put_expiring(FUNCTIONS + name, body, EXPIRES_S)
 
+    def copy_function(self, name: str, copy: str) -> None:
+        """Store a function under another name, which expires."""
+        if (stored := self._kvs.get(FUNCTIONS + name)) is not None:
+            self.store_expiring(copy, payload_of(stored))
+
     def renew(self, functions: Collection[str]) -> None:
         for key, stored in self._kvs.get_many([FUNCTIONS + name for name in functions]).items():
             if isinstance(stored, LWW):
@@ -320,22 +327,38 @@ class CatalogStore:
         self._counts = counts
         return deleted
 
-    def draining_dags(self) -> list[tuple[cb.Dag, int]]:
-        """Return the deleted DAGs that may still have calls, with their replicas."""
+    def generations(self, names: Iterable[str]) -> dict[str, int]:
+        """Return the generation of each DAG, or of the next one of its name: see `core/catalog/plans.py`."""
+        generations = {}
+        for key, stored in self._kvs.get_many([GENERATIONS + name for name in names]).items():
+            is_number = isinstance(stored, LWW) and re.fullmatch(b"[0-9]{1,9}", stored.value)
+            generations[key.removeprefix(GENERATIONS)] = (
+                int(payload_of(stored)) if stored and is_number else 0
+            )
+        return generations
+
+    def set_generation(self, name: str, generation: int) -> None:
+        self._kvs.put_bytes(GENERATIONS + name, b"%d" % generation)
+
+    def draining_dags(self) -> list[KnownDag]:
+        """Return the deleted DAGs that may still have calls."""
         try:
-            stored = parse(cb.Arguments, self._kvs.get_bytes(self._draining_key) or b"")
-            dags = [parse(cb.Dag, value.body) for value in stored.values]
+            stored = self._kvs.get_bytes(self._draining_key)
+            dags = [parse(cb.Dag, value.body) for value in parse(cb.Arguments, stored or b"").values]
         except (BadMessageError, LatticeMismatchError) as error:
             log.error("key=%s holds no DAGs: %s", self._draining_key, error)
             return []
-        return [(dag, min(dag.num_replicas, self._max_replicas)) for dag in dags]
+        draining = []
+        for dag in dags:
+            draining.append(KnownDag(dag, dag.generation, min(dag.num_replicas, self._max_replicas) or None))
+            dag.ClearField("generation")
+            dag.ClearField("num_replicas")
+        return draining
 
-    def set_draining_dags(self, dags: Iterable[tuple[cb.Dag, int]]) -> None:
+    def set_draining_dags(self, dags: Iterable[KnownDag]) -> None:
         stored = cb.Arguments()
-        for dag, replicas in dags:  # concatenated messages merge
-            stored.values.add(
-                body=dag.SerializeToString() + cb.Dag(num_replicas=replicas).SerializeToString()
-            )
+        for known in dags:  # concatenated messages merge
+            stored.values.add(body=known.serialized() + cb.Dag(num_replicas=known.pins).SerializeToString())
         self._kvs.put_bytes(self._draining_key, stored.SerializeToString())
 
     # --- the index of this scheduler's DAGs ---

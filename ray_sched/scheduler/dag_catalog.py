@@ -23,13 +23,14 @@ from ray_sched.config import Config
 from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.core.catalog.registry import (
     EXPIRES_S,
+    KnownDag,
     check_new_name,
-    dag_of_arguments,
     is_private,
+    kept_arguments_of,
     private_functions_of,
 )
 from ray_sched.core.catalog.unnamed_dags import UnnamedDags
-from ray_sched.core.pins.events import Pin, pin_requests
+from ray_sched.core.pins.events import Pin, PinRequest, pin_requests
 from ray_sched.core.stats.history import REQUEST
 from ray_sched.errors import (
     NoResourcesError,
@@ -61,9 +62,7 @@ class DagCatalog:
         self._timeout_s = config.constants.request_timeout_s
         self._answer_timeout_s = config.constants.answer_timeout_s
         self._unnamed = UnnamedDags()
-        self.draining = DrainingDags(config, self._store, self._ingress, self._on_drained)
-        self._foreign: set[str] = set()
-        """The draining DAGs that other schedulers have created and deleted. These release the pins."""
+        self.draining = DrainingDags(config, catalog)
         self._has_scarce_pins = bool(config.functions_per_executor)
         self._renew_at = 0.0
         self._create_time, self._pin_time = Histogram("create"), Histogram("pin")
@@ -81,10 +80,10 @@ class DagCatalog:
         check_new_name("a DAG", dag.name)
         program = dag.program[:ID_LENGTH]
         dag.ClearField("program")
+        dag.ClearField("generation")
         try:
             self._catalog.wait_until_loaded()
             self.draining.advance()  # this may free executors
-            self.draining.wait_for(dag.name)
             for function in dag.functions:
                 if not function.kind and not function.gpu and function.name not in self._functions.deployed:
                     function.kind = self._updates.kinds.get(function.name, "")
@@ -105,23 +104,26 @@ class DagCatalog:
     def _is_unchanged(self, dag: cb.Dag, replicas: int, program: str) -> bool:
         with self._lock:
             self._unnamed.on_registered(dag.name, program, time.monotonic())
-            return self._registry.own_dags().get(dag.name) == (dag, replicas)
+            known = self._registry.own_dags().get(dag.name)
+        return known is not None and (known.dag, known.replicas) == (dag, replicas)
 
     def _create_dag(self, dag: cb.Dag, replicas: int, replace: bool, asked_at: float) -> None:
         if replace or not self._registry.has_dag(dag.name):
             self._functions.look_up_functions(dag)
         with self._lock:
-            exists = self._registry.begin_create(dag, replace=replace)
+            self._registry.begin_create(dag, replace=replace)
+            former = self._registry.dags().get(dag.name)
         is_stored = False
         try:
-            if exists:
-                self._release_pins(dag.name, self._only_in(self._registry.dag(dag.name), besides=dag))
+            if former is not None:
+                self._release_pins(former, besides=dag)
             pins = self._pin(dag, replicas, asked_at)
+            known = KnownDag(dag, self._store_generation(dag.name), replicas)
             self._store.store_dag(dag)
             is_stored = True
             self._store.add_to_index(dag.name, replicas)
         except BaseException:
-            if is_stored and not exists:  # before another DAG can have this name
+            if is_stored and former is None:  # before another DAG can have this name
                 self._store.erase_soon(dag.name)
             with self._lock:
                 self._registry.abort(dag.name)
@@ -129,14 +131,29 @@ class DagCatalog:
             self._policy.notify("release_dag", dag.name, REQUEST.get())
             raise
         with self._lock:
-            self._registry.commit(dag, replicas)
-            self._updates.set_dag(dag.name, dag.SerializeToString())
+            self._commit(known)
         self._catalog.publish(pins)  # the client may call the DAG as soon as it exists
+
+    def _store_generation(self, name: str) -> int:
+        """Return the generation of a DAG that is created now, and make sure that the store has it."""
+        stored = self._store.generations([name])[name]
+        with self._lock:
+            generation = self._registry.next_generation(name, stored)
+        if generation != stored:
+            self._store.set_generation(name, generation)
+        return generation
+
+    def _commit(self, known: KnownDag) -> None:
+        self._registry.commit(known)
+        self._updates.set_dag(known.dag.name, known.serialized())
+
+    def _pin_requests(self, dag: cb.Dag, replicas: int) -> list[PinRequest]:
+        return pin_requests(dag, replicas, self._updates.traits, self._functions.digests)
 
     def _pin(self, dag: cb.Dag, replicas: int, asked_at: float) -> tuple[Pin, ...]:
         began = time.monotonic()
         deadline = asked_at + self._timeout_s * 0.8  # the Policy gives up in time to answer
-        requests = pin_requests(dag, replicas, self._updates.traits)
+        requests = self._pin_requests(dag, replicas)
         try:
             result: PinResult = self._policy.get(
                 "pin_dag", dag.name, requests, deadline, REQUEST.get(), timeout_s=self._timeout_s
@@ -147,21 +164,18 @@ class DagCatalog:
             raise NoResourcesError(f"DAG {dag.name!r} was not created, try again: {error}") from error
         self._pin_time.observe(time.monotonic() - began)
         if result.waits_for_room:  # clients repeat such a request
-            raise QueueFullError(f"DAG {dag.name!r} waits until executors have started")
+            raise QueueFullError(f"DAG {dag.name!r} waits until executors have started, or are free")
         if result.reason:
             raise NoResourcesError(f"DAG {dag.name!r} was not created: {result.reason}")
         return result.pins
 
-    def _release_pins(self, dag: str, unused: Sequence[str]) -> None:
-        self._policy.get("release_dag", dag, REQUEST.get(), unused, timeout_s=self._timeout_s)
-
-    def _only_in(self, dag: cb.Dag, besides: cb.Dag | None = None) -> list[str]:
-        """Return the functions of a DAG that no other DAG has. `besides` is a DAG that takes its place."""
+    def _release_pins(self, known: KnownDag, besides: cb.Dag | None = None) -> None:
+        """Unpin the functions of a DAG. `besides` is a DAG that takes its place."""
         with self._lock:
-            unused = self._registry.only_in(dag)
-        return sorted(
-            unused.difference(function.name for function in besides.functions) if besides else unused
-        )
+            unused = self._registry.only_in(known)
+        unused.difference_update(function.name for function in (besides.functions if besides else ()))
+        arguments = known.dag.name, REQUEST.get(), sorted(unused)
+        self._policy.get("release_dag", *arguments, timeout_s=self._timeout_s)
 
     # --- delete ---
 
@@ -174,52 +188,26 @@ class DagCatalog:
         self._catalog.wait_until_loaded()
         with self._lock:
             self._registry.begin_delete(name)
-            dag = self._registry.dag(name)
+            known = self._registry.dag(name)
         try:
+            self.draining.keep_arguments(known, replaces=True)
             self._store.remove_from_index(name)
-        except BaseException:
+            self._catalog.note(name, "DAG {} is deleted")
+            self._drain(name)
+            try:
+                self._store.erase_dag(name)  # other schedulers find out from this
+                self._store.set_generation(name, known.generation + 1)
+            except RaySchedError as error:
+                log.warning("dag=%s is deleted, but not completely yet: %s", name, error)
+        finally:
             with self._lock:
                 self._registry.end_delete(name)
-            raise
+        self.draining.advance()  # a DAG without calls ends at once
+
+    def _drain(self, name: str) -> None:
         with self._lock:
-            self._remove_dag(name)
-        self._catalog.note(name, "DAG {} is deleted")
-        try:
-            self._store.erase_dag(name)  # other schedulers find out from this
-        except RaySchedError as error:
-            log.warning("dag=%s is deleted, but not completely yet: %s", name, error)
-        finally:
-            self._drain(dag)
-
-    def wait_until_replaceable(self, function: str) -> None:
-        """Wait while a deleted DAG needs this function for its arguments. Raises DagExistsError."""
-        if dag := dag_of_arguments(function):
-            self._catalog.wait_until_loaded()
-            self.draining.wait_for(dag)
-
-    def _remove_dag(self, name: str) -> None:
-        self._registry.remove(name)
-        self._unnamed.forget(name)
-        self._updates.draining |= {name}
-
-    def _drain(self, dag: cb.Dag) -> None:
-        """Let a removed DAG drain. If it has no calls, its deletion ends at once."""
-        self.draining.add(dag, self._registry.replicas(dag.name))
-        self._catalog.publish()
-        self.draining.advance()
-
-    def _on_drained(self, dag: cb.Dag) -> None:
-        try:
-            if dag.name not in self._foreign:
-                self._release_pins(dag.name, self._only_in(dag))
-        except RaySchedError as error:
-            log.warning("dag=%s is deleted, but not completely yet: %s", dag.name, error)
-        with self._lock:
-            self._foreign.discard(dag.name)
-            self._registry.end_delete(dag.name)
-            self._updates.draining -= {dag.name}
-            self._updates.set_dag(dag.name, None)
-        self._catalog.publish()
+            self._unnamed.forget(name)
+        self.draining.begin(name)
 
     # --- read from the store ---
 
@@ -232,31 +220,30 @@ class DagCatalog:
     def load(self) -> None:
         """Read the functions and DAGs from before a restart. Raises KvsError, TimedOutError."""
         self._functions.load()
-        draining = self.draining.read()
-        self._functions.read_traits({function.name for dag, _ in draining for function in dag.functions})
         if loaded := self._load_dags(self._store.read_dag_index()):
             log.info("dags=%d were read back from the key-value store", loaded)
-        for dag, replicas in draining:
-            if self._add_stored(dag, replicas):
-                with self._lock:
-                    self._remove_dag(dag.name)
-                self.draining.add(dag, replicas)
+        self._functions.read_traits({name for known in self.draining.load() for name in known.functions})
         self._catalog.is_loaded.set()
 
     def _load_dags(self, replicas: Mapping[str, int | None]) -> int:
         """Add stored DAGs, and return how many. Those without a number belong to other schedulers."""
         dags = self._store.load_dags(replicas)
         self._functions.read_traits({function.name for dag in dags.values() for function in dag.functions})
-        return sum(self._add_stored(dag, replicas[name]) for name, dag in dags.items())
+        generations = self._store.generations(dags)
+        return sum(
+            self._add_stored(KnownDag(dag, generations[name], replicas[name])) for name, dag in dags.items()
+        )
 
-    def _add_stored(self, dag: cb.Dag, replicas: int | None) -> bool:
+    def _add_stored(self, known: KnownDag) -> bool:
+        dag = known.dag
         try:
             with self._lock:
                 self._registry.begin_create(dag, lambda function: True)
-                self._registry.commit(dag, replicas)
-                if replicas is not None:
+                self._commit(
+                    known._replace(generation=self._registry.next_generation(dag.name, known.generation))
+                )
+                if known.is_own:
                     self._unnamed.on_registered(dag.name, "", time.monotonic())
-                self._updates.set_dag(dag.name, dag.SerializeToString())
         except RaySchedError as error:
             log.warning("dag=%s is stored but cannot be called: %s", dag.name, error)
             return False
@@ -268,9 +255,18 @@ class DagCatalog:
         """Send the Policy all DAGs that need pins, in case it missed a message. Does not wait."""
         as_of = time.monotonic()
         with self._lock:
-            pinned, changing_dags = self._registry.pinned_dags(), self._registry.changing_dags()
-        dags = {dag.name: pin_requests(dag, replicas, self._updates.traits) for dag, replicas in pinned}
-        self._policy.notify("reconcile", dags, changing_dags, as_of)
+            existing, draining = [*self._registry.dags().values()], [*self._registry.draining.values()]
+            changing = self._registry.changing_dags()
+        dags = {known.dag.name: self._pin_requests(known.dag, known.pins) for known in existing if known.pins}
+        for known in draining:
+            name = known.dag.name
+            if name in changing:
+                changing.append(known.id.when_deleted)
+            if requests := self._pin_requests(known.dag, known.pins):
+                dags[known.id.when_deleted] = [
+                    each._replace(deleted_dag=name, digest="") for each in requests
+                ]
+        self._policy.notify("reconcile", dags, changing, as_of)
 
     def clean_up(self) -> None:
         """Remove DAGs that other schedulers have deleted, and unused DAGs with generated names."""
@@ -286,21 +282,22 @@ class DagCatalog:
         self._unpin_abandoned()
         self._expire_dags()
 
-    def _remove_erased_dag(self, name: str, dag: cb.Dag) -> None:
+    def _remove_erased_dag(self, name: str, known: KnownDag) -> None:
         with self._lock:
             is_changing = name in self._registry.changing_dags()
-            if is_changing or self._registry.dags().get(name) is not dag:  # it was created again
+            if is_changing or self._registry.dags().get(name) is not known:  # it was created again
                 return
-            is_own = self._registry.is_own(name)
-            self._remove_dag(name)
+            self._registry.begin_delete(name)
         try:
-            if is_own:
+            self.draining.keep_arguments(known, replaces=False)
+            if known.is_own:
                 self._catalog.note(name, "DAG {} was deleted by another scheduler")
                 self._store.remove_from_index(name)
-            else:
-                self._foreign.add(name)
         finally:
-            self._drain(dag)
+            self._drain(name)
+            with self._lock:
+                self._registry.end_delete(name)
+        self.draining.advance()
 
     def keep_dags(self, names: Sequence[str]) -> None:
         """Restart the time to live of these DAGs. Other names are ignored."""
@@ -324,7 +321,7 @@ class DagCatalog:
             programs = self._ingress.get("ended_programs", programs, timeout_s=self._answer_timeout_s)
         with self._lock:
             self._unnamed.on_ended(programs)
-            pinned = [name for name, (_, replicas) in self._registry.own_dags().items() if replicas]
+            pinned = [name for name, known in self._registry.own_dags().items() if known.pins]
             abandoned = [name for name in pinned if self._unnamed.is_abandoned(name, time.monotonic())]
         if not abandoned:
             return []
@@ -338,12 +335,14 @@ class DagCatalog:
                 name, time.monotonic()
             ):
                 return
-            dag = self._registry.dag(name)
-            self._registry.commit(dag, 0)
-            self._registry.begin_create(dag, lambda function: True, replace=True)  # this reserves its name
+            known = self._registry.dag(name)
+            self._registry.commit(known._replace(replicas=0))
+            self._registry.begin_create(
+                known.dag, lambda function: True, replace=True
+            )  # this reserves its name
         try:
             self._store.add_to_index(name, 0)
-            self._release_pins(name, self._only_in(dag))
+            self._release_pins(known)
         finally:
             with self._lock:
                 self._registry.abort(name)
@@ -353,6 +352,7 @@ class DagCatalog:
         now = time.monotonic()
         with self._lock:
             dags, expired = self._registry.own_dags(), self._unnamed.expired(now)
+            copies = [*map(kept_arguments_of, self._registry.draining)]
         for name in expired:
             if name in dags:
                 with contextlib.suppress(NoSuchDagError):
@@ -360,7 +360,7 @@ class DagCatalog:
             with self._lock:  # also one that was never created
                 self._unnamed.forget(name)
         if now >= self._renew_at:
-            self._store.renew(private_functions_of(dag for dag, _ in dags.values()))
+            self._store.renew([*private_functions_of(known.dag for known in dags.values()), *copies])
             self._renew_at = now + EXPIRES_S / 4
 
     def samples(self) -> Iterator[Sample]:

@@ -1,7 +1,8 @@
 """Keeps a deleted DAG until its accepted calls have ended.
 
-Meanwhile the DAG *drains*: the Ingress refuses new calls, the pins stay, and the name is reserved. So all
-calls with one name belong to one DAG. The store has the draining DAGs for a restarted Scheduler.
+Meanwhile the DAG *drains*: the Ingress has its plan, and the Policy the pins that its calls need. Its name is
+free for the next generation (`core/catalog/plans.py`). The store has the draining DAGs for a restarted
+Scheduler.
 """
 
 from __future__ import annotations
@@ -9,62 +10,111 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Final
 
+from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient
+from ray_sched.cluster.messages import HandedOverResults
 from ray_sched.config import Config
-from ray_sched.errors import DagExistsError, RaySchedError
-from ray_sched.scheduler.catalog_store import CatalogStore
-from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.core.catalog.dag_ids import DagId
+from ray_sched.core.catalog.registry import KnownDag, arguments_of, dag_of_arguments, kept_arguments_of
+from ray_sched.core.pins.events import pin_requests
+from ray_sched.core.runs.load import LATE_S
+from ray_sched.core.stats.history import REQUEST
+from ray_sched.errors import RaySchedError
+from ray_sched.scheduler.catalog import Catalog
 
 log = logging.getLogger(__name__)
+
+SENT_CALLS_S: Final = 10 * LATE_S
+"""Within this time, an executor starts the calls that it was sent, or returns them."""
 
 
 @dataclass
 class _Drain:
-    dag: cb.Dag
-    replicas: int
-    has_ended: threading.Event = field(default_factory=threading.Event)
+    began: float = field(default_factory=time.monotonic)
     missing: set[str] = field(default_factory=set)
     """The store keys of the results that original executors have not written yet."""
     missing_since: float = 0.0
 
 
 class DrainingDags:
-    """Thread-safe. `on_drained` gets a DAG without calls, and has to free its name."""
+    """Thread-safe."""
 
-    def __init__(
-        self, config: Config, store: CatalogStore, ingress: ActorClient, on_drained: Callable[[cb.Dag], None]
-    ) -> None:
-        self._store = store
-        self._ingress = ingress
-        self._on_drained = on_drained
+    def __init__(self, config: Config, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._registry, self._store = catalog.registry, catalog.store
+        self._policy = ActorClient(config.group_name, names.POLICY)
         self._timeout_s = config.constants.request_timeout_s
         self._result_timeout_s = self._timeout_s * 0.5
-        """The time for the next result of an original executor. Its caller may have removed it already."""
-        self._name_timeout_s = self._timeout_s * 0.6
-        self._drains: dict[str, _Drain] = {}
-        self._stored: list[tuple[cb.Dag, int]] = []
+        """The time for the next result of idle original executors. Its caller may have removed it already."""
+        self._drains: dict[DagId, _Drain] = {}
+        self._stored: list[DagId] = []
         self._lock = threading.Lock()
 
-    def read(self) -> list[tuple[cb.Dag, int]]:
-        """Return the draining DAGs of an earlier process, with replicas. Raises KvsError, TimedOutError."""
-        self._stored = self._store.draining_dags()
-        return self._stored
+    def load(self) -> list[KnownDag]:
+        """Go on with the draining DAGs of an earlier process, and return them. Raises the store's errors."""
+        stored = self._store.draining_dags()
+        self._stored = [known.id for known in stored]
+        with self._catalog.lock:
+            existing = {known.id for known in self._registry.dags().values()}
+            self._registry.draining.update({known.id: known for known in stored if known.id not in existing})
+            self._drains = {id: _Drain() for id in self._registry.draining}
+            self._set_update()
+        for known in stored:  # version 0.4 has made no copies
+            self.keep_arguments(known, replaces=False)
+        return stored
 
-    def add(self, dag: cb.Dag, replicas: int) -> None:
-        with self._lock:
-            self._drains[dag.name] = _Drain(dag, replicas)
+    def keep_arguments(self, known: KnownDag, *, replaces: bool) -> None:
+        """Copy the function that gets a DAG's arguments: see `routes.py`. Raises the store's errors."""
+        function, copy = arguments_of(known.dag.name), kept_arguments_of(known.id)
+        if function in known.functions and (replaces or not self._store.has_function(copy)):
+            self._store.copy_function(function, copy)
 
-    def wait_for(self, name: str) -> None:
-        """Wait until no DAG of this name drains. Raises DagExistsError in time for a request's reply."""
-        drain = self._drains.get(name)
-        if drain is not None and not drain.has_ended.wait(self._name_timeout_s):
-            raise DagExistsError(
-                f"DAG {name!r} was deleted, but still has unfinished calls: wait for them or cancel them, "
-                "or choose another name"
-            )
+    def wait_until_replaceable(self, function: str) -> None:
+        """Wait while executors may have unstarted calls that need this function, and not its copy."""
+        dag = dag_of_arguments(function)
+        began = [drain.began for id, drain in self._drains.copy().items() if id.name == dag]
+        if began:
+            time.sleep(max(0.0, max(began) + SENT_CALLS_S - time.monotonic()))
+
+    def begin(self, name: str) -> None:
+        """Let a DAG drain that the store does not have any more. The caller has reserved its name."""
+        with self._catalog.lock:
+            known = self._registry.remove(name)
+            unused = self._registry.only_in(known)
+            self._catalog.updates.set_dag(name, None)
+            self._set_update()
+        self._catalog.publish()
+        try:
+            if known.is_own:
+                requests = pin_requests(known.dag, 1, self._catalog.updates.traits)
+                requests = [request for request in requests if request.function in unused]
+                arguments = name, known.id.when_deleted, REQUEST.get(), requests
+                self._policy.get("retire_dag", *arguments, timeout_s=self._timeout_s)
+        except RaySchedError as error:  # `reconcile` repeats it
+            log.warning("dag=%s is deleted, but not completely yet: %s", name, error)
+        self._drains[known.id] = _Drain()
+
+    def _end(self, id: DagId) -> None:
+        """End the drain of a DAG, and release its pins."""
+        with self._catalog.lock:
+            known = self._registry.draining.pop(id)
+            unused = sorted(self._registry.only_in(known))
+            del self._drains[id]
+            self._set_update()
+        try:
+            if known.is_own:
+                self._policy.get(
+                    "release_dag", id.when_deleted, REQUEST.get(), unused, timeout_s=self._timeout_s
+                )
+        except RaySchedError as error:  # `reconcile` repeats it
+            log.warning("dag=%s is deleted, but not completely yet: %s", id.name, error)
+
+    def _set_update(self) -> None:
+        draining = self._registry.draining
+        self._catalog.updates.draining = {id: known.dag.SerializeToString() for id, known in draining.items()}
 
     def advance(self) -> None:
         """End the DAGs that have drained, and store the others. After an error, the next call tries again."""
@@ -76,23 +126,25 @@ class DrainingDags:
                     log.warning("DAGs are deleted, but not completely yet: %s", error)
 
     def _end_drained(self) -> None:
-        if not self._drains:
+        if not (drains := self._drains.copy()):
             return
-        drained = self._ingress.get("drained_dags", [*self._drains], timeout_s=self._timeout_s)
-        for name, keys in drained.items():
-            if not self._awaits_results(self._drains[name], keys):
-                self._on_drained(self._drains[name].dag)
-                self._drains.pop(name).has_ended.set()
+        drained = self._catalog.ingress.get("drained_dags", [*drains], timeout_s=self._timeout_s)
+        ended = [id for id, results in drained.items() if not self._awaits_results(drains[id], results)]
+        for id in ended:
+            self._end(id)
+        if ended:
+            self._catalog.publish()
 
-    def _awaits_results(self, drain: _Drain, keys: set[str]) -> bool:
+    def _awaits_results(self, drain: _Drain, results: HandedOverResults) -> bool:
         """Return whether original executors may still have calls, which an unpin would end."""
-        missing, now = self._store.missing(keys), time.monotonic()
-        if missing != drain.missing:
+        missing, now = self._store.missing(results.keys), time.monotonic()
+        if missing != drain.missing or results.is_busy:
             drain.missing, drain.missing_since = missing, now
         return bool(missing) and now < drain.missing_since + self._result_timeout_s
 
     def _save(self) -> None:
-        dags = [(drain.dag, drain.replicas) for drain in self._drains.values()]
-        if dags != self._stored:
-            self._store.set_draining_dags(dags)
-            self._stored = dags
+        with self._catalog.lock:
+            dags = self._registry.draining.copy()
+        if [*dags] != self._stored:
+            self._store.set_draining_dags(dags.values())
+            self._stored = [*dags]

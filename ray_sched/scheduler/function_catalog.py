@@ -58,6 +58,8 @@ class FunctionCatalog:
         """The kind of executor and the description of each deployed function, from the latest `serve`."""
         self._stored_deployed: dict[str, DeployedFunction] = {}
         self._switch_lock = threading.Lock()
+        self.digests: dict[str, str] = {}
+        """The hash of each function's code, if this process has registered it."""
 
     def load(self) -> None:
         """Read the functions from before a restart. Raises KvsError, TimedOutError."""
@@ -88,7 +90,9 @@ class FunctionCatalog:
             traits_in(function.signature.encode()),
             self._updates.traits.get(function.name, NO_TRAITS),
         )
+        self.digests.pop(function.name, None)
         self._store.store_function(function, had_signature=earlier.is_ours)
+        digest = self.digests[function.name] = hashlib.sha256(function.body).hexdigest()[:16]
         with self._lock:
             self._registry.add_function(function.name)
             self._updates.set_function(function.name, time.time_ns() // 1000)
@@ -96,7 +100,7 @@ class FunctionCatalog:
                 self._updates.set_traits(function.name, traits)
         before = self._updates.settings.get(function.name, NO_SETTINGS)
         if settings.replicas:  # the same code is not loaded again
-            settings = settings._replace(digest=hashlib.sha256(function.body).hexdigest()[:16])
+            settings = settings._replace(digest=digest)
         if has_other_kind := function.kind != self._updates.kinds.get(function.name, ""):
             self._store.set_kind(function.name, function.kind)
         if settings != before:
@@ -125,6 +129,7 @@ class FunctionCatalog:
 
     def _erase_function(self, name: str) -> None:
         self._stored_deployed.pop(name, None)
+        self.digests.pop(name, None)
         self._store.erase_function(name)
         with self._lock:
             self._registry.remove_function(name)

@@ -370,7 +370,7 @@ class WorkDone(_message.Message):
     def __init__(self, done: _Optional[float] = ..., total: _Optional[float] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Dag(_message.Message):
-    __slots__ = ("name", "functions", "connections", "colocated", "callees", "callee_kinds", "replace", "num_replicas", "program")
+    __slots__ = ("name", "functions", "connections", "colocated", "callees", "callee_kinds", "replace", "num_replicas", "program", "generation")
     class FunctionReference(_message.Message):
         __slots__ = ("name", "type", "invalid_results", "gpu", "batching", "kind")
         NAME_FIELD_NUMBER: _ClassVar[int]
@@ -402,6 +402,7 @@ class Dag(_message.Message):
     REPLACE_FIELD_NUMBER: _ClassVar[int]
     NUM_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     PROGRAM_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
     name: str
     functions: _containers.RepeatedCompositeFieldContainer[Dag.FunctionReference]
     connections: _containers.RepeatedCompositeFieldContainer[Dag.Link]
@@ -411,7 +412,8 @@ class Dag(_message.Message):
     replace: bool
     num_replicas: int
     program: str
-    def __init__(self, name: _Optional[str] = ..., functions: _Optional[_Iterable[_Union[Dag.FunctionReference, _Mapping]]] = ..., connections: _Optional[_Iterable[_Union[Dag.Link, _Mapping]]] = ..., colocated: _Optional[_Iterable[str]] = ..., callees: _Optional[_Iterable[str]] = ..., callee_kinds: _Optional[_Iterable[str]] = ..., replace: bool = ..., num_replicas: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
+    generation: int
+    def __init__(self, name: _Optional[str] = ..., functions: _Optional[_Iterable[_Union[Dag.FunctionReference, _Mapping]]] = ..., connections: _Optional[_Iterable[_Union[Dag.Link, _Mapping]]] = ..., colocated: _Optional[_Iterable[str]] = ..., callees: _Optional[_Iterable[str]] = ..., callee_kinds: _Optional[_Iterable[str]] = ..., replace: bool = ..., num_replicas: _Optional[int] = ..., program: _Optional[str] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class DagCall(_message.Message):
     __slots__ = ("name", "function_args", "response_address", "consistency", "output_key", "client_id", "continuation", "depth", "id", "reply_to", "priority", "time_limit_ms", "once", "attempt", "as_json", "traceparent", "meaning", "prints", "inputs")

@@ -1,10 +1,9 @@
-"""A deleted DAG keeps its pins and its name until its accepted calls have ended."""
+"""A deleted DAG frees its name at once, and keeps its plan and pins until its calls have ended."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -31,6 +30,22 @@ def draining(neighbours: Neighbours) -> Any:
     return neighbours.actors[names.SCHEDULER]._dags.draining
 
 
+def restart_scheduler(neighbours: Neighbours) -> Any:
+    """Return what the new Scheduler says when it is ready."""
+    actors = neighbours.actors
+    actors[names.SCHEDULER].stop()
+    scheduler = in_process._start(PARTS[names.SCHEDULER], neighbours.config, names.SCHEDULER)
+    actors[names.SCHEDULER] = scheduler
+    facts = scheduler.ready()
+    scheduler._dags.reconcile()
+    actors[names.INGRESS].learn(scheduler.whole_update())
+    return facts
+
+
+def increase(library: Any, x: int) -> int:
+    return x + 1
+
+
 def test_calls_keep_their_state_also_if_the_scheduler_restarts(
     neighbours: Neighbours, tmp_path: Path
 ) -> None:
@@ -54,12 +69,7 @@ def test_calls_keep_their_state_also_if_the_scheduler_restarts(
     client.delete_dag("count")
     assert isinstance(client.call_dag("count").exception(WAIT_S), ray_sched.NoSuchDagError)
 
-    actors[names.SCHEDULER].stop()
-    scheduler = in_process._start(PARTS[names.SCHEDULER], neighbours.config, names.SCHEDULER)
-    actors[names.SCHEDULER] = scheduler
-    assert scheduler.ready()["dags"] == 0
-    scheduler._dags.reconcile()
-    actors[names.INGRESS].learn(scheduler.whole_update())
+    assert restart_scheduler(neighbours)["dags"] == 0
     assert isinstance(client.call_dag("count").exception(WAIT_S), ray_sched.NoSuchDagError)
 
     (tmp_path / "gate").touch()
@@ -67,8 +77,9 @@ def test_calls_keep_their_state_also_if_the_scheduler_restarts(
     eventually(lambda: not actors[names.POLICY].locations(), "no pin is left")
 
 
+@pytest.mark.parametrize("restarts", [False, True])
 def test_a_new_dag_of_that_name_answers_only_its_own_calls(
-    neighbours: Neighbours, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    neighbours: Neighbours, tmp_path: Path, restarts: bool
 ) -> None:
     def when_open(value: Any) -> Any:
         while not (tmp_path / "gate").exists():
@@ -79,22 +90,51 @@ def test_a_new_dag_of_that_name_answers_only_its_own_calls(
         neighbours.our_executor(tid)
     client = neighbours.client
     wait = client.function(when_open)
-
-    def register_new() -> None:
-        client.dag(lambda x, y: wait(("new", x, y)), name="d")
-
     client.dag(lambda x: wait(("old", x)), name="d")
-    futures = [client.call_dag("d", [number]) for number in range(5)]
+    old = [client.call_dag("d", [number]) for number in range(5)]
     client.delete_dag("d")
-    with monkeypatch.context() as patch, pytest.raises(ray_sched.DagExistsError, match="unfinished calls"):
-        patch.setattr(draining(neighbours), "_name_timeout_s", 0)
-        register_new()
-    with ThreadPoolExecutor() as threads:
-        registered = threads.submit(register_new)
-        (tmp_path / "gate").touch()
-        registered.result(WAIT_S)
-    assert client.call_dag("d", [1, 2]).result(WAIT_S) == ("new", 1, 2)
-    assert [future.result(WAIT_S) for future in futures] == [("old", number) for number in range(5)]
+    client.dag(lambda x, y: wait(("new", x, y)), name="d")
+    new = client.call_dag("d", [1, 2])
+    if restarts:
+        restart_scheduler(neighbours)
+    assert not any(future.done() for future in old)
+    (tmp_path / "gate").touch()
+    assert new.result(WAIT_S) == client.call_dag("d", [1, 2]).result(WAIT_S) == ("new", 1, 2)
+    assert [future.result(WAIT_S) for future in old] == [("old", number) for number in range(5)]
+
+
+def test_a_new_dag_shares_the_only_original_executor_that_never_stores_a_result(
+    neighbours: Neighbours,
+) -> None:
+    executor, client = neighbours.original_executor(), neighbours.client
+    draining(neighbours)._result_timeout_s = 10 * WAIT_S
+    for calls in 1, 2, 3:
+        client.register(increase, "f")
+        client.register_dag("d", ["f"])
+        client.call_dag("d")
+        executor.wait_for("schedule", calls)
+        client.delete_dag("d")
+    assert (len(executor.received("pin")), executor.received("unpin")) == (1, [])
+
+
+def test_new_calls_avoid_the_original_executor_that_has_the_old_code(neighbours: Neighbours) -> None:
+    old, client = neighbours.original_executor(0), neighbours.client
+    draining(neighbours)._result_timeout_s = 10 * WAIT_S
+    client.register(increase, "f")
+    client.register_dag("d", ["f"])
+    client.call_dag("d")
+    [schedule] = old.wait_for("schedule")
+    new = neighbours.original_executor(1)
+    client.register(lambda library, x: x + 2, "f")
+    client.delete_dag("d")
+    client.register_dag("d", ["f"])
+    for _ in range(20):
+        client.call_dag("d")
+    new.wait_for("schedule", 20)
+    assert old.received("unpin") == []
+    client._kvs.put_bytes(schedule.id, dumps(1))
+    old.wait_for("unpin")
+    assert new.received("unpin") == []
 
 
 @pytest.mark.parametrize("has_result", [True, False])

@@ -18,7 +18,7 @@ from ray_sched.cloudburst import CloudburstConnection, CloudburstReference
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
 from tests.actors.in_process import group
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, eventually
 
 HOST = "127.0.46.1"
 
@@ -64,6 +64,8 @@ def test_dags_have_the_original_return_values(cloud: Any) -> None:
     assert cloud.call_dag("both", {"increase": 2}, True) == 9
     assert cloud.call_dag("both", {"increase": [3]}, output_key="out").get() == cloud.get_object("out") == 16
     assert cloud.call_dag("both", {"increase": [3]}, False, cloudburst.MULTI, "causal", "me").get() == [16]
+    later = cloud.call_dag("both", {"increase": [4]}, False, cloudburst.MULTI, "causal", "me")
+    eventually(lambda: later.get() == [25], "the same client's next write has replaced the value")
     then = cloud.call_dag("both", {}, True, dry_run=True)
     assert cloud.call_dag("both", {"increase": [1]}, True, continuation=then) == 25
     with pytest.raises(RuntimeError, match="same direct_response"):

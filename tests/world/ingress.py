@@ -12,6 +12,7 @@ from unittest import mock
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.programs import Program
+from ray_sched.core.catalog import plans
 from ray_sched.core.catalog.dag_plans import Plan, plan_of
 from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.catalog.updates import Update
@@ -135,7 +136,7 @@ class Ingress:
         update = Update(1, 0, True, serialized, settings={} if settings is None else settings)
         with (
             mock.patch.object(handler.log, "exception", _fail),  # the handler would go on without some calls
-            mock.patch.object(handler, "plan_of", lambda dag: _plan_of(dag.SerializeToString())),
+            mock.patch.object(plans, "plan_of", lambda dag: _plan_of(dag.SerializeToString())),
         ):
             self.handler.learn(update, now)
             self.handler.learn_executors((executors, {}), now)

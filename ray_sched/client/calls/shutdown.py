@@ -119,7 +119,8 @@ class ClientShutdown:
     def flush_dag(self, name: str, timeout_s: float) -> None:
         """Wait until the scheduler has accepted or refused the sent calls of a DAG, or for `timeout_s`."""
         self._channel.batches.send()
-        calls = [call for call in [*self._table.unfinished.values()] if name in header_of(call.header).dags]
+        unfinished = [*self._table.unfinished.values()]
+        calls = [call for call in unfinished if name in dict(header_of(call.header).dags)]
         self._wait_until_accepted(calls, time.monotonic() + timeout_s)
 
     def _wait_until_accepted(self, calls: Iterable[OpenCall], deadline: float = math.inf) -> None:

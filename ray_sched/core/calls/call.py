@@ -21,6 +21,7 @@ from ray_sched.core.calls.states import (
     State,
     Transition,
 )
+from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.answer_forms import is_blob
@@ -111,6 +112,8 @@ class Target(NamedTuple):
     """For a step: the name of its DAG."""
     is_batching: bool
     """True for a step whose DAG says that the function takes batches."""
+    generation: int
+    """The generation of the DAG, or of a step's DAG."""
 
 
 class Header:
@@ -132,7 +135,10 @@ class Header:
         self.has_futures, self.can_send_values = fields.has_futures, fields.can_send_values
         self.is_step = fields.HasField("step")
         step = fields.step
-        self.target = Target(self.name, self.is_dag, self.kind, self.is_step, step.dag, step.batching)
+        generation = fields.generations.get(step.dag or self.name, 0) if fields.generations else 0
+        self.target = Target(
+            self.name, self.is_dag, self.kind, self.is_step, step.dag, step.batching, generation
+        )
         self.has_files = fields.has_files and not self.is_step
         """True if the calls may hold large arguments. A step does not: it gets those of its DAG call."""
         self.is_continued = bool(fields.continuation.name)
@@ -171,15 +177,15 @@ class Header:
         """A cache of the headers of the call's steps: see `DagRun.header_of`."""
 
     @cached_property
-    def dags(self) -> tuple[str, ...]:
+    def dags(self) -> tuple[DagId, ...]:
         """The DAGs that the calls need: their own, and those of their continuations."""
         if not self.is_dag:
-            return (self.target.step_of,) if self.is_step else ()
+            return (DagId(self.target.step_of, self.target.generation),) if self.is_step else ()
         names, continuation = [self.name], self.fields.continuation
         while continuation.name:
             names.append(continuation.name)
             continuation = continuation.call.continuation
-        return tuple(names)
+        return tuple([DagId(name, self.fields.generations.get(name, 0)) for name in names])
 
     def key_of(self, call_id: str) -> str:
         """Return the store key for a call's result."""

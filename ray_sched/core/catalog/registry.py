@@ -2,19 +2,17 @@
 
 The name of a DAG is reserved while the DAG is being created. So if two clients create a DAG of the same name,
 one of them succeeds, and a failed creation leaves nothing behind. It is also reserved while the DAG is being
-deleted, so that the deletion cannot destroy a new DAG of that name. A removed DAG *drains* until the end of
-its deletion: it no longer exists, but its calls still need its functions and pins.
-
-Own DAGs were created here, and have a number of replicas. Learned DAGs were created by another scheduler,
-which pins their functions. An own DAG with a generated name has 0 replicas after its programs have ended.
+deleted, so that the deletion cannot destroy a new DAG of that name. After that, the DAG *drains*: its name is
+free, but its calls still need its functions and pins.
 """
 
 from __future__ import annotations
 
 import unicodedata
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
+from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.catalog.dag_plans import LIMITS, Limits, validate_dag
 from ray_sched.errors import BadMessageError, DagExistsError, NoResourcesError, NoSuchDagError
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -61,6 +59,11 @@ def arguments_of(dag: str) -> str:
     return f"{dag}/arguments{GENERATED_MARK}"
 
 
+def kept_arguments_of(dag: DagId) -> str:
+    """Return the name of the copy of `arguments_of` that the calls of a deleted DAG use."""
+    return f"{arguments_of(dag.name)}{dag.generation}"
+
+
 def dag_of_arguments(function: str) -> str:
     """Return the DAG for which `arguments_of` gives this name; "" if there is none."""
     dag = function.rpartition("/")[0]
@@ -75,15 +78,45 @@ def check_new_name(what: str, name: str) -> None:
         )
 
 
+class KnownDag(NamedTuple):
+    """A DAG that this scheduler has created, or has learned from another one."""
+
+    dag: cb.Dag
+    generation: int = 0
+    replicas: int | None = None
+    """None for a learned DAG, which its creator pins. 0 for an unnamed DAG whose programs have ended."""
+
+    @property
+    def is_own(self) -> bool:
+        return self.replicas is not None
+
+    @property
+    def id(self) -> DagId:
+        return DagId(self.dag.name, self.generation)
+
+    @property
+    def pins(self) -> int:
+        """How often this group pins each function."""
+        return self.replicas or 0
+
+    @property
+    def functions(self) -> set[str]:
+        return {function.name for function in self.dag.functions}
+
+    def serialized(self) -> bytes:
+        """Return the DAG with its generation. Protobuf reads concatenated messages as one."""
+        return self.dag.SerializeToString() + cb.Dag(generation=self.generation).SerializeToString()
+
+
 class Registry:
     def __init__(self, limits: Limits = LIMITS) -> None:
         self._limits = limits
         self._functions: set[str] = set()
-        self._dags: dict[str, cb.Dag] = {}
-        self._replicas: dict[str, int] = {}
+        self._dags: dict[str, KnownDag] = {}
         self._creating: set[str] = set()
         self._deleting: set[str] = set()
-        self._draining: dict[str, cb.Dag] = {}
+        self.draining: dict[DagId, KnownDag] = {}
+        """The deleted DAGs that may still have calls."""
 
     def counts(self) -> tuple[int, int]:
         """Return the numbers of functions and DAGs."""
@@ -109,13 +142,12 @@ class Registry:
 
     def dags_with(self, function: str) -> list[str]:
         """Return the DAGs that have a function."""
-        return sorted(
-            name for name, dag in self._in_use() if any(each.name == function for each in dag.functions)
-        )
+        return sorted({known.dag.name for known in self._in_use() if function in known.functions})
 
     def lasting_callees(self) -> set[str]:
         """Return the private functions that the DAGs with public names call."""
-        return {callee for name, dag in self._in_use() if not is_private(name) for callee in dag.callees}
+        public = [known.dag for known in self._in_use() if not is_private(known.dag.name)]
+        return {callee for dag in public for callee in dag.callees}
 
     def functions(self, prefix: str = "") -> list[str]:
         return sorted(name for name in self._functions if name.startswith(prefix))
@@ -127,30 +159,26 @@ class Registry:
 
     def begin_create(
         self, dag: cb.Dag, is_registered: Callable[[str], bool] | None = None, *, replace: bool = False
-    ) -> bool:
-        """Reserve the name of a new DAG until `commit` or `abort`. Return whether a DAG of that name exists.
+    ) -> None:
+        """Reserve the name of a new DAG until `commit` or `abort`.
 
-        Such a DAG may exist only with `replace`. It then stays until `commit`.
+        A DAG of that name may exist only with `replace`. It then stays until `commit`.
         """
-        exists = dag.name in self._dags
-        if (exists and not replace) or dag.name in self._creating:
+        if (dag.name in self._dags and not replace) or dag.name in self._creating:
             raise DagExistsError(f"DAG {dag.name!r} exists already: delete it first, or choose another name")
         if dag.name in self._deleting:
             raise DagExistsError(f"DAG {dag.name!r} is being deleted: try again")
         validate_dag(dag, is_registered or self.has_function, self._limits)
-        if not exists and len(self._dags) + len(self._creating) >= self._limits.dags:
+        if dag.name not in self._dags and len(self._dags) + len(self._creating) >= self._limits.dags:
             raise NoResourcesError(
                 f"{self._limits.dags} DAGs exist, which is the limit: delete one (scheduler.max_dags)"
             )
         self._creating.add(dag.name)
-        return exists
 
-    def commit(self, dag: cb.Dag, replicas: int | None = None) -> None:
-        """Add a DAG: as an own DAG if `replicas` is given, otherwise as a learned DAG."""
-        self._creating.discard(dag.name)
-        self._dags[dag.name] = dag
-        if replicas is not None:
-            self._replicas[dag.name] = replicas
+    def commit(self, known: KnownDag) -> None:
+        """Add or replace a DAG."""
+        self._creating.discard(known.dag.name)
+        self._dags[known.dag.name] = known
 
     def abort(self, name: str) -> None:
         self._creating.discard(name)
@@ -162,61 +190,50 @@ class Registry:
             raise NoSuchDagError(f"no DAG {name!r} exists: another client is deleting it")
         self._deleting.add(name)
 
-    def remove(self, name: str) -> None:
-        """Remove a DAG, which drains until `end_delete`. Its name is reserved. Raises NoSuchDagError."""
-        self._draining[name] = self.dag(name)
-        self._deleting.add(name)
-        del self._dags[name]
+    def remove(self, name: str) -> KnownDag:
+        """Remove a DAG, and add it to `draining`. Raises NoSuchDagError."""
+        known = self.dag(name)
+        self.draining[known.id] = self._dags.pop(name)
+        return known
 
     def end_delete(self, name: str) -> None:
         """Free the name, whether the DAG was deleted or not."""
         self._deleting.discard(name)
-        if self._draining.pop(name, None) is not None:
-            self._replicas.pop(name, None)
 
-    def _in_use(self) -> list[tuple[str, cb.Dag]]:
-        return [*self._dags.items(), *self._draining.items()]
+    def next_generation(self, name: str, stored: int) -> int:
+        """Return the generation of a DAG that is created now. `stored` is what the store says."""
+        if name in self._dags:
+            return self._dags[name].generation
+        return max([stored, *(id.generation + 1 for id in self.draining if id.name == name)])
 
-    def is_own(self, name: str) -> bool:
-        return name in self._replicas
+    def _in_use(self) -> list[KnownDag]:
+        return [*self._dags.values(), *self.draining.values()]
 
-    def replicas(self, name: str) -> int:
-        """Return how often this scheduler pins each function of a DAG."""
-        return self._replicas.get(name, 0)
-
-    def pinned_dags(self) -> list[tuple[cb.Dag, int]]:
-        """Return the DAGs that need pins, with their replicas. Draining DAGs are among them."""
-        return [(dag, self.replicas(name)) for name, dag in self._in_use() if self.replicas(name)]
-
-    def own_dags(self) -> dict[str, tuple[cb.Dag, int]]:
-        """Return the own DAGs with their replicas, except those that are being deleted."""
-        return {
-            name: (self._dags[name], replicas)
-            for name, replicas in self._replicas.items()
-            if name not in self._deleting
-        }
+    def own_dags(self) -> dict[str, KnownDag]:
+        """Return the own DAGs, except those that are being deleted."""
+        return {name: each for name, each in self._dags.items() if each.is_own and name not in self._deleting}
 
     def changing_dags(self) -> list[str]:
-        """Return the DAGs whose creation or deletion can still succeed or fail."""
-        return sorted({*self._creating, *self._deleting.intersection(self._dags)})
+        """Return the DAGs whose creation or deletion has not ended."""
+        return sorted(self._creating | self._deleting)
 
-    def dag(self, name: str) -> cb.Dag:
-        dag = self._dags.get(name)
-        if dag is None:
+    def dag(self, name: str) -> KnownDag:
+        known = self._dags.get(name)
+        if known is None:
             raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
-        return dag
+        return known
 
-    def only_in(self, dag: cb.Dag) -> set[str]:
-        """Return the functions of a DAG that no DAG with another name needs pinned."""
-        functions = {function.name for function in dag.functions}
-        for name, other in self._in_use():
-            if name != dag.name and self._replicas.get(name) != 0:
-                functions.difference_update(function.name for function in other.functions)
+    def only_in(self, known: KnownDag) -> set[str]:
+        """Return the functions of a DAG that no other DAG needs pinned."""
+        functions = known.functions
+        for other in self._in_use():
+            if other.id != known.id and other.replicas != 0:
+                functions -= other.functions
         return functions
 
     def has_dag(self, name: str) -> bool:
         return name in self._dags
 
-    def dags(self) -> dict[str, cb.Dag]:
+    def dags(self) -> dict[str, KnownDag]:
         """Return all DAGs by name. Read-only."""
         return self._dags

@@ -14,6 +14,7 @@ import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.catalog.function_settings import FunctionSettings, Traits
 from ray_sched.core.catalog.nameless_releases import FunctionVersions
 from ray_sched.core.pins.events import Pin
@@ -27,7 +28,7 @@ class Update:
     number: int
     is_snapshot: bool = False
     dags: dict[str, bytes | None] = field(default_factory=dict)
-    """Serialized `Dag`s by name; None for a deleted one."""
+    """Serialized `Dag`s with their generations, by name; None for a deleted one."""
     functions: dict[str, int] = field(default_factory=dict)
     """Only in a snapshot: when each function was last registered, in Unix microseconds."""
     pins: tuple[Pin, ...] = ()
@@ -42,8 +43,8 @@ class Update:
     """All deployed functions, and the serialized `CallOptions` that their release gives their calls."""
     versions: Mapping[str, FunctionVersions] | None = None
     """The nameless releases of functions with `setup`; None if the group runs these on any executor."""
-    draining: frozenset[str] = frozenset()
-    """All deleted DAGs that may still have calls. They leave `dags` only afterwards."""
+    draining: Mapping[DagId, bytes] = field(default_factory=dict)
+    """All deleted DAGs that may still have calls, serialized."""
 
 
 class Publisher:
@@ -61,8 +62,8 @@ class Publisher:
         """The value for `Update.options`. The dict is replaced, and never changed in place."""
         self.versions: Mapping[str, FunctionVersions] | None = None
         """The value for `Update.versions`. The dict is replaced, and never changed in place."""
-        self.draining: frozenset[str] = frozenset()
-        """The value for `Update.draining`."""
+        self.draining: Mapping[DagId, bytes] = {}
+        """The value for `Update.draining`. The dict is replaced, and never changed in place."""
         self.traits: dict[str, Traits] = {}
         """Read-only: see `set_traits`."""
         self._changed_traits: dict[str, Traits] = {}

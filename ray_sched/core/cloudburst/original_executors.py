@@ -14,6 +14,8 @@ Original executors report neither their load nor the end of a call, and ignore o
    pinned again.
 5. If our executors cannot load a function of an original client, its calls are treated as in rule 2. Its
    pins go to original executors, because ours reject them.
+6. A DAG call's colocated functions go to one machine, if one holds them all.
+7. An executor that holds a function only for a deleted DAG gets its calls only if no other one holds it.
 """
 
 from __future__ import annotations
@@ -184,22 +186,48 @@ def pick_holders(
 ) -> list[Executor]:
     """Return an executor for each function, up to the first one for which there is none."""
     picked, prefers_code = [], getattr(policy, "prefers_code", False)
+    colocated = plan.dag.colocated
+    machines = _machines_with_all(table, colocated) if colocated else set()
     for name, request in plan.requests:
-        pool = table.functions.get(name)
-        if pool is None:
+        pool = holders = table.functions.get(name)
+        if pool is None or holders is None:
             break
+        if machines and name in colocated:
+            pool = holders.only(each for each in _preferred(table, name) if each.ip in machines)
+        elif table.retired:
+            pool = holders.only(_preferred(table, name) or holders)
         if prefers_code and pool.sizes == ONE:
             executor: Executor | None = pool.available.items[0]
         else:
             executor = policy.pick(pool, requests.get(name, request), table, rng)
+            holders.cursor = pool.cursor
             if executor is not None and executor.suspected:
                 executor = any_reachable(pool, rng)  # the policy also picks overloaded ones at random
-        if executor is None or executor.unpinned or executor.is_draining or executor.is_cut_off:
-            others = (each for each in pool if not (each.suspected or _may_end(each)))
-            if executor is None or (executor := next(others, None)) is None:
-                break
+        if executor is not None and _may_end(executor):
+            executor = next(filter(_is_usable, pool), None)
+        if executor is None:
+            break
+        if machines and name in colocated:
+            machines = {executor.ip}
         picked.append(executor)
     return picked
+
+
+def _preferred(table: ExecutorTable, function: str) -> list[Executor]:
+    """Return the holders of a function that can take calls, without retired ones if there are others."""
+    usable = [*filter(_is_usable, table.functions.get(function, ()))]
+    return [each for each in usable if (each.address, function) not in table.retired] or usable
+
+
+def _machines_with_all(table: ExecutorTable, functions: Iterable[str]) -> set[str]:
+    """Return the machines that hold all of these functions: if possible, those that are not overloaded."""
+    holders = [_preferred(table, function) for function in functions]
+    available = [{each.ip for each in some if not each.overloaded} for some in holders]
+    return set.intersection(*available) or set.intersection(*({each.ip for each in some} for some in holders))
+
+
+def _is_usable(executor: Executor) -> bool:
+    return not (executor.suspected or _may_end(executor))
 
 
 def are_sole_holders(table: ExecutorTable, holders: Iterable[tuple[str, Executor]]) -> bool:

@@ -24,6 +24,7 @@ from ray_sched.core.calls.states import SEND, HandedOver, Sent
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.function_settings import Traits
+from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
 from ray_sched.core.cloudburst.handover import Handover, given_to_functions
@@ -48,7 +49,7 @@ from ray_sched.core.placement.reserve import Reserves
 from ray_sched.core.placement.scaling import ToAdd
 from ray_sched.core.policies import CallPolicy, Request, Rng
 from ray_sched.core.values.inputs import Inputs
-from ray_sched.errors import BadMessageError, NoResourcesError, NoSuchDagError, RaySchedError
+from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import kinds
 from ray_sched.wire.codec import advised
@@ -92,9 +93,7 @@ class Dispatcher:
     ) -> None:
         self.waiting = WaitingCalls()
         self.splitter = BlockSplitter(table, self.waiting, sessions)
-        self.plans: dict[str, Plan] = {}
-        self.draining: frozenset[str] = frozenset()
-        """The deleted DAGs, whose `plans` stay for the calls that were accepted before."""
+        self.plans = Plans()
         self.codes: dict[str, int] = {}
         """When each function was registered, in Unix microseconds. Calls from then on run that code."""
         self.traits: dict[str, Traits] = {}
@@ -140,8 +139,8 @@ class Dispatcher:
         Raise UnknownInputError if the call can go there only after its client has replaced its futures with
         values. Raise NoSuchDagError if its DAG was deleted.
         """
-        if self.draining:
-            self.check_not_deleted(header)
+        if self.plans.draining:
+            self.plans.check_not_deleted(header)
         if not self._executors.originals:
             return
         if not header.is_dag:
@@ -152,12 +151,6 @@ class Dispatcher:
         if header.can_send_values and self._lacks_ours(header, now):
             raise advised("original executors read no inputs", NEEDS_VALUES)
 
-    def check_not_deleted(self, header: Header) -> None:
-        """Raise NoSuchDagError if a new call needs a DAG that drains."""
-        for name in header.dags:
-            if name in self.draining:
-                raise NoSuchDagError(f"no DAG {name!r} exists: it was deleted")
-
     def is_for_originals(self, call: Call, now: float) -> bool:
         """Return whether original executors have an open call, or will get it."""
         if isinstance(call.state, HandedOver):
@@ -167,7 +160,7 @@ class Dispatcher:
     def _lacks_ours(self, header: Header, now: float) -> bool:
         if not header.is_dag:
             return not self._originals.has_ours(self.routes[header.target].kind, now)
-        plans = [self.plans[name] for name in header.dags if name in self.plans]
+        plans = filter(None, [self.plans.of(*dag) for dag in header.dags])
         return not all(self._originals.runs_on_ours(plan, now) for plan in plans)
 
     def has_room(self, header: Header, now: float) -> bool:
@@ -440,7 +433,8 @@ class Dispatcher:
     def _functions_of(self, header: Header) -> tuple[str, ...]:
         if not header.is_dag:
             return (header.name,)
-        return self.plans[header.name].names if header.name in self.plans else ()
+        plan = self.plans.of(header.name, header.target.generation)
+        return () if plan is None else plan.names
 
     def _work_us(self, functions: Sequence[str]) -> int:
         return sum(map(self._executors.run_us.get, functions, _UNKNOWN_US))

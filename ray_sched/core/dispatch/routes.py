@@ -5,6 +5,9 @@ A route is worked out for the first call that needs it. It holds until the Sched
 A function of an original client counts as one with state, until an executor has loaded its latest code and
 found none (`executor/cloudburst/stateless.py`). So the first call of a chain runs as steps, and later ones
 whole.
+
+The next DAG of a name replaces the function that gets the DAG's arguments. So the calls of a deleted DAG with
+such a function run as steps, and the first step runs a copy of the old function.
 """
 
 from __future__ import annotations
@@ -13,7 +16,10 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Target
+from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.catalog.plans import Plans
+from ray_sched.core.catalog.registry import arguments_of, kept_arguments_of
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.errors import NoSuchDagError
 
@@ -43,7 +49,7 @@ class Routes(dict[Target, Route]):
     Looking up a DAG that does not exist raises NoSuchDagError.
     """
 
-    def __init__(self, plans: Mapping[str, Plan], codes: Mapping[str, int], queues: FunctionQueues) -> None:
+    def __init__(self, plans: Plans, codes: Mapping[str, int], queues: FunctionQueues) -> None:
         self._plans = plans
         self._codes = codes
         self._queues = queues
@@ -74,11 +80,17 @@ class Routes(dict[Target, Route]):
         if not target.is_dag:
             kind = self._queues.known.kind_of(name, target.kind)
             is_usual, has_settings = not self._queues.has_queue(target), self._queues.has_settings(name)
+            dag = DagId(target.step_of, target.generation)
+            if dag in self._plans.draining and name == arguments_of(dag.name):
+                name = kept_arguments_of(dag)
             return Route(kind, (name,), self._codes_of((name,)), None, is_usual, has_settings)
-        if (plan := self._plans.get(name)) is None:
+        if (plan := self._plans.of(name, target.generation)) is None:
             raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
         others = [name for name in plan.names if self._stateless.get(name, -1) < self._codes.get(name, 0)]
-        is_whole = plan.is_chain and not self._queues.needs_steps(others)
+        needs_copy = (
+            DagId(name, target.generation) in self._plans.draining and arguments_of(name) in plan.names
+        )
+        is_whole = plan.is_chain and not needs_copy and not self._queues.needs_steps(others)
         codes, has_settings = self._codes_of(plan.chain), any(map(self._queues.has_settings, plan.names))
         return Route(
             plan.kinds[0], plan.chain, codes, plan, is_whole, has_settings, len(others) < len(plan.names)

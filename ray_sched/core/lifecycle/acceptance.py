@@ -366,16 +366,18 @@ class Acceptance:
     def continue_dag(self, continuation: cb.Continuation, new_id: Callable[[], str], now: float) -> None:
         """Queue the continuation of a DAG that has ended on an original executor."""
         call, id = self._table.calls.get(continuation.id), continuation.id
-        result, plan = parse(cb.Value, continuation.result), self._dispatcher.plans.get(continuation.name)
+        result, plans = parse(cb.Value, continuation.result), self._dispatcher.plans
         if call is not None and self._handed_over.take_back(call):
+            plan = plans.of_continuation(call.header, continuation.name)
             header, arguments = original_messages.continued(call.header, continuation, result, plan)
             self._table.rewrite(call, header, arguments, now)
             self._table.transition([call], RETURN, now, IN_QUEUE)
         else:
             if call is not None:  # each sink of a DAG continues it
                 continuation.call.output_key, id = continuation.call.output_key or id, new_id()
+            plan = plans.of_continuation(None, continuation.name)
             header, arguments = original_messages.continued(None, continuation, result, plan)
-            [call] = self._table.add(header, [id], [arguments], now)
+            [call] = self._table.add(plans.bound(header), [id], [arguments], now)
         self._admission.place(call, now, again=False, has_begun=True)
 
 

@@ -39,7 +39,7 @@ from ray_sched.core.calls.states import (
     Sent,
 )
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.cloudburst import original_messages
 from ray_sched.core.cloudburst.original_executors import SharedArgumentError
 from ray_sched.core.dispatch.dag_runs import DagRuns
@@ -120,7 +120,7 @@ class Attempts:
         inputs: Inputs,
         pauses: Pauses,
         dag_runs: DagRuns,
-        plans: dict[str, Plan],
+        plans: Plans,
         books: Books,
         notices: Notices,
         rng: Rng,
@@ -179,7 +179,7 @@ class Attempts:
     def _continue(self, call: Call, answer: bytes, now: float) -> None:
         """Let a call go on as the DAG of its continuation."""
         continuation = call.header.fields.continuation
-        plan = self._plans.get(continuation.name)
+        plan = self._plans.of_continuation(call.header, continuation.name)
         if isinstance(call.state, Sent):  # it has no END for this run
             self._books.on_returned(call.header.target, 1)
         self._table.transition([call], RETURN if isinstance(call.state, Sent) else RELEASE, now, IN_QUEUE)

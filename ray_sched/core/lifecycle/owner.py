@@ -192,6 +192,8 @@ class CallOwner:
         """
         if self.deployed_options:
             header = with_release(header, self.deployed_options)
+        if header.is_dag and self.dispatcher.plans.generations:
+            header = self.dispatcher.plans.bound(header)
         if not header.is_of_map:
             return self._submit(header, ids, arguments, now, turn, inputs)
         refusals: Refusals = []
@@ -318,8 +320,11 @@ class CallOwner:
 
     def admit(self, call: Call, now: float) -> None:
         """Let a new job wait for its inputs, lock, limit and executor. See `Admission.admit`."""
+        plans = self.dispatcher.plans
+        if (header := plans.bound(call.header)) is not call.header:
+            self.table.rewrite(call, header, call.arguments, now)
         try:
-            self.dispatcher.check_not_deleted(call.header)
+            plans.check_not_deleted(header)
         except NoSuchDagError as error:
             self.attempts.on_unsendable(call, error, now)
         else:

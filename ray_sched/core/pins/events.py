@@ -17,6 +17,10 @@ class PinRequest(NamedTuple):
     batching: bool = False
     colocated: bool = False
     traits: Traits = NO_TRAITS
+    digest: str = ""
+    """The hash of the function's code; empty if it is not known."""
+    deleted_dag: str = ""
+    """The former name of the pin's DAG, if that was deleted."""
 
 
 class Pin(NamedTuple):
@@ -60,7 +64,9 @@ class PinsDone(NamedTuple):
 Effect = SendPin | SendUnpin | Forget | PinsDone
 
 
-def pin_requests(dag: cb.Dag, replicas: int, traits: Mapping[str, Traits] = {}) -> list[PinRequest]:
+def pin_requests(
+    dag: cb.Dag, replicas: int, traits: Mapping[str, Traits] = {}, digests: Mapping[str, str] = {}
+) -> list[PinRequest]:
     colocated = set(dag.colocated)
     return [
         PinRequest(
@@ -69,6 +75,7 @@ def pin_requests(dag: cb.Dag, replicas: int, traits: Mapping[str, Traits] = {}) 
             function.batching,
             function.name in colocated,
             traits_of(function.name, traits),
+            digests.get(function.name, ""),
         )
         for function in dag.functions
         for _ in range(replicas)

@@ -9,6 +9,9 @@ What happens to a pin that is:
   its DAG exists. Lost pins get free executors before new DAGs do.
 - accepted too late: the executor gets an unpin message (`leftovers.py`).
 
+A deleted DAG keeps the pins that its open calls need, under another name (`retire`). The next DAG of its name
+shares them, or waits for their executors if there are no others.
+
 Our executors name themselves and the function when they answer a pin. The original ones do not, but they send
 a status after each pin. If it names the function, they have accepted the pin. If as many pins were rejected
 as functions are missing in statuses, these functions' pins are the rejected ones. Answers and statuses can
@@ -85,6 +88,8 @@ class Pinning:
         """The number of nameless answers that reject a pin, and whose pin is not known yet."""
         self._creations: dict[str, Creation] = {}
         self._transactions = 0
+        self._deleted: dict[str, str] = {}
+        """The former names of the deleted DAGs that have pins."""
         self._changed_at: dict[str, float] = {}
         """When DAGs were created or deleted, since the last list of all DAGs."""
         self._listed_at = float("-inf")
@@ -142,14 +147,18 @@ class Pinning:
         self._transactions += 1
         creation = self._creations[dag] = Creation(self._transactions, REQUEST.get())
         for request in requests:
-            self._pins.add(TrackedPin(dag, request, creation))
+            pin = TrackedPin(dag, request, creation)
+            self._pins.add(pin)
+            if (address := self._placement.to_share(pin, self._former_pins(dag))) is not None:
+                self._pins.move(pin, HELD, now, "has it for the deleted DAG", address)
         return creation.transaction, self._advance(now)
 
     def waits_for_room(self, transaction: int) -> bool:
-        """Return whether a creation waits for executors that may start."""
+        """Return whether a creation waits for executors that may start, or that a deleted DAG has."""
         dags = [dag for dag, creation in self._creations.items() if creation.transaction == transaction]
         pins = [pin for dag in dags for pin in self._pins.of(dag)]
-        return any(pin.state is WANTED and not self.to_add[pin.request.kind] for pin in pins)
+        wanted = [pin for pin in pins if pin.state is WANTED]
+        return any(not self.to_add[pin.request.kind] or self._waits_for_former(pin) for pin in wanted)
 
     def cancel(self, transaction: int, reason: str, now: float) -> list[Effect]:
         """Give up a creation that no client waits for any more."""
@@ -171,6 +180,48 @@ class Pinning:
                     replica.reported = executor.reported
                     self._leftovers.unpin(replica, now)
         return self._advance(now)
+
+    def retire(self, dag: str, name: str, now: float, unused: Iterable[PinRequest] = ()) -> list[Effect]:
+        """Let a deleted DAG keep the pins that its calls need under another `name`, until its `release`.
+
+        It also gets the executors on which others have put its `unused` functions: see `release`.
+        """
+        self._changed_at[dag] = self._changed_at[name] = now
+        self._deleted[name] = dag
+        for request in unused:
+            for executor in [*self._executors.functions.get(request.function, ())]:
+                if not any(pin.function == request.function for pin in self._pins.of(executor.address)):
+                    self._pins.add(replica := TrackedPin(dag, request._replace(digest="")))
+                    self._pins.move(replica, HELD, now, "has it already", executor.address)
+        for pin in self._pins.of(dag):
+            self._pins.give_to(pin, name)
+            pin.request = pin.request._replace(deleted_dag=dag)
+            if self._is_needless(pin, pin.address):
+                self._end(pin, now)
+        return self._advance(now)
+
+    def retired(self) -> frozenset[tuple[Address, str]]:
+        """Return the functions that original executors hold only for deleted DAGs."""
+        return frozenset(
+            (pin.address, pin.function)
+            for pin in self._pins.of(*self._deleted)
+            if pin.state is HELD
+            and not self._pins.is_ours(pin.address)
+            and all(p.request.deleted_dag for p in self._pins.of(pin.address) if p.function == pin.function)
+        )
+
+    def _is_needless(self, pin: TrackedPin, address: Address) -> bool:
+        """Return whether a deleted DAG can do without a pin. Our executors need pins only for state."""
+        request = pin.request
+        return bool(request.deleted_dag) and not request.traits.keeps_state and self._pins.is_ours(address)
+
+    def _former_pins(self, dag: str) -> list[TrackedPin]:
+        """Return the pins of the deleted DAGs that had this name."""
+        return self._pins.of(*(name for name, former in self._deleted.items() if former == dag))
+
+    def _waits_for_former(self, pin: TrackedPin) -> bool:
+        former = self._former_pins(pin.dag) if pin.creation and not pin.rejected else ()
+        return any(other.state is HELD and other.request.kind == pin.request.kind for other in former)
 
     def recall(self, sent: Iterable[tuple[Address, str]], now: float) -> None:
         """Restore, after a restart, which functions were sent to executors.
@@ -194,7 +245,7 @@ class Pinning:
         self._listed_at = as_of
         self._changed_at = {dag: at for dag, at in self._changed_at.items() if at >= as_of}
         changing = {*creating, *self._changed_at}
-        for dag in self._pins.dags():
+        for dag in dict.fromkeys([*self._pins.dags(), *self._deleted]):
             if dag not in dags and dag not in changing:
                 self._release(dag, now)
         for dag, requests in dags.items():
@@ -208,13 +259,20 @@ class Pinning:
         """Add an existing DAG. It keeps the functions that executors report; the others are pinned."""
         for request in requests:
             pin = TrackedPin(dag, request, due=now + RETRY_S)
+            holders = [each.address for each in self._executors.functions.get(request.function, ())]
+            if request.deleted_dag:
+                self._deleted[dag] = request.deleted_dag
+                holders = [address for address in holders if not self._is_needless(pin, address)]
+                if not holders and not request.traits.keeps_state:
+                    continue
             self._pins.add(pin)
-            for executor in self._executors.functions.get(request.function, ()):
-                if self._leftovers.keep(pin, executor.address, now):
+            for address in holders:
+                if self._leftovers.keep(pin, address, now):
                     break
 
     def _release(self, dag: str, now: float) -> None:
         self._changed_at[dag] = now
+        self._deleted.pop(dag, None)
         if dag in self._creations:
             self._fail(dag, f"DAG {dag!r} was deleted", now)
         for pin in self._pins.of(dag):
@@ -415,6 +473,7 @@ class Pinning:
     def _may_come_free(self, pin: TrackedPin) -> bool:
         return (
             self._placement.may_come_free(pin)
+            or self._waits_for_former(pin)
             or not pin.tried.issuperset(self._returning)
             or (not self._capacity and bool(self._await_statuses()))  # it may turn out to be ours
         )

@@ -9,6 +9,8 @@
   others come first.
 - An original executor that holds several functions ends if one of them takes batches. So such a function gets
   an original executor for itself.
+- A new DAG shares the pins that the deleted DAG of its name still has. But an original executor never loads a
+  pinned function again, so its pin is shared only if the code is the same.
 """
 
 from __future__ import annotations
@@ -16,7 +18,17 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from ray_sched.core.pins.states import CANCELLED, LEAVING, LOST, NOWHERE, PLACED, SENT, PinTable, TrackedPin
+from ray_sched.core.pins.states import (
+    CANCELLED,
+    HELD,
+    LEAVING,
+    LOST,
+    NOWHERE,
+    PLACED,
+    SENT,
+    PinTable,
+    TrackedPin,
+)
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.scaling import ToAdd
@@ -56,6 +68,19 @@ class Placement:
         has_room = not self._capacity or len(placed) < self._capacity
         return has_room and not _conflicts(pin, placed)
 
+    def to_share(self, pin: TrackedPin, former: Iterable[TrackedPin]) -> Address | None:
+        """Return the executor of one of a deleted DAG's `former` pins that can serve this pin, too."""
+        ips = self._colocated_ips(pin) if pin.request.colocated else set()
+        for other in former:
+            digest, address = other.request.digest, other.address
+            is_alike = other.request._replace(digest=pin.request.digest, deleted_dag="") == pin.request
+            is_current = self._pins.is_ours(address) or pin.request.digest == digest != ""
+            is_near = not ips or address[0] in ips
+            is_free = other.state is HELD and not _conflicts(pin, self._placed(address))
+            if is_alike and is_current and is_near and is_free:
+                return address
+        return None
+
     def has_room_for_all(self, pin: TrackedPin) -> bool:
         """Return whether executors have room for all pins of the pin's DAG and kind at once."""
         free = [executor.address for executor in self._executors.free[pin.request.kind]]
@@ -93,6 +118,8 @@ class Placement:
         is_ours = self._pins.is_ours(address)
         if not is_ours and self._mixes_batches(pin, executor, placed):
             return False
+        if not is_ours and any(p.function == function and p.request.deleted_dag == pin.dag for p in placed):
+            return False
         if self._capacity:
             # The capacity counts pins on our executors, and functions on original ones.
             if is_ours and len(placed) >= self._capacity:
@@ -118,10 +145,14 @@ class Placement:
 
     def _colocated(self, pin: TrackedPin, candidates: list[Executor]) -> list[Executor]:
         """Return the candidates on the node of the DAG's other colocated functions, else on the best node."""
-        together = [other for other in self._pins.of(pin.dag) if other.request.colocated]
-        ips = {other.address[0] for other in together if other.address != NOWHERE}
+        ips = self._colocated_ips(pin)
         near = [executor for executor in candidates if executor.ip in ips]
-        return near or self._on_best_node(candidates, needed=len(together))
+        needed = sum(other.request.colocated for other in self._pins.of(pin.dag))
+        return near or self._on_best_node(candidates, needed)
+
+    def _colocated_ips(self, pin: TrackedPin) -> set[str]:
+        together = [other for other in self._pins.of(pin.dag) if other.request.colocated]
+        return {other.address[0] for other in together if other.address != NOWHERE}
 
     def _on_best_node(self, candidates: list[Executor], needed: int) -> list[Executor]:
         room = Counter(executor.ip for executor in candidates)

@@ -121,6 +121,14 @@ class PinTable:
         self.add(pin)
         return pin
 
+    def give_to(self, pin: TrackedPin, dag: str) -> None:
+        """Let a pin belong to the DAG of another name. The pin must be needed."""
+        del self._groups[pin.dag][pin]
+        if not self._groups[pin.dag]:
+            del self._groups[pin.dag]
+        pin.dag = dag
+        self.add(pin)
+
     def move(
         self, pin: TrackedPin, state: PinState, now: float, trace: str = "", address: Address | None = None
     ) -> None:
@@ -169,7 +177,7 @@ class PinTable:
         with serving(pin.creation.request if pin.creation else REQUEST.get()):
             self._history.note(
                 now,
-                (pin.dag, pin.function, executor),
+                (pin.request.deleted_dag or pin.dag, pin.function, executor),
                 "pin of {0} for DAG {1}: {2} " + trace,
                 *(pin.function, pin.dag or "(unknown)", executor),
             )

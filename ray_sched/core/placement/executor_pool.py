@@ -6,7 +6,7 @@ ones. Adding, removing, moving and choosing an executor take the same time in sm
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ray_sched.core.placement.executor import Executor
 
@@ -87,6 +87,14 @@ class ExecutorPool:
             neighbours.discard(executor)
             if not neighbours:
                 del self.by_ip[executor.ip]
+
+    def only(self, executors: Iterable[Executor]) -> ExecutorPool:
+        """Return a pool with some of these candidates, and with the same cursor."""
+        pool = ExecutorPool()
+        pool.cursor = self.cursor
+        for executor in executors:
+            pool.add(executor)
+        return pool
 
     def at(self, position: int) -> Executor:
         """Return the candidate at a position below `len(self)`."""

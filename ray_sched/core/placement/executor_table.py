@@ -57,6 +57,8 @@ class ExecutorTable(Availability):
         self.cached_keys = CachedKeys()
         self.lost_at: dict[str, float] = {}
         """When functions have lost their last pin, because the process of an original executor has ended."""
+        self.retired: frozenset[tuple[Address, str]] = frozenset()
+        """The functions that original executors hold only for deleted DAGs. Their code may be outdated."""
         self._departed: dict[Address, None] = {}
         self._replaced: dict[Address, int] = {}
         """The last process of each restarted executor that has ended."""

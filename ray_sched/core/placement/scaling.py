@@ -58,6 +58,8 @@ def needed_by_calls(
             parts[kind] += number * _part(table.run_us.get(name, 0 if is_loading else LONG_US))
         elif name in plans:
             parts[kind] += number * _part(sum(table.run_us.get(each, LONG_US) for each in plans[name].names))
+        else:  # the DAG was deleted
+            parts[kind] += number * _part(LONG_US)
     needed = {}
     for kind in {*parts, *table.reporting}:
         executors = table.reporting[kind].items

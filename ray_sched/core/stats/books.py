@@ -7,7 +7,6 @@ heartbeat, when the log is long, and before anybody reads them.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping
 from itertools import chain, repeat
 from operator import attrgetter
 from typing import Final
@@ -16,7 +15,7 @@ from ray_sched.core.calls.call import Target
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Sent
 from ray_sched.core.calls.table import TransitionLog
-from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.slices import SLICE
 from ray_sched.core.stats.arrivals import MAX_NAME, Arrivals
@@ -29,7 +28,7 @@ _HAS_RETURNED = Outcome.DONE, Outcome.INVALID
 class Books:
     """The counts of one Ingress. Call `update` before a DAG changes in `plans`."""
 
-    def __init__(self, log: TransitionLog, plans: Mapping[str, Plan]) -> None:
+    def __init__(self, log: TransitionLog, plans: Plans) -> None:
         self._log = log
         self._plans = plans
         self._tallies = Tallies()
@@ -83,7 +82,7 @@ class Books:
 
     def on_returned(self, target: Target, count: int) -> None:
         """Count runs in which a function, or each function of a chain, has returned."""
-        plan = self._plans.get(target.name) if target.is_dag else None
+        plan = self._plans.of(target.name, target.generation) if target.is_dag else None
         for name in (plan.names if plan else (target.name,)) if count else ():
             self._counts.add(name, count, 0)
 

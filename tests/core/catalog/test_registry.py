@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ray_sched.core.catalog.dag_plans import Limits
-from ray_sched.core.catalog.registry import Registry, check_new_name
+from ray_sched.core.catalog.registry import KnownDag, Registry, check_new_name
 from ray_sched.errors import BadMessageError, DagExistsError, NoResourcesError, NoSuchDagError
 from tests.dags import dag
 
@@ -29,41 +29,34 @@ def test_the_name_of_a_dag_is_reserved_while_it_is_created(registry: Registry) -
     with pytest.raises(NoSuchDagError):
         registry.dag("d")
     registry.begin_create(DAG)
-    registry.commit(DAG)
-    assert registry.dag("d") == DAG
+    registry.commit(KnownDag(DAG))
+    assert registry.dag("d").dag == DAG
     with pytest.raises(DagExistsError):
         registry.begin_create(DAG)
 
 
 def test_the_name_of_a_dag_is_reserved_while_it_is_deleted(registry: Registry) -> None:
     registry.begin_create(DAG)
-    registry.commit(DAG, 2)
+    registry.commit(KnownDag(DAG))
     registry.begin_delete("d")
     with pytest.raises(NoSuchDagError, match="another client"):
         registry.begin_delete("d")
     assert registry.changing_dags() == ["d"]
     registry.remove("d")
-    assert registry.changing_dags() == []
     with pytest.raises(DagExistsError, match="being deleted"):
         registry.begin_create(DAG)
     registry.end_delete("d")
     registry.begin_create(DAG)
+    assert (registry.next_generation("d", 0), registry.next_generation("d", 5)) == (1, 5)
 
 
 def test_a_dag_that_could_not_be_deleted_stays(registry: Registry) -> None:
     registry.begin_create(DAG)
-    registry.commit(DAG, 2)
+    registry.commit(KnownDag(DAG))
     registry.begin_delete("d")
-    assert registry.own_dags() == {}
     registry.end_delete("d")
-    assert registry.own_dags() == {"d": (DAG, 2)}
+    assert registry.dags() == {"d": KnownDag(DAG)}
     registry.begin_delete("d")
-
-
-def test_a_dag_without_replicas_was_learned(registry: Registry) -> None:
-    registry.begin_create(DAG)
-    registry.commit(DAG)
-    assert (registry.is_own("d"), registry.own_dags(), [*registry.dags()]) == (False, {}, ["d"])
 
 
 def test_functions_are_listed_by_prefix(registry: Registry) -> None:

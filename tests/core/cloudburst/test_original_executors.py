@@ -8,6 +8,7 @@ import pytest
 
 from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_CLASS, OUR_FUNCTION
 from ray_sched.core.dispatch.dispatcher import NO_EXECUTOR_S
+from ray_sched.core.placement.executor import Status
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import BadMessageError, NoSuchDagError
 from ray_sched.reference import CloudburstReference
@@ -245,3 +246,29 @@ def test_our_executors_try_it_again_after_a_new_registration() -> None:
     group = with_old_function()
     group.handler.on_registered("old")
     assert functions(group.call("old", **OF_ORIGINAL_CLIENT)) == ["old"]
+
+
+@pytest.mark.parametrize("policy", ["locality", "random", "round-robin"])
+def test_the_colocated_functions_of_a_call_run_on_one_machine(policy: str) -> None:
+    """Other DAGs have pinned the functions, too: on machines with both, and on machines with one."""
+    together = dag("together", "f->h->g")
+    together.colocated.extend("fg")
+    group = Group(0, together, **{"policy.name": policy})
+    machines = {"10.0.0.1": "fg", "10.0.0.2": "fg", "10.0.0.3": "f", "10.0.0.4": "gh"}
+    for ip, held in machines.items():
+        for tid, function in enumerate(held):
+            group.table.on_status(Status(ip, tid, (function,)), group.now)
+    for _ in range(50):
+        group.call("together", **OF_ORIGINAL_CLIENT)
+    used = {tuple(ip for ip, _ in call.state.executors) for call in group.owner.table.calls.values()}
+    assert used == {(ip, "10.0.0.4", ip) for ip in ("10.0.0.1", "10.0.0.2")}
+
+
+def test_colocated_functions_that_no_machine_holds_together_still_run() -> None:
+    together = dag("together", "f->g")
+    together.colocated.extend("fg")
+    group = Group(0, together)
+    for ip, function in ("10.0.0.1", "f"), ("10.0.0.2", "g"):
+        group.table.on_status(Status(ip, 0, (function,)), group.now)
+    group.call("together", **OF_ORIGINAL_CLIENT)
+    assert {executor.ip for executor, _, _ in group.effects.to_originals} == {"10.0.0.1", "10.0.0.2"}

@@ -438,3 +438,48 @@ def test_an_idle_executor_stays_only_for_a_function_with_state() -> None:
     requests = PinRequest("f", traits=OUR_FUNCTION), PinRequest("g", traits=ORIGINAL_FUNCTION)
     _, with_state = cluster.create("d", *requests)
     assert cluster.pinning.holders() == {with_state.address}
+
+
+# --- a deleted DAG with open calls, and the next DAG of its name ---
+
+
+def with_deleted_dag(request: PinRequest, is_ours: bool) -> Cluster:
+    c = Cluster(A)
+    pin = sent(c.create("d", request))
+    assert finished(c.answer(True, pin if is_ours else None)).pins
+    assert c.pinning.retire("d", "deleted", c.now) == []
+    return c
+
+
+@pytest.mark.parametrize(("is_ours", "digest"), [(False, "old"), (True, "new")])
+def test_the_next_dag_shares_a_pin_that_has_or_loads_its_code(is_ours: bool, digest: str) -> None:
+    request = PinRequest("f", traits=ORIGINAL_FUNCTION, digest="old")
+    c = with_deleted_dag(request=request, is_ours=is_ours)
+    assert finished(c.create("d", request._replace(digest=digest))).pins == (Pin("d", "f", A),)
+    assert (c.pinning.retired(), c.pinning.release("deleted", c.now, ["f"])) == (frozenset(), [])
+
+
+@pytest.mark.parametrize("digest", ["old", ""])
+def test_the_next_dag_waits_for_the_only_original_executor_if_the_code_may_differ(digest: str) -> None:
+    c = with_deleted_dag(request=PinRequest("f", digest=digest), is_ours=False)
+    transaction, effects = c.pinning.create("d", [PinRequest("f", digest=digest and "new")], c.now)
+    assert (effects, c.pinning.waits_for_room(transaction)) == ([], True)
+    assert c.pinning.retired() == {(A, "f")}
+    assert c.pinning.release("deleted", c.now) == [SendUnpin(A, "f")]
+    assert sent(c.status(A)).address == A
+
+
+def test_a_deleted_dag_keeps_no_pin_of_a_function_that_runs_on_any_of_our_executors() -> None:
+    c = Cluster(A)
+    c.answer(True, sent(c.create("d", PinRequest("f", traits=OUR_FUNCTION))))
+    assert c.pinning.retire("d", "deleted", c.now) == [SendUnpin(A, "f")]
+
+
+def test_a_deleted_dag_also_keeps_the_replicas_of_a_management_node() -> None:
+    c = Cluster(A)
+    c.create("d", "f")
+    c.answer(True)
+    c.status(B, "f")
+    assert c.pinning.retire("d", "deleted", c.now, [PinRequest("f")]) == []
+    assert c.pinning.retired() == {(A, "f"), (B, "f")}
+    assert {*c.pinning.release("deleted", c.now)} == {SendUnpin(A, "f"), SendUnpin(B, "f")}

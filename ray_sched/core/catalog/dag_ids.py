@@ -1,0 +1,16 @@
+"""Tells a deleted DAG from a later one of the same name: see `plans.py`."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class DagId(NamedTuple):
+    name: str
+    generation: int = 0
+    """How often a DAG of this name was deleted before."""
+
+    @property
+    def when_deleted(self) -> str:
+        """The name under which the DAG keeps its pins after its deletion."""
+        return f"{self.name}~deleted-{self.generation}"
