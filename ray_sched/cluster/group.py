@@ -301,7 +301,7 @@ def _actors(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Cal
     """Yield the role of each actor, and a function that starts it."""
     options, gpu_options = _on_host(config)
     is_left_out = {
-        names.KVS: not config.has_own_store,
+        names.KVS: config.kvs.host != "embedded",
         names.WEB: not config.web.port or local_mode.is_on(),
         _EXECUTORS: True,  # they follow below
     }

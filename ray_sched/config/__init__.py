@@ -353,9 +353,6 @@ class Config:
         "127.0.0.1", "IP address that the group listens on and names in its messages.", kind="address"
     )
     group: str = setting("", "Name of the group; empty: its host.", kind="name")
-    join: str = setting(
-        "", "Host of a running group, with which this one forms one system; empty: there is none."
-    )
     mgmt: str = setting(
         "", "IP address of Cloudburst's management node; empty: there is none.", kind="address"
     )
@@ -425,12 +422,7 @@ class Config:
     @property
     def kvs_host(self) -> str:
         """Address of the store's routing tier, which clients get from port 5000."""
-        return (self.join or self.address) if self.kvs.host == "embedded" else self.kvs.host
-
-    @property
-    def has_own_store(self) -> bool:
-        """Whether the store is an actor of this group. A joined group uses the primary's embedded store."""
-        return self.kvs.host == "embedded" and not self.join
+        return self.address if self.kvs.host == "embedded" else self.kvs.host
 
     @property
     def web_host(self) -> str:

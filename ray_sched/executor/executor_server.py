@@ -78,7 +78,7 @@ class ExecutorServer:
         self._owns_process = owns_process
         self._release: LoadedRelease | LoadedNamelessRelease | None = None
         if is_nameless(kind):
-            key = nameless_releases.table_key(config)
+            key = nameless_releases.table_key(config.kvs.host, config.group_name)
             self._release = LoadedNamelessRelease(kind, key, on_release)
         elif is_release(kind):
             key = table_key(config.kvs.host, config.group_name)

@@ -130,7 +130,7 @@ class IngressLoop:
             # The files belong to the process that has the ports, so they are opened after binding.
             self._files = Files.open(partial(runtime_file, config), config)
             # Otherwise the jobs are in the store's file, or in a durable one.
-            self._has_own_file = not config.has_own_store and not config.kvs.path
+            self._has_own_file = config.kvs.host != "embedded" and not config.kvs.path
             if self._has_own_file and not is_restart:
                 self._files.jobs.remove()
             self.calls = calls = CallHandler(
@@ -454,7 +454,7 @@ class IngressLoop:
             message_types.DURABLE: bool(config.kvs.path),
             f"{message_types.MAX_MESSAGE}{config.scheduler.max_message_bytes}": True,
             message_types.OPTIONS + ",".join(options.NAMES): True,
-            str(Membership(config.address, config.join, (config.address,))): True,
+            str(Membership(config.address)): True,
         }
         return " ".join([self._versions, *(word for word in is_true if is_true[word])])
 
