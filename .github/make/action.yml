@@ -1,0 +1,30 @@
+name: make
+description: Runs targets of the Makefile with one version of Python.
+
+inputs:
+  python:
+    description: The version of Python.
+    required: true
+  target:
+    description: The arguments of make.
+    required: true
+  as_root:
+    description: Install the programs for tests with namespaces and browsers, and run as root.
+    default: ""
+
+runs:
+  using: composite
+  steps:
+    - uses: actions/setup-python@v5
+      with:
+        python-version: ${{ inputs.python }}
+    - if: inputs.as_root != 'true'
+      shell: bash
+      run: make ${{ inputs.target }}
+    - if: inputs.as_root == 'true'
+      shell: bash
+      run: |
+        sudo git config --global --add safe.directory "$PWD"
+        sudo apt-get update -q
+        sudo apt-get install -qy bubblewrap debian-archive-keyring debootstrap iproute2 nginx-light postgresql rsync
+        sudo env CI=true "PATH=$PATH" make ${{ inputs.target }}

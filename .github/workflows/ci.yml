@@ -1,0 +1,56 @@
+# The targets of .ci/run, side by side. The Makefile installs all Python packages.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  make:
+    if: github.event_name != 'schedule'
+    name: make ${{ matrix.target }} (${{ matrix.python }})
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { python: "3.11", target: check demo test }
+          - { python: "3.11", target: test-slow, as_root: true }
+          - { python: "3.11", target: test-deploy test-cluster QUICK=1, as_root: true }
+          - { python: "3.10", target: test-lowest }
+          - { python: "3.12", target: test-latest LATEST_PYTHON=3.12 }
+          - { python: "3.13", target: test-latest LATEST_PYTHON=3.13 }
+          - { python: "3.14", target: test-latest }
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/make
+        with:
+          python: ${{ matrix.python }}
+          target: ${{ matrix.target }}
+          as_root: ${{ matrix.as_root }}
+
+  nightly:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # test-released reads the last release
+      - uses: ./.github/make
+        with:
+          python: "3.11"
+          target: nightly
+          as_root: true
