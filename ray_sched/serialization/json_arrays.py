@@ -56,7 +56,7 @@ def _array(given: Any, item_type: Any) -> Any:
     try:
         with np.errstate(all="raise", under="ignore"):
             array = np.array(given, dtype=item_type)
-    except (ValueError, TypeError, ArithmeticError):
+    except (ValueError, TypeError, ArithmeticError, DeprecationWarning):  # NumPy 1 warns of an overflow
         array = None
     # NumPy cuts off fractions, may wrap large integers around, and keeps huge ones as objects.
     if array is not None and item_type is not None and array.dtype.kind in "biu":

@@ -15,6 +15,7 @@ import signal
 import tempfile
 import threading
 import time
+import traceback
 from importlib.util import find_spec
 
 import dask
@@ -287,7 +288,8 @@ def test_an_error_and_ctrl_c_cancel_the_remaining_calls(client, tmp_path, error)
         (tmp_path / "go").touch()
     concurrent.futures.wait(client.calls.unfinished())
     assert not [*tmp_path.glob("later*")] and other.result() == 1
-    assert error is KeyboardInterrupt or raised.match("task 'stop' has failed")
+    shown = "".join(traceback.format_exception(raised.value))  # Python 3.10 has no notes
+    assert error is KeyboardInterrupt or "Dask's task 'stop' has failed" in shown
 
 
 def test_keywords_are_options_of_the_calls(client, tmp_path):
