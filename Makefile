@@ -70,7 +70,7 @@ PACKAGES := build/packages
 LOWEST_PYTHON := 3.10
 LOWEST_VENV := .venv-lowest
 LATEST_PYTHON := 3.14
-LATEST_VENV := .venv-latest
+LATEST_VENV := .venv-latest-$(LATEST_PYTHON)
 
 SOURCES := pyproject.toml README.md $(shell find ray_sched -type f -not -name '*.pyc')
 WHEEL := build/wheel-to-test
@@ -112,7 +112,7 @@ demo: $(VENV)/.installed
 	$(BIN)/python examples/demo.py
 
 test-unit: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -q $(PLUGINS) -n 2 -m "not slow and not cluster" $(UNIT_TESTS)
+	$(BIN)/python -m pytest -q $(PLUGINS) -n 2 -m "not slow and not nightly and not cluster" $(UNIT_TESTS)
 
 # The tests with other versions of Ray follow those that use JOBS processes (tests/conftest.py). Beside these, two slow
 # cores cannot start a node within Ray's fixed 30 s.
@@ -150,7 +150,7 @@ define test-versions
 	$(1)/bin/python -m pip install --quiet --force-reinstall --no-deps --no-index $(WHEEL)/*.whl
 	rm -rf $(1)/work && mkdir $(1)/work && cp -r tests benchmarks docs examples pyproject.toml $(1)/work
 	$(1)/bin/python --version
-	cd $(1)/work && ../bin/python -m pytest $(PARALLEL) -W ignore::ResourceWarning $(or $(ARGS),-m "not slow" $(VERSION_TESTS))
+	cd $(1)/work && ../bin/python -m pytest $(PARALLEL) -W ignore::ResourceWarning $(or $(ARGS),-m "not slow and not nightly" $(VERSION_TESTS))
 endef
 
 test-lowest: $(LOWEST_VENV)/.installed $(WHEEL)/.built

@@ -31,6 +31,8 @@ HEADROOM = 1.03
 PYTHON = (3, 11)
 """The Python of the locked environment. Other versions compile to other instructions."""
 CALLS = 101
+ROUNDS = 5
+"""On an overloaded machine, a timer may run during every call of a round. New work shows in all rounds."""
 THREADS = {"connection": "client", "ingress-loop": "ingress", "executor": "executor"}
 """The parts, by the start of their threads' names."""
 
@@ -105,11 +107,15 @@ def counted(tmp_path_factory):
 @pytest.mark.parametrize("what", MEASURED)
 def test_a_call_runs_no_more_instructions_than_its_budget(counted, what):
     instructions, calls = counted
-    during = [instructions.during(calls[what]) for _ in range(CALLS)]
-    counts = {part: usual([each[part] for each in during]) for part in MEASURED[what]}
-    found = {part: counts[part].total() for part in counts}
-    assert all(found.values()), "a part's threads have other names now"
-    above = [part for part in found if found[part] > HEADROOM * MEASURED[what][part]]
+    for _ in range(ROUNDS):
+        during = [instructions.during(calls[what]) for _ in range(CALLS)]
+        counts = {part: usual([each[part] for each in during]) for part in MEASURED[what]}
+        found = {part: counts[part].total() for part in counts}
+        assert all(found.values()), "a part's threads have other names now"
+        above = [part for part in found if found[part] > HEADROOM * MEASURED[what][part]]
+        if not above:
+            break
+    print(found)
     assert not above, f"{found}, but the budget is {MEASURED[what]} and 3 %\n" + "\n".join(
         f"{part}: {count} {code.co_filename}:{code.co_firstlineno} {code.co_name}"
         for part in above

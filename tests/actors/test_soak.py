@@ -26,7 +26,7 @@ from tests.ingress.test_loop import CONFIG, running
 from tests.kvs.conftest import serve
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 ROUNDS = 60
 SLACK = 12

@@ -339,6 +339,7 @@ def test_attempts_are_apart_and_their_last_failure_is_mailed(bank: Project) -> N
 
 
 @pytest.mark.timeout(900)  # several programs and a group start, perhaps on a busy machine
+@pytest.mark.nightly
 def test_each_committed_row_has_one_job_whichever_process_is_killed(
     bank: Project, group: RunningGroup
 ) -> None:

@@ -310,6 +310,7 @@ def under_load(group: RunningGroup, client: Client, project: Project) -> Iterato
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_ten_deployments_a_rollback_and_kills_under_load_lose_nothing(
     project: Project, client: Client, group: RunningGroup
 ) -> None:

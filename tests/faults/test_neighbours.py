@@ -65,7 +65,7 @@ print(times)
 }
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.nightly,
     pytest.mark.cluster,
     pytest.mark.usefixtures("without_extras"),
     pytest.mark.timeout(3 * SECONDS + 300),

@@ -329,6 +329,7 @@ BUGS = {
 
 
 @pytest.mark.parametrize("bug", BUGS.values(), ids=BUGS)
+@pytest.mark.nightly
 def test_the_simulation_finds_a_bug(monkeypatch: pytest.MonkeyPatch, bug: Bug) -> None:
     source = textwrap.dedent(inspect.getsource(getattr(bug.owner, bug.method)))
     assert source.count(bug.right) == 1

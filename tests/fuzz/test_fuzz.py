@@ -67,6 +67,7 @@ def test_what_failed_once_is_sent_again(target: Target) -> None:
 
 @pytest.mark.timeout(300 + 10 * SECONDS)
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
+@pytest.mark.nightly
 def test_any_bytes_at_any_port(target: Target) -> None:
     failed: list[Input] = []
     end = time.monotonic() + SECONDS

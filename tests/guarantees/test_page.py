@@ -22,3 +22,10 @@ def test_each_cell_names_a_test_that_exists() -> None:
         for cell in cells:
             named = {*re.findall(r"<!-- (\w+) -->", cell)}
             assert named and named <= tests, f"{failure} {cell}"
+
+
+def test_ci_runs_the_tests_of_the_guarantees() -> None:
+    named = re.findall(r"<!-- (test_\w+) -->", (ROOT / "docs/guarantees.md").read_text())
+    sources = [file.read_text() for file in ROOT.glob("tests/**/test_*.py")]
+    nightly = "".join(source for source in sources if re.search(r"mark\.nightly", source))
+    assert named and [name for name in named if f"def {name}(" in nightly] == []

@@ -16,7 +16,7 @@ from tests.floods import flood
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import FakeExecutor, LegacyClient, Pusher
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 HOST, NODE, STRANGER = "127.0.39.11", "127.0.39.12", "127.0.39.13"
 

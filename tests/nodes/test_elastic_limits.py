@@ -13,7 +13,7 @@ from tests.nodes.state import executors
 from tests.nodes.test_elastic import ROOT, START_S, STOP_S, config, nodes
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
+pytestmark = [pytest.mark.nightly, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
 
 SHIPPED_HOST = "127.0.15.12"
 

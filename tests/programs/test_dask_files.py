@@ -4,7 +4,7 @@ import pytest
 
 from tests.programs.test_files import CONNECT, PACKAGES
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 
 START = CONNECT + """
 import dask, dask.array as da, numpy as np

@@ -16,11 +16,11 @@
   commit: 4967ebc7
   moved:
     ray_sched.client.in_flight: ray_sched.client.calls
-    ray_sched.client.in_flight.leaving: ray_sched.client.calls.shutdown
   internal:
     it reads the source tree: *source-tree
     it patches an internal object:
       - tests/system/test_batches.py::test_closures_that_differ_in_small_values_are_one_function
+      - tests/programs/test_large_values.py::test_an_array_travels_once_and_calls_outlive_its_file
     its module imports an internal module, also on the executors:
       - tests/system/test_batches.py::test_no_call_sees_what_another_one_wrote_into_a_large_variable
     it counts pins or kinds of executors, and a function with `setup` now has executors of its own:
@@ -31,6 +31,9 @@
     it builds the web server from internal parts:
       - tests/system/web_page/test_page.py::test_a_group_without_functions_shows_how_to_make_one
       - tests/system/web_page/test_page.py::test_pages_fit_the_screen
+      - tests/system/web_page/test_page.py::test_the_releases_of_apps_are_listed_with_their_errors
   corrected:
     multipart forms are accepted now, so one without a boundary gets status 400 instead of 415:
       - tests/system/test_http_connections.py::test_a_good_request_admits_no_other_one[headers2-415]
+    a call after the interpreter's shutdown raises the same RuntimeError, now with the standard pool's text:
+      - tests/programs/test_as_the_pool.py::test_a_call_after_the_shutdown_of_the_interpreter_is_refused

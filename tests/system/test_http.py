@@ -239,6 +239,7 @@ def test_the_page_sees_the_group_and_its_calls(http: httpx.Client, group: Group)
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_the_server_does_what_its_openapi_document_says(http: httpx.Client) -> None:
     document = http.get("/openapi.json").json()
     assert document["paths"]["/functions/power"]["post"]["description"] == "Return the power."

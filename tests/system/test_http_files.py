@@ -158,6 +158,7 @@ def test_every_route_gives_the_same_json(http: httpx.Client, client: Client) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_no_response_contradicts_the_document(http: httpx.Client, client: Client) -> None:
     functions = random_functions(int(os.environ.get("SEED", "0")), 15)
     for name, function in functions.items():

@@ -28,6 +28,7 @@ class Groups(BaseManager):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_all_tests_of_the_api_pass_over_one_port(group: Group, tmp_path: Path) -> None:
     key = secrets.token_hex()
     Groups.register("group", lambda: group)

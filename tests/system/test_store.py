@@ -52,6 +52,7 @@ def test_ten_references_to_large_values_in_one_call(client: Client) -> None:
         client.delete(key)
 
 
+@pytest.mark.nightly
 def test_a_thousand_functions_are_registered_and_the_latest_code_runs(client: Client) -> None:
     # Their names come last, because the web page shows the first 500 functions.
     for number in range(1000):

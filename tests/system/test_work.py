@@ -111,6 +111,7 @@ def test_a_crash_fails_only_the_call_that_ran(client: Client) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_large_dag_is_created_while_the_machine_is_busy(client: Client) -> None:
     names = [f"count {number}" for number in range(300)]
     for name in names:
