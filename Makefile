@@ -8,6 +8,7 @@
 #   make test-local    run the tests of Ray's local mode, with the last Ray that has it
 #   make test-metrics  run the tests of metrics and `ray list`, with ray[default]
 #   make test-deploy   run the commands of the files that deploy the project, in containers that tests make
+#   make test-cluster  run `ray up` on machines that tests make, and reboot them (QUICK=1 for a part)
 #   make prepare       install what all these tests need, for example at the same time as make check
 #   make test-lowest   run the version-sensitive tests on the wheel, with the lowest Python and dependencies
 #   make test-latest   the same with the newest Python and dependencies (UNBOUNDED=1: beyond our upper bounds)
@@ -56,8 +57,12 @@ LOCAL_TESTS := tests/local_mode tests/core/dispatch/test_dispatch.py tests/core/
 METRICS_VENV := .venv-metrics
 METRICS_TESTS := tests/metrics/test_endpoint.py tests/nodes/test_tour.py
 
-# Containers that need no Docker. `MACHINE` is a bare Debian on which `cluster.yaml` has installed the project.
+# Containers that need no Docker.
 PLAYED := tests/deploy/played
+
+# `MACHINE` is a bare Debian on which `cluster.yaml` has installed the project.
+CLUSTER_TESTS := tests/deploy/cluster
+KUBERNETES := build/kubernetes
 MACHINE := build/machine/installed
 
 # For a program with another version of Python than the executors, from conda-forge.
@@ -96,15 +101,15 @@ PLUGINS := --disable-plugin-autoload -p xdist -p timeout -p hypothesispytest
 # If a shared group breaks, each of its tests waits for a time limit.
 PARALLEL := $(PLUGINS) -n $(JOBS) --maxfail=10 --durations=25
 # All tests that have no target of their own.
-SUITE := $(PARALLEL) $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED))
+SUITE := $(PARALLEL) $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED) $(CLUSTER_TESTS))
 
 # What tests need besides the environment.
 FOR_TESTS := $(PACKAGES)/.installed $(LOCAL_VENV)/.installed
 FOR_SLOW_TESTS := $(PACKAGES)/.installed $(METRICS_VENV)/.installed
 FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
-FOR_MACHINES := $(if $(shell command -v debootstrap),$(MACHINE))
+FOR_MACHINES := $(if $(and $(shell command -v debootstrap),$(filter 0,$(shell id -u))),$(MACHINE))
 
-.PHONY: prepare demo test-unit test test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-containers test-machines test-lowest test-latest faults check docs build lock proto reference page bench bench-quick fuzz soak clean
+.PHONY: prepare demo test-unit test test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick fuzz soak clean
 
 prepare: $(VENV)/.installed-dev $(LOWEST_VENV)/.installed $(FOR_TESTS) $(FOR_SLOW_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
 
@@ -136,14 +141,11 @@ test-metrics: $(METRICS_VENV)/.installed
 	$(METRICS_VENV)/bin/python -m pytest -q $(METRICS_TESTS)
 
 # The tests say what is missing.
-test-deploy: $(VENV)/.installed-dev
-	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync=target test-containers test-machines
+test-deploy: $(VENV)/.installed-dev $(FOR_CONTAINERS)
+	$(BIN)/python -m pytest --timeout=1200 $(PLAYED) $(ARGS)
 
-test-containers: $(FOR_CONTAINERS)
-	$(BIN)/python -m pytest --timeout=1200 --ignore=$(PLAYED)/test_machines.py $(PLAYED)
-
-test-machines: $(FOR_MACHINES)
-	$(BIN)/python -m pytest --timeout=1200 $(PLAYED)/test_machines.py
+test-cluster: $(VENV)/.installed-dev $(FOR_MACHINES) $(if $(QUICK),,$(if $(CONDA),$(KUBERNETES)/bin/kube-apiserver))
+	$(BIN)/python -m pytest --timeout=1200 -m "$(if $(QUICK),not nightly)" $(CLUSTER_TESTS) $(ARGS)
 
 # $(call test-versions,ENVIRONMENT) installs the wheel, and runs the tests in a folder without the package's source.
 define test-versions
@@ -324,9 +326,12 @@ $(WHEEL)/.built: $(SOURCES) | $(VENV)/.installed
 	$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir $(WHEEL) $(WHEEL)/source
 	@touch $@
 
-$(MACHINE): cluster.yaml requirements/cluster.txt $(shell find ray_sched -name '*.py') | $(VENV)/.installed-dev
-	rm -rf $(@D)
-	$(BIN)/python -m tests.deploy.played.machines
+$(MACHINE): $(wildcard cluster*.yaml deploy/*) requirements/cluster.txt $(shell find ray_sched -name '*.py') | $(VENV)/.installed-dev
+	$(BIN)/python -m tests.deploy.cluster.image
+
+# Without it, its test is skipped.
+$(KUBERNETES)/bin/kube-apiserver:
+	-$(CONDA) create --quiet --yes --prefix $(KUBERNETES) --channel conda-forge kubernetes-server etcd
 
 # Without it, its test is skipped.
 $(OTHER_PYTHON)/.installed: requirements/run.txt | $(BIN)/uv

@@ -4,6 +4,8 @@ RUN useradd --create-home --uid 1000 --gid users ray && install -d -o ray -g use
 WORKDIR /home/ray
 COPY requirements/cluster.txt install/
 RUN pip install --no-cache-dir --require-hashes -r install/cluster.txt
+COPY deploy/app-requirements.txt install/
+RUN pip install --no-cache-dir -r install/app-requirements.txt
 COPY pyproject.toml README.md LICENSE install/
 COPY ray_sched install/ray_sched
 RUN pip install --no-cache-dir --no-deps --no-build-isolation ./install

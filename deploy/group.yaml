@@ -1,4 +1,6 @@
-# Settings of a scheduler group in a cluster of several nodes (ray-sched up --config).
+# Settings of a scheduler group in a cluster of several nodes (docs/settings.md has all).
+stop_timeout_s: 600     # a restart or a stop waits so long for running calls
+# web: {host: 0.0.0.0}  # lets other machines reach HTTP and the web page, at port 8266
 executor:
   idle_timeout_s: 300   # afterwards executors leave, and Ray's autoscaler removes their nodes
   min_count: 0          # so many stay

@@ -16,10 +16,13 @@ spec:
   headGroupSpec:
     rayStartParams:
       num-cpus: "0"
+    # Workers find the head through this service, also while the group is not ready.
+    headService:
+      spec: {clusterIP: None, publishNotReadyAddresses: true}
     template:
       spec:
         securityContext: {fsGroup: 100}  # the image's user may write to the volume
-        terminationGracePeriodSeconds: 50  # twice RAY_SCHED_STOP_TIMEOUT_S, and 10 s
+        terminationGracePeriodSeconds: 1210  # twice RAY_SCHED_STOP_TIMEOUT_S, and 10 s
         containers:
           - name: ray-head
             image: REGISTRY/ray-sched:VERSION
@@ -34,10 +37,21 @@ spec:
                 exec: {command: [sh, -c, 'ray-sched down --host "$POD_IP"']}
             env:
               - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-              - {name: RAY_SCHED_STOP_TIMEOUT_S, value: "20"}
+              - {name: RAY_SCHED_STOP_TIMEOUT_S, value: "600"}
+              - {name: RAY_SCHED_GROUP, value: ray-sched}  # the store lists DAGs under this name
               - {name: RAY_worker_niceness, value: "0"}
               - {name: RAY_memory_monitor_refresh_ms, value: "0"}
               - {name: RAY_process_group_cleanup_enabled, value: "1"}
+              - {name: RAY_ROTATION_MAX_BYTES, value: "50000000"}
+              - {name: RAY_ROTATION_BACKUP_COUNT, value: "1"}
+              # These two let other pods reach HTTP and the web page, with a token that survives restarts.
+              # - {name: RAY_SCHED_WEB_HOST, value: 0.0.0.0}
+              # - {name: RAY_SCHED_WEB_TOKEN, valueFrom: {secretKeyRef: {name: ray-sched-http, key: token}}}
+            readinessProbe:
+              exec:
+                command: [python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:8266/healthz')"]
+              periodSeconds: 5
+              timeoutSeconds: 10
             ports:
               - {containerPort: 6379, name: gcs}
               - {containerPort: 8265, name: dashboard}
@@ -65,6 +79,8 @@ spec:
                 - {name: RAY_worker_niceness, value: "0"}
                 - {name: RAY_memory_monitor_refresh_ms, value: "0"}
                 - {name: RAY_process_group_cleanup_enabled, value: "1"}
+                - {name: RAY_ROTATION_MAX_BYTES, value: "50000000"}
+                - {name: RAY_ROTATION_BACKUP_COUNT, value: "1"}
               resources:
                 limits: {cpu: "4", memory: 8Gi}
                 requests: {cpu: "4", memory: 8Gi}
@@ -94,7 +110,7 @@ spec:
   resources:
     requests: {storage: 10Gi}
 ---
-# For clients in the Kubernetes cluster. The name stands for the address of the head's pod.
+# For clients in the Kubernetes cluster. The name stands for the address of the head's pod, while that is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -123,3 +139,4 @@ spec:
     - {name: kvs-routing-1, port: 6451}
     - {name: kvs-routing-2, port: 6452}
     - {name: kvs-routing-3, port: 6453}
+    - {name: http, port: 8266}

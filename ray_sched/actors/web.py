@@ -22,11 +22,10 @@ class WebActor:
         from ray_sched.web.server import create_server, listening
 
         prepare_process(config, names.WEB)
-        host = config.web_host
-        self._socket = listening(host, config.web.port)
+        self._socket = listening(config.web_host, config.web.port)
         port = self._socket.getsockname()[1]
         config = config.replace(**{"web.port": port})
-        self._url = f"http://{host}:{port}/?token={config.web.token}"
+        self._url = f"http://{config.web_url_host}:{port}/?token={config.web.token}"
         self._timeout_s = config.threads_stop_timeout_s
         self._calls = HttpCalls(config)
         self._server = create_server(create_app(config, GroupView(config.group_name), self._calls))

@@ -17,6 +17,7 @@ import click
 
 from ray_sched.cli import apps, job_commands, schedule_commands, tokens
 from ray_sched.cli.common import connect_to, host_option, keys_option, load_config
+from ray_sched.cli.node.commands import node
 from ray_sched.cluster.launch import config_loading
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
@@ -257,7 +258,7 @@ def logs(
         click.echo(line)
 
 
-for _command in (*apps.COMMANDS, tokens.token, *job_commands.COMMANDS, *schedule_commands.COMMANDS):
+for _command in (*apps.COMMANDS, tokens.token, node, *job_commands.COMMANDS, *schedule_commands.COMMANDS):
     main.add_command(_command)
 
 

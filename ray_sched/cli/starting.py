@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, Final
 
 import click
 
-from ray_sched.cli.stopping import waiting_for
+from ray_sched.cli.stopping import drain_lines
 from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.launch.bound_ports import check_free
@@ -38,21 +38,21 @@ from ray_sched.errors import RaySchedError
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def start(config: Config, detach: bool) -> int:
+def start(config: Config, detach: bool, on_event: OnEvent | None = None) -> int:
     """Start a group, and return the exit code once it has stopped. With `detach`, return when it is ready.
 
     A signal to this process stops the group; a second one does so at once. A group that is detached in an
-    existing Ray cluster has no supervisor.
+    existing Ray cluster has no supervisor. By default, the events are printed.
     """
     ray_environment.check_version()
     forget_ended(config.host)
-    on_event = StartEvents(config, detach).show
+    on_event = on_event or StartEvents(config, detach).show
     if detach and config.ray_address:
-        with _signals_interrupt():
+        with signals_interrupt():
             return _start_in_cluster(config, on_event)
     log = running_groups.log_file(config.host)
     supervisor, events = spawn(config, config.stop_timeout_s)
-    with _signals_interrupt(), events:
+    with signals_interrupt(), events:
         code = _watch(supervisor, detach, events, on_event)
     if code is None:
         on_event({"error": f"the group's supervisor ended unexpectedly; see {log}"})
@@ -84,7 +84,7 @@ def _watch(
 
 
 @contextlib.contextmanager
-def _signals_interrupt() -> Iterator[None]:
+def signals_interrupt() -> Iterator[None]:
     """Raise KeyboardInterrupt for signals that end a process, even for a SIGINT that the shell ignores."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
@@ -132,6 +132,21 @@ def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
     return 0
 
 
+def warnings(config: Config) -> Iterator[str]:
+    """Yield a warning for each way in which other machines can run code here."""
+    if not config.security.curve and not config.host.startswith("127."):
+        yield (
+            f"ray-sched: warning: everybody who reaches {config.host} can run code here; set "
+            "security.curve, or close the ports with a firewall (docs/security.md)"
+        )
+    if config.web.port and not config.web_host.startswith("127."):
+        yield (
+            f"ray-sched: warning: everybody who reaches {config.web_url_host} and has the token can run "
+            "code here, and the token is sent without encryption; put a server with HTTPS in front "
+            "(docs/http.md)"
+        )
+
+
 class StartEvents:
     """Prints the events of a supervisor."""
 
@@ -139,7 +154,7 @@ class StartEvents:
         self._detached = detached
         self._began = time.monotonic()
         self._keys = config.security.curve
-        self._web_host = config.web_host if config.web.port else ""
+        self._config = config
         self._url = ""
 
     def show(self, event: Mapping[str, Any]) -> None:
@@ -153,23 +168,12 @@ class StartEvents:
             click.echo(f"  {event['part']:<20} ready {seconds:6.1f} s   {shown}".rstrip())
         elif "ready" in event:
             self._show_next_steps(event["ready"])
-            if not self._keys and not event["ready"].startswith("127."):
-                click.echo(
-                    f"ray-sched: warning: everybody who reaches {event['ready']} can run code here; set "
-                    "security.curve, or close the ports with a firewall (docs/security.md)",
-                    err=True,
-                )
-            if self._web_host and not self._web_host.startswith("127."):
-                click.echo(
-                    f"ray-sched: warning: everybody who reaches {self._web_host} and has the token can run "
-                    "code here, and the token is sent without encryption; put a server with HTTPS in front "
-                    "(docs/http.md)",
-                    err=True,
-                )
+            for warning in warnings(self._config):
+                click.echo(warning, err=True)
         elif "stopping" in event:
             click.echo("Stopping everything ...")
         elif "running" in event:
-            click.echo(waiting_for(event["running"], event["wait_s"]))
+            click.echo(drain_lines(event, is_interactive=True))
         elif "error" in event:
             click.echo(f"ray-sched: {event['error']}", err=True)
 

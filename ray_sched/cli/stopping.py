@@ -6,13 +6,14 @@ import contextlib
 import os
 import signal
 import time
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import click
 
 from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.launch.running_groups import RunningGroup
-from ray_sched.cluster.launch.supervisor import STOP_NOW
+from ray_sched.cluster.launch.supervisor import STOP_NOW, drain_events
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError, RaySchedError
 
@@ -53,9 +54,12 @@ def stop(config: Config, timeout_s: float | None = None, *, now: bool = False) -
     return was_running
 
 
-def waiting_for(running: int, wait_s: float) -> str:
-    calls = "1 running call" if running == 1 else f"{running} running calls"
-    return f"Waiting up to {wait_s:g} s for {calls}; press Ctrl-C to stop at once."
+def drain_lines(event: Mapping[str, Any], *, is_interactive: bool = False) -> str:
+    """Return the text for an event of `drain_events`."""
+    calls = "1 running call" if event["running"] == 1 else f"{event['running']} running calls"
+    ending = "; press Ctrl-C to stop at once." if is_interactive else "."
+    longest = (f"  {name}  {id}  for {age_s:.0f} s" for name, id, age_s in event["longest"])
+    return "\n".join([f"Waiting up to {event['wait_s']:g} s for {calls}{ending}", *longest])
 
 
 def _stop_supervisor(entry: RunningGroup, drain_s: float, timeout_s: float) -> None:
@@ -94,12 +98,9 @@ def _stop_actors(
         if may_be_gone and name not in names.roles_by_group():
             return False
         group, began = Group.attach(name), time.monotonic()
-        is_announced = False
         with contextlib.suppress(KeyboardInterrupt):  # a group that starts no calls must not stay
-            for running in group.drain(drain_s):
-                if running and not is_announced:
-                    is_announced = True
-                    click.echo(waiting_for(running, drain_s))
+            for event in filter(None, drain_events(group, drain_s)):
+                click.echo(drain_lines(event, is_interactive=True))
         group.stop(max(timeout_s - (time.monotonic() - began), timeout_s - drain_s))
         return True
     finally:

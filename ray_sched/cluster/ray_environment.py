@@ -42,21 +42,14 @@ _ACTORS_FOR_CALLS: Final = 5
 """The actors that start first, with one executor."""
 _CONTROL_ACTORS: Final = 7
 
-OWN_CLUSTER: Final = {
+EVERY_NODE: Final = {
     **TOKEN,
     **WITHOUT_UV,
-    # Ray listens on 127.0.0.1 only, as it does on Windows and macOS.
-    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
     # With Ray's default of 15, calls on a busy machine are a third slower.
     "RAY_worker_niceness": "0",
-    # By default Ray starts one process for each core at a time, and cores are idle in between.
-    _STARTS_AT_ONCE: str(_ACTORS_FOR_CALLS),
-    # By default Ray starts a worker for each core, and `ray.init` waits for them. See `for_own_cluster`.
-    _IN_ADVANCE: "0",
     # A node often connects to its object store before that listens. By default it tries again after 1 s.
     "RAY_raylet_client_connect_timeout_milliseconds": "20",
     "RAY_raylet_client_num_connect_attempts": "500",
-    "RAY_USAGE_STATS_ENABLED": "0",
     # Ray times each event of its loops. That is a tenth of what an idle actor uses.
     "RAY_event_stats": "0",
     # What functions print is kept in files of this size, two for each process.
@@ -71,6 +64,18 @@ OWN_CLUSTER: Final = {
     "RAY_memory_monitor_refresh_ms": "0",
     # Processes that a function has started end with its executor.
     "RAY_process_group_cleanup_enabled": "1",
+}
+"""The variables of every Ray node that this package starts."""
+
+OWN_CLUSTER: Final = {
+    **EVERY_NODE,
+    # Ray listens on 127.0.0.1 only, as it does on Windows and macOS.
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
+    # By default Ray starts one process for each core at a time, and cores are idle in between.
+    _STARTS_AT_ONCE: str(_ACTORS_FOR_CALLS),
+    # By default Ray starts a worker for each core, and `ray.init` waits for them. See `for_own_cluster`.
+    _IN_ADVANCE: "0",
+    "RAY_USAGE_STATS_ENABLED": "0",
 }
 """The variables for a process that starts a Ray cluster for a group."""
 

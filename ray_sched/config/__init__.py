@@ -28,8 +28,8 @@ def setting(
 ) -> Any:
     """Return a dataclass field with a description and the allowed values. The default is always allowed.
 
-    `kind` is the value's meaning: `address`, `file`, `folder`, `name`, `origin`, `policy`, `ray address` or
-    `size`.
+    `kind` is the value's meaning: `address`, `file`, `folder`, `listen address`, `name`, `origin`, `policy`,
+    `ray address` or `size`.
     """
     allowed = {"choices": choices, "minimum": minimum, "maximum": maximum, "kind": kind}
     if default == {}:
@@ -263,6 +263,7 @@ class SecurityConfig:
     )
 
 
+ALL_ADDRESSES: Final = "0.0.0.0"
 PAGE_PORT: Final = 8266
 
 
@@ -271,8 +272,8 @@ class WebConfig:
     host: str = setting(
         "",
         "Address of the web page and the HTTP API; empty: the group's host if that is a loopback address, "
-        "else 127.0.0.1.",
-        kind="address",
+        "else 127.0.0.1. `0.0.0.0`: all addresses of the machine.",
+        kind="listen address",
     )
     port: int = setting(
         PAGE_PORT,
@@ -428,6 +429,11 @@ class Config:
     def web_host(self) -> str:
         """Address of the web page and the HTTP API."""
         return self.web.host or (self.host if self.host.startswith("127.") else "127.0.0.1")
+
+    @property
+    def web_url_host(self) -> str:
+        """Address of the web page in links."""
+        return self.host if self.web_host == ALL_ADDRESSES else self.web_host
 
     @property
     def threads_stop_timeout_s(self) -> float:

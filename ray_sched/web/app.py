@@ -125,7 +125,7 @@ class _Pages:
         self._view = view
         self._calls = calls
         self._max_bytes = config.scheduler.max_message_bytes
-        self._address = f"http://{config.web_host}:{config.web.port}"
+        self._address = f"http://{config.web_url_host}:{config.web.port}"
         self._signatures = Signatures(calls.kvs)
         self._live = Live(view, self._signatures.of)
         self._report = b""

@@ -171,7 +171,7 @@ def test_values_are_converted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 @settings(deadline=None)
 @given(
     # Host names would be looked up.
-    st.sampled_from([field for field in fields() if field.kind != "address"]),
+    st.sampled_from([field for field in fields() if field.kind not in ("address", "listen address")]),
     st.one_of(st.text(), st.integers(), st.floats(), st.none(), st.booleans()),
 )
 def test_any_value_is_accepted_or_refused_with_the_name_of_its_setting(field: Field, value: Any) -> None:
@@ -229,6 +229,11 @@ def test_a_variable_without_a_value_is_not_given() -> None:
 def test_no_group_listens_on_all_addresses(host: str) -> None:
     with pytest.raises(ConfigError, match="IPv4 address"):
         load(None, {"RAY_SCHED_HOST": host}, {})
+
+
+def test_http_may_listen_on_all_addresses_and_links_name_the_host() -> None:
+    config = load({"host": "192.0.2.7", "web": {"host": "0.0.0.0"}}, {}, {})
+    assert (config.web_host, config.web_url_host) == ("0.0.0.0", "192.0.2.7")
 
 
 def test_kinds_are_read_from_files_and_variables(tmp_path: Path) -> None:

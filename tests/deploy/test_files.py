@@ -1,12 +1,13 @@
 """The files that start clusters: checked against Ray's own validation, KubeRay's schema, and our code.
 
-Nothing is started here: see `played`.
+Nothing is started here: see `played` and `cluster`.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -16,9 +17,11 @@ import pytest
 import yaml
 from ray.autoscaler._private.util import prepare_config, validate_config
 
+from ray_sched.cli.node.ray_command import GCS_PORT, PORTS
 from ray_sched.cluster.launch import config_loading
 from ray_sched.cluster.launch.bound_ports import group_ports
-from ray_sched.config import Config
+from ray_sched.cluster.ray_environment import EVERY_NODE
+from ray_sched.config import PAGE_PORT, Config
 from ray_sched.wire.ports import CLASSIC, FIRST_PLACED
 
 ROOT = Path(__file__).parents[2]
@@ -46,39 +49,32 @@ def test_ray_accepts_it(name: str) -> None:
 
 
 @each_cluster
-def test_all_nodes_have_the_token_and_run_at_full_speed(name: str) -> None:
+def test_all_nodes_get_the_token_and_start_through_node_start(name: str) -> None:
     cluster = read(name)
-    assert len(ray_starts(cluster)) == 2
-    for command in ray_starts(cluster):
-        assert "RAY_AUTH_MODE=token" in command
-        assert "RAY_worker_niceness=0 RAY_memory_monitor_refresh_ms=0" in command
-        assert "export RAY_process_group_cleanup_enabled=1;" in command
     assert f"/home/{cluster['auth']['ssh_user']}/.ray/auth_token" in cluster["file_mounts"]
-    (up,) = (command for command in cluster["head_start_ray_commands"] if "ray-sched up" in command)
-    assert "RAY_AUTH_MODE=token" in up and "deploy/group.yaml" in up
+    head, worker = ray_starts(cluster)
+    assert all(
+        "ray-sched node start --config ~/ray_sched/deploy/group.yaml" in each for each in (head, worker)
+    )
+    assert "--kvs-path" in head
+    assert "ray stop" not in (ROOT / name).read_text()
 
 
-@each_cluster
-def test_it_installs_the_locked_versions_and_this_package(name: str) -> None:
-    cluster = read(name)
-    locked, package = (command for command in cluster["setup_commands"] if "pip install" in command)
-    assert "--require-hashes -r ~/ray_sched/requirements/cluster.txt" in locked
-    assert package.endswith(" --no-deps --no-build-isolation ~/ray_sched")
-    assert cluster["file_mounts"]["/home/ubuntu/ray_sched"] == "."
+def test_the_store_on_aws_is_on_the_volume() -> None:
+    volume, start = map(shlex.split, read("cluster.yaml")["head_start_ray_commands"])
+    assert volume[1:3] == ["node", "volume"]
+    assert os.path.dirname(start[start.index("--kvs-path") + 1]) == volume[3]
 
 
-@each_cluster
-def test_a_login_shell_finds_ray(name: str, tmp_path: Path) -> None:
-    """`ray down` needs it."""
-    (add_to_path,) = (command for command in read(name)["setup_commands"] if "PATH" in command)
-    home = {**os.environ, "HOME": str(tmp_path)}
-    for _ in range(2):
-        subprocess.run(["bash", "-c", add_to_path], env=home, check=True)
-    assert (tmp_path / ".bashrc").read_text() == "export PATH=~/venv/bin:$PATH\n"
-
-
-def test_the_local_head_uses_the_autoscaler_that_starts_all_workers() -> None:
-    assert "RAY_enable_autoscaler_v2=0" in ray_starts(read("cluster-local.yaml"))[0]
+def test_ray_down_stops_the_node_and_other_commands_reach_ray(tmp_path: Path) -> None:
+    programs = tmp_path / "venv/bin"
+    programs.mkdir(parents=True)
+    for name in ("ray", "ray-sched"):
+        (programs / name).write_text(f'#!/bin/sh\necho {name} "$@"\n')
+        (programs / name).chmod(0o755)
+    shell = ["bash", "-c", f". {ROOT}/deploy/shell.sh; (ray stop); ray status"]
+    printed = subprocess.check_output(shell, env={**os.environ, "HOME": str(tmp_path)}, text=True)
+    assert printed == "ray-sched node stop\nray status\n"
 
 
 def test_executors_run_on_all_nodes_but_the_head() -> None:
@@ -86,9 +82,6 @@ def test_executors_run_on_all_nodes_but_the_head() -> None:
     assert types["scheduler"]["resources"] == {"CPU": 0}
     assert all(types[name]["resources"]["CPU"] > 0 for name in ("executor", "gpu_executor"))
     assert types["gpu_executor"]["resources"]["GPU"] == 1
-    for name in ("cluster.yaml", "cluster-local.yaml"):
-        head, worker = ray_starts(read(name))
-        assert "--num-cpus=0" in head and "--num-cpus" not in worker
 
 
 def test_machines_on_aws_have_images_that_the_docs_look_up() -> None:
@@ -101,17 +94,14 @@ def test_machines_on_aws_have_images_that_the_docs_look_up() -> None:
 def test_the_security_group_opens_the_ports_in_use_and_no_others() -> None:
     rules = read("cluster.yaml")["provider"]["security_group"]["IpPermissions"]
     opened = {port for rule in rules for port in range(rule["FromPort"], rule["ToPort"] + 1)}
-    needed = set(group_ports(Config(host="172.31.0.1", ray_address="172.31.0.1:6379")))
+    needed = set(group_ports(Config(host="172.31.0.1", ray_address="172.31.0.1:6379"))) | {PAGE_PORT}
     assert opened == needed
     assert all(cidr["CidrIp"] != "0.0.0.0/0" for rule in rules for cidr in rule["IpRanges"])
 
 
-@each_cluster
-def test_ray_uses_other_ports_than_the_group(name: str) -> None:
-    for command in ray_starts(read(name)):
-        ports = {key: int(port) for key, port in re.findall(r"--([a-z-]*port)=(\d+)", command)}
-        workers = range(ports.pop("min-worker-port"), ports.pop("max-worker-port") + 1)
-        assert not {*ports.values(), *workers} & {*group_ports(Config()), *EXECUTOR_PORTS}
+def test_ray_uses_other_ports_than_the_group() -> None:
+    workers = range(PORTS["min-worker-port"], PORTS["max-worker-port"] + 1)
+    assert not {GCS_PORT, *PORTS.values(), *workers} & {*group_ports(Config()), *EXECUTOR_PORTS}
 
 
 # --- the image ---
@@ -168,6 +158,11 @@ CONTAINER = fields(
     image="string",
     command=array({"type": "string"}),
     lifecycle=fields(preStop=fields(exec=fields("command", command=array({"type": "string"})))),
+    readinessProbe=fields(
+        exec=fields("command", command=array({"type": "string"})),
+        periodSeconds="integer",
+        timeoutSeconds="integer",
+    ),
     env=array(fields("name", name="string", value="string", valueFrom="object")),
     ports=array(fields("containerPort", name="string", containerPort="integer")),
     resources=fields(limits="object", requests="object"),
@@ -189,7 +184,7 @@ RAY_CLUSTER = fields(
     authOptions=fields(mode={"enum": ["disabled", "token"]}),
     enableInTreeAutoscaling="boolean",
     autoscalerOptions=fields(version={"enum": ["v1", "v2"]}, idleTimeoutSeconds="integer"),
-    headGroupSpec=fields("template", rayStartParams=TEXTS, template=POD),
+    headGroupSpec=fields("template", rayStartParams=TEXTS, headService="object", template=POD),
     workerGroupSpecs=array(
         fields(
             "groupName minReplicas maxReplicas template",
@@ -246,8 +241,21 @@ def test_all_pods_have_one_image_and_run_at_full_speed(manifest: dict[str, Any])
     for container in containers:
         for name in ("RAY_worker_niceness", "RAY_memory_monitor_refresh_ms"):
             assert {"name": name, "value": "0"} in container["env"]
-        assert {"name": "RAY_process_group_cleanup_enabled", "value": "1"} in container["env"]
+        for name in (
+            "RAY_process_group_cleanup_enabled",
+            "RAY_ROTATION_MAX_BYTES",
+            "RAY_ROTATION_BACKUP_COUNT",
+        ):
+            assert {"name": name, "value": EVERY_NODE[name]} in container["env"]
         assert set(container["resources"]) == {"limits", "requests"}
+
+
+def test_clients_wait_for_healthz_but_workers_do_not(manifest: dict[str, Any]) -> None:
+    head = manifest["RayCluster"]["spec"]["headGroupSpec"]
+    probe = head["template"]["spec"]["containers"][0]["readinessProbe"]
+    assert f":{PAGE_PORT}/healthz" in probe["exec"]["command"][-1]
+    assert head["headService"]["spec"]["publishNotReadyAddresses"]
+    assert not manifest["Service"]["spec"].get("publishNotReadyAddresses")
 
 
 def test_executors_run_on_all_pods_but_the_head(manifest: dict[str, Any]) -> None:
@@ -263,4 +271,4 @@ def test_the_service_names_the_ports_of_the_group(manifest: dict[str, Any]) -> N
     service = manifest["Service"]["spec"]
     assert service["selector"]["ray.io/cluster"] == manifest["RayCluster"]["metadata"]["name"]
     named = {port["port"] for port in service["ports"]}
-    assert named == set(group_ports(Config(host="172.31.0.1").replace(**{"executor.count": 0})))
+    assert named == set(group_ports(Config(host="172.31.0.1").replace(**{"executor.count": 0}))) | {PAGE_PORT}

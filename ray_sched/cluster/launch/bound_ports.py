@@ -23,7 +23,7 @@ def group_ports(config: Config) -> dict[int, str]:
         routing = range(ports.KVS_ROUTING, ports.KVS_ROUTING + ports.KVS_ROUTING_THREADS)
         bound |= {**dict.fromkeys(routing, "KVS routing"), ports.KVS_STORAGE: "KVS storage"}
     bound = {ports.endpoint(config.address, port)[1]: purpose for port, purpose in bound.items()}
-    if config.web.port not in (0, PAGE_PORT) and config.web_host == config.host:
+    if config.web.port not in (0, PAGE_PORT) and config.web_url_host == config.host:
         bound[config.web.port] = "web page"
     for kind in ports.EXECUTOR:
         base, threads = getattr(config.ports, kind.purpose), range(config.executors_on_host)

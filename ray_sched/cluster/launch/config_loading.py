@@ -24,7 +24,7 @@ from typing import Any, Final, NoReturn
 
 from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import processes
-from ray_sched.config import Config, Constants, KindConfig
+from ray_sched.config import ALL_ADDRESSES, Config, Constants, KindConfig
 from ray_sched.config.sizes import bytes_in
 from ray_sched.errors import ConfigError
 from ray_sched.wire.kinds import CPU, GPU
@@ -313,6 +313,8 @@ def _checked(field: Field, value: Any) -> Any:
     match field.kind:
         case "address":
             return _address(value)
+        case "listen address":
+            return value if value == ALL_ADDRESSES else _address(value)
         case "file" | "folder":
             # Actors have other working directories.
             path = Path(os.path.abspath(os.path.expanduser(value)))

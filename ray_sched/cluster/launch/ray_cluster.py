@@ -104,9 +104,15 @@ def _token_variables() -> dict[str, str]:
 def _create_token(path: Path) -> None:
     """Create a token that only this user can read, unless there is one."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
+    write_once(path, secrets.token_hex(32))
+
+
+def write_once(path: Path, text: str) -> None:
+    """Create a file that only this user can read, unless it exists."""
     with tempfile.NamedTemporaryFile("w", dir=path.parent) as draft:
-        draft.write(secrets.token_hex(32))
+        draft.write(text)
         draft.flush()
+        os.fsync(draft.fileno())
         with contextlib.suppress(FileExistsError):
             os.link(draft.name, path)
     path.chmod(0o600)

@@ -50,7 +50,7 @@ OnEvent = Callable[[Mapping[str, Any]], None]
 - `{"part": role, "facts": {...}}` for each part that is ready, and then `{"ready": host}`;
 - `{"usable": host}` as soon as calls can run;
 - `{"stopping": True}` when the stop begins;
-- `{"running": count, "wait_s": limit}` if the stop waits for calls;
+- those of `drain_events` while the stop waits for calls;
 - `{"error": text}` after a failure.
 """
 
@@ -67,6 +67,10 @@ STOP_NOW: Final = signal.SIGUSR2
 """Stops the group cleanly, but does not wait for running calls."""
 SAME_SIGNAL_S: Final = 1.0
 """Within this time, a signal and a forwarded one count as one: it was sent to all processes."""
+PROGRESS_S: Final = 10.0
+"""Time between two events of a drain."""
+_SHOWN_CALLS: Final = 5
+_SEARCHED_CALLS: Final = 200
 
 
 def exit_code(error: RaySchedError) -> int:
@@ -150,6 +154,31 @@ def start_group(
     )
 
 
+def drain_events(group: Group, drain_s: float) -> Iterator[dict[str, Any] | None]:
+    """Drain a group. Yield what it waits for every PROGRESS_S, and None in between, so the caller can leave.
+
+    An event is `{"running": count, "wait_s": time left, "longest": [(function, id, age in seconds), ...]}`.
+    """
+    began = time.monotonic()
+    periods = 0
+    for running in group.drain(drain_s):
+        if running and time.monotonic() >= began + periods * PROGRESS_S:
+            yield {"running": running, "wait_s": drain_s - periods * PROGRESS_S, "longest": _longest(group)}
+            periods = int((time.monotonic() - began) / PROGRESS_S) + 1
+        else:
+            yield None
+
+
+def _longest(group: Group) -> list[tuple[str, str, float]]:
+    from ray_sched.cluster.names import INGRESS
+
+    reports = group.ask("recent_calls", {INGRESS: (_SEARCHED_CALLS,)})[INGRESS]
+    if not isinstance(reports, list):  # the Ingress has not answered
+        return []
+    running = sorted((each for each in reports if each.state == "running"), key=lambda each: each.sent_at)
+    return [(each.name, each.id, time.time() - each.sent_at) for each in running[:_SHOWN_CALLS]]
+
+
 def _supervise(config: Config, drain_s: float, on_event: OnEvent, with_helpers: bool) -> int:
     pid = os.getpid()
     folder = "" if config.ray_address else tempfile.mkdtemp(prefix="ray_sched-", dir="/tmp")
@@ -222,14 +251,12 @@ def _run(
 
     def drain(group: Group) -> None:
         signals.interrupt = False
-        is_announced = False
-        for running in group.drain(entry.drain_s):
+        for event in drain_events(group, entry.drain_s):
             check_ray()
             if signals.is_urgent:
                 return
-            if running and not is_announced:
-                is_announced = True
-                on_event({"running": running, "wait_s": entry.drain_s})
+            if event:
+                on_event(event)
 
     group = None
     with contextlib.ExitStack() as undo:

@@ -52,6 +52,10 @@ def skip_unless_possible() -> None:
         pytest.skip(f"this machine allows no namespaces: {tried.stderr.strip()}")
 
 
+def address(number: int) -> str:
+    return f"10.1.0.{number}"
+
+
 class System(Protocol):
     """The files of a container."""
 
@@ -93,15 +97,16 @@ class Network:
             sys.stdout.write(f"--- {log.parent.name}\n{log.read_text(errors='replace')}\n")
 
     @contextmanager
-    def pod(self, name: str, *services: str) -> Iterator[Pod]:
-        """A pod that others reach by its name, and by those of its services."""
-        number = next(self._numbers)
+    def pod(self, name: str, *services: str, number: int = 0) -> Iterator[Pod]:
+        """A pod that others reach by its name, and by those of its services. `number` ends its address."""
+        link = f"pod{(fresh := next(self._numbers))}"
+        number = number or fresh
         with _namespace() as pid, ExitStack() as containers:
-            _run(self._switch, f"ip link add pod{number} type veth peer name eth0 netns {pid}")
-            _run(self._switch, f"ip link set pod{number} master br0 up")
-            ip = f"10.1.0.{number}"
+            _run(self._switch, f"ip link add {link} type veth peer name eth0 netns {pid}")
+            _run(self._switch, f"ip link set {link} master br0 up")
+            ip = address(number)
             _run(pid, f"ip addr add {ip}/24 dev eth0")
-            _run(pid, "ip link set eth0 up")
+            _run(pid, f"ip link set eth0 address 02:00:00:00:00:{number:02x} up")
             _run(pid, "ip link set lo up")
             self._add_names(ip, name, *services)
             yield Pod(self, pid, ip, name, containers)
@@ -117,6 +122,10 @@ class Pod:
     def __init__(self, network: Network, pid: int, ip: str, name: str, containers: ExitStack) -> None:
         self.network, self.pid, self.ip, self.name = network, pid, ip, name
         self._containers = containers
+
+    def unplug(self) -> None:
+        """Cut the network, so that no peer learns how the pod ends."""
+        _run(self.pid, "ip link delete eth0")
 
     def start(
         self,

@@ -1,0 +1,130 @@
+"""`ray-sched node start` and `node stop`: a node in the background, under systemd if that is possible."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import click
+
+from ray_sched.cli import stopping
+from ray_sched.cli.node import systemd
+from ray_sched.cli.node.definition import Node, node_file
+from ray_sched.cli.node.progress import MessageTail
+from ray_sched.cli.node.ray_command import PORTS, ray_program
+from ray_sched.cli.node.running import running_pid
+from ray_sched.cluster import ray_environment
+from ray_sched.cluster.launch import processes, running_groups
+from ray_sched.config import Config
+from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
+from ray_sched.wire.sockets import refuses
+
+_SAVED: Final = "saved"
+_OUTPUT: Final = "output.log"
+
+
+def start(node: Node) -> None:
+    """Drain and stop what runs here, and start the node. Raises RaySchedError.
+
+    On the head, this returns when the group is ready. On a worker, it returns at once and a failed start is
+    repeated later: Ray's autoscaler would give the machine up after one error.
+    """
+    config = node.config()  # faulty settings must not stop a running group
+    saved = node_file(_SAVED)
+    if not node.ray.is_head and _runs_already(node, saved):
+        click.echo("This node runs already, with the same command and settings.")
+        return
+    node.save(saved)
+    command = [sys.executable, "-m", "ray_sched.cli.main", "node", "run", "--saved", str(saved)]
+    tail = MessageTail()
+    try:
+        systemd.install(systemd.unit(command, config))
+    except systemd.SystemdError as error:
+        if systemd.is_in_use():
+            raise
+        _start_unsupervised(command, tail, node.ray.is_head)
+        click.echo(
+            f"ray-sched: warning: this node will not restart after a failure or a reboot: {error}", err=True
+        )
+    else:
+        _start_service(tail, node.ray.is_head)
+        click.echo(
+            f"systemd restarts this node after a failure or a reboot: systemctl status {systemd.SERVICE}"
+        )
+
+
+def stop() -> None:
+    """Drain and stop the node. It stays stopped after a reboot. Raises RaySchedError."""
+    tail = MessageTail()
+    if systemd.is_in_use():
+        _await_systemctl(systemd.begin_disable(), tail)
+    _stop_unsupervised(tail)
+
+
+def _runs_already(node: Node, saved: Path) -> bool:
+    """Return whether a restart would change nothing. After each start of the head, Ray asks for one."""
+    try:
+        return Node.load(saved) == node and bool(running_pid())
+    except ConfigError:
+        return False
+
+
+def _start_service(tail: MessageTail, is_head: bool) -> None:
+    if not systemd.is_active():
+        _stop_unsupervised(tail)
+    _await_systemctl(systemd.begin_restart(), tail)
+    if is_head:
+        _await_ready(systemd.main_pid(), tail, f"systemd tries again; see: journalctl -u {systemd.SERVICE}")
+
+
+def _start_unsupervised(command: Sequence[str], tail: MessageTail, is_head: bool) -> None:
+    _stop_unsupervised(tail)
+    log = node_file(_OUTPUT)
+    with log.open("wb") as output:
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
+        )
+    if is_head:
+        _await_ready(process.pid, tail, f"see {log}")
+
+
+def _await_ready(pid: int, tail: MessageTail, advice: str) -> None:
+    tail.show_until(lambda: tail.ready_pid == pid or not processes.start_time(pid))
+    if not pid or tail.ready_pid != pid:
+        raise NotRunningError(f"the node did not start; {advice}")
+
+
+def _await_systemctl(process: subprocess.Popen[bytes], tail: MessageTail) -> None:
+    tail.show_until(lambda: process.poll() is not None)
+    if process.returncode:
+        raise RaySchedError(f"systemctl has failed; see: systemctl status {systemd.SERVICE}")
+
+
+def _stop_unsupervised(tail: MessageTail) -> None:
+    if pid := running_pid():
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)
+        tail.show_until(lambda: not processes.start_time(pid))
+    # Ray listens on all addresses.
+    if not refuses(f"tcp://127.0.0.1:{PORTS['node-manager-port']}"):
+        _stop_plain_ray()
+
+
+def _stop_plain_ray() -> None:
+    """Stop a Ray node that has our ports but no `node run`. The cluster files of 0.4 started such nodes."""
+    with ray_environment.variables(ray_environment.TOKEN):
+        for group in running_groups.find_all():
+            if not group.folder:  # a group with a Ray cluster of its own is no part of this node
+                try:
+                    stopping.stop(Config(host=group.host))
+                except RaySchedError as error:  # Ray may have another version by now
+                    click.echo(
+                        f"ray-sched: warning: the group on {group.host} is not drained: {error}", err=True
+                    )
+    subprocess.run([ray_program(), "stop"], check=False)

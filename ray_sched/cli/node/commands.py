@@ -1,0 +1,81 @@
+"""The commands `node start`, `node run`, `node stop` and `node volume`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+_config = click.option("--config", "file", metavar="FILE", help="Read settings from this YAML file.")
+_kvs_path = click.option("--kvs-path", metavar="FILE", default="", help="On the head: the file of the store.")
+_command = click.argument("command", metavar="-- ray start ...", nargs=-1)
+
+
+@click.group()
+def node() -> None:
+    """Run this machine as the head or a worker of a cluster."""
+
+
+@node.command()
+@_config
+@_kvs_path
+@_command
+def start(file: str | None, kvs_path: str, command: Sequence[str]) -> None:
+    """Start Ray, and on the head the group, as a service of systemd.
+
+    The command gets the ports and variables that a group needs. A node that runs already is drained first,
+    for up to stop_timeout_s. Without systemd or sudo, the node starts, but does not restart.
+    """
+    from ray_sched.cli.node import background
+    from ray_sched.cli.node.definition import Node
+
+    background.start(Node.of(command, file, kvs_path, os.environ))
+
+
+@node.command()
+@_config
+@_kvs_path
+@click.option("--saved", type=click.Path(path_type=Path), hidden=True)
+@_command
+def run(file: str | None, kvs_path: str, saved: Path | None, command: Sequence[str]) -> None:
+    """Run a node in the foreground, for example in a container.
+
+    SIGTERM drains the node. The exit code is 1 if Ray or the group has failed.
+    """
+    from ray_sched.cli.node import running
+    from ray_sched.cli.node.definition import Node
+
+    sys.exit(running.run(Node.load(saved) if saved else Node.of(command, file, kvs_path, os.environ)))
+
+
+@node.command()
+def stop() -> None:
+    """Drain and stop this machine's node. It stays stopped after a reboot."""
+    from ray_sched.cli.node import background
+
+    background.stop()
+    click.echo("This node is stopped.")
+
+
+@node.command()
+@click.argument("folder", type=click.Path(path_type=Path))
+@click.option(
+    "--size-gb",
+    metavar="N",
+    type=click.IntRange(min=1),
+    default=50,
+    show_default=True,
+    help="Size of a new volume.",
+)
+def volume(folder: Path, size_gb: int) -> None:
+    """Mount the cluster's EBS volume at FOLDER, on a head that `ray up` has started on AWS.
+
+    The first head creates the volume, with encryption. Later heads attach it, or fail.
+    """
+    from ray_sched.cli.node.aws_volume import mount_store
+    from ray_sched.cli.node.ray_command import read_cluster_file
+
+    mount_store(read_cluster_file("~/ray_bootstrap_config.yaml"), folder.absolute(), size_gb)

@@ -1,0 +1,193 @@
+"""`ray-sched node run`: starts Ray, and on the head the group. It returns when one of them has ended.
+
+Nothing is restarted here. The exit code 1 asks the service manager for that. SIGTERM drains the node first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import resource
+import secrets
+import subprocess
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from ray_sched.cli import starting
+from ray_sched.cli.node.definition import Node, node_file
+from ray_sched.cli.node.progress import report
+from ray_sched.cli.node.ray_command import RayCommand, ray_program
+from ray_sched.cli.stopping import drain_lines
+from ray_sched.cluster import ray_environment
+from ray_sched.cluster.launch import processes, running_groups
+from ray_sched.cluster.launch.ray_cluster import write_once
+from ray_sched.cluster.launch.supervisor import INTERRUPTED, exit_code
+from ray_sched.config import Config
+from ray_sched.errors import AlreadyRunningError, ConfigError, NotRunningError, RaySchedError
+from ray_sched.wire.sockets import refuses
+
+OPEN_FILES: Final = 65536
+_LOCK: Final = "lock"
+_CHECK_S: Final = 1.0
+_CONNECT_S: Final = 2.0
+_ERROR_LINES: Final = 20
+
+
+def run(node: Node) -> int:
+    """Run a node until it fails or is stopped, and return the exit code. Raises AlreadyRunningError."""
+    pid = os.getpid()
+    mark = f"{pid}:{processes.start_time(pid)}"
+    _allow_open_files()
+    with _only_node():
+        try:
+            with starting.signals_interrupt():
+                os.environ.update(node.ray.variables(node.variables) | {processes.MARK: mark})
+                ray_environment.check_version()
+                config = node.config()
+                return _run_head(node.ray, config) if node.ray.is_head else _run_worker(node.ray, config)
+        except KeyboardInterrupt:
+            return INTERRUPTED
+        except RaySchedError as error:
+            report(f"ray-sched: {error}")
+            return exit_code(error)
+        finally:
+            processes.end(mark, grace_s=0.0)
+
+
+def running_pid() -> int:
+    """Return the process that runs this machine's node, or 0."""
+    with node_file(_LOCK).open("a+") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            file.seek(0)
+            return int(file.read() or 0)
+    return 0
+
+
+@contextlib.contextmanager
+def _only_node() -> Iterator[None]:
+    if pid := running_pid():
+        raise AlreadyRunningError(f"a node runs here already (process {pid}); use: ray-sched node stop")
+    with node_file(_LOCK).open("a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.truncate(0)
+        file.write(str(os.getpid()))
+        file.flush()
+        yield
+
+
+def _allow_open_files() -> None:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(OPEN_FILES, hard)), hard))
+
+
+def _start_ray(ray: RayCommand, ip: str) -> None:
+    # Not a pipe: Ray's processes would keep it open.
+    with node_file("ray-start.log").open("w+", errors="replace") as output:
+        done = subprocess.run(
+            ray.words(ip), stdin=subprocess.DEVNULL, stdout=output, stderr=output, check=False
+        )
+        if done.returncode:
+            output.seek(0)
+            raise NotRunningError("`ray start` has failed:\n" + "".join(output.readlines()[-_ERROR_LINES:]))
+
+
+def _run_head(ray: RayCommand, config: Config) -> int:
+    if (earlier := running_groups.find(config.host)) and earlier.cluster_is_gone():
+        running_groups.forget(earlier)
+    token = "the token of web.token" if config.web.token else "a new token at each start"
+    if config.kvs.path and not config.web.token:
+        file = Path(f"{config.kvs.path}-token")
+        config = config.replace(**{"web.token": _first_value(file, secrets.token_hex(32))})
+        token = f"the token in {file}"
+    if config.kvs.path and not config.group:
+        # The store lists DAGs under the group's name, which would otherwise change with the address.
+        config = config.replace(group=_first_value(Path(f"{config.kvs.path}-group"), config.host))
+    report(f"Starting Ray and the group on {config.host} ...")
+    _start_ray(ray, config.host)
+    return starting.start(config, detach=False, on_event=_HeadEvents(config, token).show)
+
+
+def _first_value(file: Path, value: str) -> str:
+    """Return what the first start has written to a file beside the store. Raises ConfigError."""
+    try:
+        if not file.exists():
+            write_once(file, value)
+        return file.read_text().strip()
+    except OSError as error:
+        raise ConfigError(f"{file}: cannot be used: {error.strerror}") from None
+
+
+class _HeadEvents:
+    """Reports the events of the group's supervisor. Logs are kept, so it leaves the HTTP token out."""
+
+    def __init__(self, config: Config, token: str) -> None:
+        self._config = config
+        self._token = token
+        self._url = ""
+
+    def show(self, event: Mapping[str, Any]) -> None:
+        if "part" in event:
+            self._url = event["facts"].get("url", self._url).partition("?")[0]
+        elif "ready" in event:
+            lines = [f"The scheduler group on {event['ready']} is ready."]
+            if self._url:
+                lines.append(f"HTTP and the web page are at {self._url}, with {self._token}.")
+            report("\n".join([*lines, *starting.warnings(self._config)]), is_ready=True)
+        elif "stopping" in event:
+            report("Stopping the group. Waiting jobs continue at its next start.")
+        elif "running" in event:
+            report(drain_lines(event))
+        elif "error" in event:
+            report(f"ray-sched: {event['error']}")
+
+
+def _run_worker(ray: RayCommand, config: Config) -> int:
+    if not _accepts(ray.head_address):
+        report(f"Waiting for the head at {ray.head_address} ...")
+        while not _accepts(ray.head_address):
+            time.sleep(_CHECK_S / 2)
+    ip = ray.own_ip()
+    # A head that refuses connections comes back as a new Ray cluster.
+    needed = f"tcp://{ip}:{ray.node_port}", f"tcp://{ray.head_address}"
+    try:
+        _start_ray(ray, ip)
+        report(f"This node has joined the head at {ray.head_address}.", is_ready=True)
+        while not any(map(refuses, needed)):
+            time.sleep(_CHECK_S)
+    except KeyboardInterrupt:
+        if _accepts(ray.head_address) and not any(map(refuses, needed)):
+            _drain_worker(ray, needed, config.stop_timeout_s)
+        return 0
+    raise NotRunningError("Ray has ended on this node or on the head")
+
+
+def _drain_worker(ray: RayCommand, needed: tuple[str, ...], drain_s: float) -> None:
+    """Let the executors finish their calls and leave. Ray then ends the node."""
+    report(f"Waiting up to {drain_s:g} s for the calls that run on this node.")
+    deadline = time.monotonic() + drain_s
+    reason = ["--reason=DRAIN_NODE_REASON_PREEMPTION", "--reason-message=ray-sched stops this node"]
+    with subprocess.Popen(
+        [ray_program(), "drain-node", f"--address={ray.head_address}", *reason],
+        env={**os.environ, "RAY_ADDRESS": ray.head_address},
+    ) as request:
+        try:
+            while not any(map(refuses, needed)):
+                if request.poll() or time.monotonic() > deadline:
+                    report("The node was not drained. Calls that still run here are interrupted.")
+                    return
+                time.sleep(_CHECK_S / 4)
+        finally:
+            request.kill()
+
+
+def _accepts(address: str) -> bool:
+    try:
+        running_groups.check_connection(address, _CONNECT_S)
+    except NotRunningError:
+        return False
+    return True

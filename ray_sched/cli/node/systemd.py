@@ -1,0 +1,121 @@
+"""The systemd service that starts a node at boot and after a failure."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from ray_sched.cli.node.running import OPEN_FILES
+from ray_sched.cluster.launch.supervisor import INTERRUPTED
+from ray_sched.config import Config
+from ray_sched.errors import RaySchedError
+
+SERVICE: Final = "ray-sched-node"
+_UNIT_FILE: Final = Path(f"/etc/systemd/system/{SERVICE}.service")
+_BOOTED: Final = Path("/run/systemd/system")
+"""It exists if systemd is the init system: see sd_booted(3)."""
+
+
+class SystemdError(RaySchedError):
+    """systemd does not run here, or this user may not use it."""
+
+
+def unit(command: Sequence[str], config: Config) -> str:
+    """Return the unit that runs a command as this user, in the current folder."""
+    store = _quoted(os.path.dirname(config.kvs.path)) if config.kvs.path else ""
+    return f"""\
+# Written by `ray-sched node start`. For changes, use `systemctl edit {SERVICE}`.
+[Unit]
+Description=ray-sched node
+Wants=network-online.target
+After=network-online.target
+RequiresMountsFor={store}
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+User={os.getuid()}
+WorkingDirectory={os.getcwd().replace("%", "%%")}
+ExecStart={" ".join(_quoted(word.replace("$", "$$")) for word in command)}
+Restart=on-failure
+RestartSec=1
+LimitNOFILE={OPEN_FILES}
+TasksMax=infinity
+# Only the main process gets SIGTERM. It drains the node while Ray still runs.
+KillMode=mixed
+TimeoutStopSec={2 * config.stop_timeout_s + 10:.0f}
+SuccessExitStatus={INTERRUPTED}
+# An executor that uses up the memory is restarted; systemd would stop the whole node.
+OOMPolicy=continue
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+def install(text: str) -> None:
+    """Write the unit, and let it start at boot. Raises SystemdError."""
+    if not _BOOTED.is_dir():
+        raise SystemdError("systemd does not run on this machine")
+    _run_as_root("tee", str(_UNIT_FILE), stdin=text)
+    _run_as_root("systemctl", "enable", SERVICE)  # this reloads all units
+    # Otherwise logind removes the user's shared memory, with its large values, at each logout.
+    linger = ["loginctl", "enable-linger", pwd.getpwuid(os.getuid()).pw_name]
+    subprocess.run(as_root(*linger), capture_output=True, check=False)  # without logind, nothing is removed
+
+
+def begin_restart() -> subprocess.Popen[bytes]:
+    """Return a process that ends when the service has started anew. Killing it cancels nothing."""
+    return subprocess.Popen(as_root("systemctl", "restart", SERVICE))
+
+
+def begin_disable() -> subprocess.Popen[bytes]:
+    """Return a process that ends when the service has stopped. It then does not start at boot."""
+    return subprocess.Popen(as_root("systemctl", "disable", "--quiet", "--now", SERVICE))
+
+
+def is_in_use() -> bool:
+    """Return whether the service runs, is about to restart, or starts at the next boot."""
+    return is_active() or _property("UnitFileState") == "enabled"
+
+
+def is_active() -> bool:
+    return _property("ActiveState") in ("active", "activating", "deactivating")
+
+
+def main_pid() -> int:
+    return int(_property("MainPID") or 0)
+
+
+def as_root(*command: str) -> list[str]:
+    """Return a command that runs as root, or fails without asking for a password."""
+    return [*command] if os.geteuid() == 0 else ["sudo", "--non-interactive", *command]
+
+
+def _property(name: str) -> str:
+    if not _BOOTED.is_dir() or not _UNIT_FILE.exists():
+        return ""
+    command = ["systemctl", "show", "--value", f"--property={name}", SERVICE]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode == 0:
+        return done.stdout.strip()
+    return _run_as_root(*command).strip()  # without D-Bus, only root can ask
+
+
+def _run_as_root(*command: str, stdin: str = "") -> str:
+    try:
+        done = subprocess.run(as_root(*command), input=stdin, capture_output=True, text=True, check=False)
+    except OSError as error:
+        raise SystemdError(f"cannot run {error.filename}: {error.strerror}") from None
+    if done.returncode:
+        raise SystemdError(f"`{' '.join(as_root(*command))}` has failed: {done.stderr.strip()}")
+    return done.stdout
+
+
+def _quoted(word: str) -> str:
+    escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
+    return f'"{escaped}"'

@@ -1,0 +1,183 @@
+"""The life of a cluster from `ray up cluster-local.yaml`, while one program enqueues jobs all the time.
+
+The tests share the cluster and the program, and run in this order. The last but one accounts for every job.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+import pytest
+
+from ray_sched.cluster.ray_environment import EVERY_NODE
+from tests.deploy.cluster.image import HOME
+from tests.deploy.cluster.local_cluster import MESSAGES, LocalCluster, Producer, local_cluster
+from tests.deploy.cluster.machines import Machine, skip_unless_possible
+from tests.deploy.played.containers import START_S
+from tests.waiting import eventually
+
+USE = "import ray_sched; client = ray_sched.connect('head'); "
+TOKEN = f"{HOME}/store/kvs.db-token"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    skip_unless_possible()
+    with local_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        assert "systemd restarts this node" in cluster.up()
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def producer(cluster: LocalCluster) -> Iterator[Producer]:
+    producer = Producer(cluster)
+    yield producer
+    producer.process.kill()
+    producer.process.wait()
+
+
+@pytest.fixture(scope="module")
+def before_failures() -> set[str]:
+    """The jobs that had finished before the first unplanned event."""
+    return set()
+
+
+@pytest.fixture(autouse=True)
+def logs(cluster: LocalCluster) -> Iterator[None]:
+    yield
+    cluster.print_logs()
+
+
+def joins(worker: Machine) -> int:
+    path = worker.path(MESSAGES)
+    return path.read_text().count("has joined") if path.exists() else 0
+
+
+def await_planned(producer: Producer, before_failures: set[str]) -> None:
+    """Wait until all jobs that are confirmed so far have finished."""
+    producer.await_new_job()
+    before_failures |= producer.confirmed()
+    eventually(lambda: before_failures <= dict(producer.lines("finished")).keys(), "no job is lost", START_S)
+
+
+def test_all_workers_join_with_our_variables(cluster: LocalCluster, producer: Producer) -> None:
+    producer.await_new_job()
+    eventually(lambda: all(map(joins, cluster.workers)), "both workers join", START_S)
+    program = USE + "import os; print(client.submit(lambda: os.environ['RAY_ROTATION_MAX_BYTES']).result())"
+    assert cluster.laptop.run(f'python -c "{program}"').split()[-1] == EVERY_NODE["RAY_ROTATION_MAX_BYTES"]
+
+
+def test_a_second_ray_up_waits_for_a_job_and_exposes_http_with_the_same_token(
+    cluster: LocalCluster, producer: Producer, before_failures: set[str]
+) -> None:
+    token = cluster.head.path(TOKEN).read_text()
+    url = f"http://head:8266/openapi.json?token={token}"
+    fetch = f"python -c \"import urllib.request as r; r.urlopen('{url}')\""
+    assert "refused" in cluster.laptop.run(fetch, fails=True)
+    cluster.edit("deploy/group.yaml", "# web:", "web:")
+    producer.hold("restart")
+    up = cluster.begin("up")
+    eventually(lambda: "Waiting up to 590 s for 1 running call" in cluster.output(), "it waits", START_S)
+    producer.release("restart")
+    output = cluster.finish(up)
+    assert "\n  job  " in output and token not in output
+    await_planned(producer, before_failures)
+    cluster.laptop.run(fetch)
+
+
+@pytest.mark.nightly
+def test_faulty_settings_stop_nothing(cluster: LocalCluster, producer: Producer) -> None:
+    cluster.edit("deploy/group.yaml", "min_count: 0", "min_count: many")
+    output = cluster.up(fails=True)
+    cluster.edit("deploy/group.yaml", "min_count: many", "min_count: 0")
+    assert "executor.min_count" in output and "Stopping" not in output
+    producer.await_new_job()
+
+
+@pytest.mark.nightly
+def test_a_worker_finishes_its_job_before_it_reboots(
+    cluster: LocalCluster, producer: Producer, before_failures: set[str]
+) -> None:
+    name = producer.hold("reboot")
+    (worker,) = (each for each in cluster.workers if each.name == name)
+    earlier = joins(worker)
+    worker.begin_shutdown()
+    eventually(lambda: "calls that run on this node" in worker.path(MESSAGES).read_text(), "it drains")
+    producer.await_new_job()
+    producer.release("reboot")
+    worker.await_shutdown()
+    worker.boot()
+    eventually(lambda: joins(worker) > earlier, "it joins again", START_S)
+    await_planned(producer, before_failures)
+
+
+@pytest.mark.nightly
+def test_an_upgrade_of_the_package_reaches_all_machines(
+    cluster: LocalCluster, producer: Producer, before_failures: set[str]
+) -> None:
+    cluster.edit("ray_sched/errors.py", "\nclass RaySchedError", "\nUPGRADED = True\n\n\nclass RaySchedError")
+    output = cluster.up()
+    assert output.index("Stopping the group") < output.index("Installing the packages")
+    installed = [each.path(f"{HOME}/venv/installed") for each in (cluster.head, *cluster.workers)]
+    eventually(lambda: len({file.exists() and file.read_text() for file in installed}) == 1, "all", START_S)
+    program = USE + "print(client.submit(lambda: __import__('ray_sched').errors.UPGRADED).result())"
+    assert cluster.laptop.run(f'python -c "{program}"').split()[-1] == "True"
+    await_planned(producer, before_failures)
+
+
+@pytest.mark.nightly
+def test_a_worker_loses_its_power(cluster: LocalCluster, producer: Producer) -> None:
+    name = producer.hold("power")
+    (worker,) = (each for each in cluster.workers if each.name == name)
+    earlier = joins(worker)
+    worker.cut_power()
+    producer.release("power")
+    worker.boot()
+    eventually(lambda: joins(worker) > earlier, "it joins again", START_S)
+    producer.await_new_job()
+
+
+@pytest.mark.nightly
+def test_the_gcs_is_killed(cluster: LocalCluster, producer: Producer) -> None:
+    def starts() -> int:
+        return cluster.head.path(MESSAGES).read_text().count("is ready")
+
+    earlier = starts()
+    cluster.head.run("kill -KILL $(pidof gcs_server)")
+    eventually(lambda: starts() > earlier, "the head restarts", START_S)
+    producer.await_new_job()
+
+
+def test_the_head_loses_its_power(cluster: LocalCluster, producer: Producer) -> None:
+    cluster.head.cut_power()
+    cluster.head.boot()
+    producer.await_new_job()
+
+
+@pytest.mark.nightly
+def test_the_head_comes_back_at_a_new_address(cluster: LocalCluster, producer: Producer) -> None:
+    cluster.head.cut_power()
+    cluster.head.number += 10
+    cluster.head.boot()
+    producer.await_new_job()
+
+
+def test_every_job_is_accounted_for(producer: Producer, before_failures: set[str]) -> None:
+    errors = producer.stop()
+    retries = {number: count for number, count, *_ in producer.lines("refused") + producer.lines("confirmed")}
+    starts = Counter(number for number, _ in producer.lines("started"))
+    finished = dict(producer.lines("finished"))
+    assert errors.keys() == producer.confirmed()
+    assert set(errors.values()) <= {"", "ExecutorDiedError"}
+    assert [number for number, error in errors.items() if not error and number not in finished] == []
+    assert [number for number, count in starts.items() if count > 1 + retries[number]] == []
+    assert before_failures
+    assert [number for number in before_failures if errors[number] or starts[number] != 1] == []
+
+
+def test_ray_down_stops_the_head_for_good_and_leaves_the_store(cluster: LocalCluster) -> None:
+    assert "This node is stopped" in cluster.finish(cluster.begin("down"))
+    assert cluster.head.run("sudo systemctl is-enabled ray-sched-node", fails=True) == "disabled\n"
+    cluster.head.run("pidof raylet gcs_server", fails=True)
+    assert cluster.head.path(f"{HOME}/store/kvs.db").exists()

@@ -1,0 +1,34 @@
+"""`ray up` with a head that has no systemd, and a worker whose first installation and first start fail."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.deploy.cluster.local_cluster import MESSAGES, local_cluster
+from tests.deploy.cluster.machines import ONLY_SSHD, SYSTEMD, skip_unless_possible
+from tests.deploy.played.containers import START_S
+from tests.waiting import eventually
+
+FAIL_ONCE = """
+mv ~/venv/bin/{0} ~/{0}
+printf '#!/bin/sh\\nmv ~/{0} ~/venv/bin/{0}; exit 1\\n' >~/venv/bin/{0}
+chmod +x ~/venv/bin/{0}
+"""
+WHERE = "import ray_sched, socket; print(ray_sched.connect('head').submit(socket.gethostname).result())"
+
+
+@pytest.mark.nightly
+def test_the_cluster_starts_all_the_same(tmp_path: Path) -> None:
+    skip_unless_possible()
+    with local_cluster(tmp_path, [ONLY_SSHD, SYSTEMD]) as cluster:
+        (worker,) = cluster.workers
+        worker.run("rm ~/venv/installed" + FAIL_ONCE.format("pip") + FAIL_ONCE.format("ray"))
+        assert "will not restart after a failure or a reboot: systemd does not run" in cluster.up()
+        messages = worker.path(MESSAGES)
+        eventually(lambda: messages.exists() and "has joined" in messages.read_text(), "it joins", START_S)
+        assert "`ray start` has failed" in messages.read_text()
+        assert cluster.laptop.run(f'python -c "{WHERE}"').split()[-1] == worker.name
+        assert "Stopping the group" in cluster.finish(cluster.begin("down"))
+        cluster.head.run("pidof raylet gcs_server", fails=True)
