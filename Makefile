@@ -86,6 +86,9 @@ VERSION_TESTS := tests/serialization tests/code tests/wire_format tests/executor
 	tests/client/test_versions.py tests/core/jobs tests/kvs/test_client.py tests/cli/test_arguments.py \
 	$(addprefix tests/programs/test_,$(addsuffix .py,kinds_of_code modules dask joblib frameworks))
 
+# They run alone, because timers add to each call on an overloaded machine.
+BUDGET_TESTS := tests/actors/test_call_budget.py
+
 UNIT_TESTS := $(addprefix tests/,core wire_format config serialization code web journal runtime test_architecture.py)
 
 # Code that uses the public types.
@@ -101,7 +104,7 @@ PLUGINS := --disable-plugin-autoload -p xdist -p timeout -p hypothesispytest
 # If a shared group breaks, each of its tests waits for a time limit.
 PARALLEL := $(PLUGINS) -n $(JOBS) --maxfail=10 --durations=25
 # All tests that have no target of their own.
-SUITE := $(PARALLEL) $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED) $(CLUSTER_TESTS))
+SUITE := $(PARALLEL) $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED) $(CLUSTER_TESTS) $(BUDGET_TESTS))
 
 # What tests need besides the environment.
 FOR_TESTS := $(PACKAGES)/.installed $(LOCAL_VENV)/.installed
@@ -124,6 +127,7 @@ test-unit: $(VENV)/.installed-dev
 test: $(VENV)/.installed-dev $(if $(ARGS),$(PACKAGES)/.installed,$(FOR_TESTS))
 ifeq ($(ARGS),)
 	$(BIN)/python -m pytest $(SUITE) -m "not slow and not nightly"
+	$(BIN)/python -m pytest -q $(PLUGINS) $(BUDGET_TESTS)
 	$(MAKE) --no-print-directory test-local
 else
 	$(BIN)/python -m pytest $(ARGS)
@@ -177,7 +181,7 @@ test-released: $(VENV)/.installed-dev $(PACKAGES)/.installed
 # The seeds differ from day to day. A failure prints its seed.
 nightly: export SEED ?= $(shell date +%y%j)000
 nightly: $(VENV)/.installed-dev $(PACKAGES)/.installed
-	$(MAKE) --no-print-directory --keep-going test-nightly test-released faults fuzz
+	$(MAKE) --no-print-directory --keep-going test-nightly test-released test-cluster faults fuzz
 
 test-nightly: $(VENV)/.installed-dev $(PACKAGES)/.installed
 	$(BIN)/python -m pytest $(SUITE) -m nightly

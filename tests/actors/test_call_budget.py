@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 import threading
+import time
 from collections import Counter
 from contextlib import ExitStack, closing
 from unittest import mock
@@ -22,16 +23,18 @@ from tests.actors.neighbours import HOST
 from tests.waiting import WAIT_S
 
 MEASURED = {
-    "call": {"client": 2245, "ingress": 3640, "executor": 2746},
-    "chain": {"client": 2442, "ingress": 3739, "executor": 5104},
-    "job": {"client": 4152, "ingress": 7530, "executor": 3722},
+    "call": {"client": 2245, "ingress": 3746, "executor": 3075},
+    "chain": {"client": 2570, "ingress": 4106, "executor": 5829},
+    "job": {"client": 4152, "ingress": 8577, "executor": 3725},
 }
 """The instructions for one call, when calls come one after the other."""
 HEADROOM = 1.03
 PYTHON = (3, 11)
 """The Python of the locked environment. Other versions compile to other instructions."""
 CALLS = 101
-ROUNDS = 5
+IDLE_S = 0.015
+"""Longer than the delay with which the Ingress commits the end of a job."""
+ROUNDS = 3
 """On an overloaded machine, a timer may run during every call of a round. New work shows in all rounds."""
 THREADS = {"connection": "client", "ingress-loop": "ingress", "executor": "executor"}
 """The parts, by the start of their threads' names."""
@@ -69,7 +72,7 @@ class Instructions:
         return enter
 
     def during(self, call):
-        """Return the instructions of each part, by function, from the start of a call to its result."""
+        """Return the instructions of each part, by function, from the start of a call until all is idle."""
         for counts in self.of.values():
             counts.clear()
         before = sys.gettrace()
@@ -78,7 +81,12 @@ class Instructions:
             assert call(1).result(WAIT_S) in (2, 4)
         finally:
             sys.settrace(before)
-        return {part: dict.copy(counts) for part, counts in self.of.items()}
+        # Threads go on after the result. No event marks their end, so wait until nothing is added.
+        last = None
+        while (counted := {part: dict.copy(counts) for part, counts in self.of.items()}) != last:
+            last = counted
+            time.sleep(IDLE_S)
+        return counted
 
 
 def usual(counts):
