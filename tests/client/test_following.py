@@ -219,7 +219,7 @@ def test_a_scheduler_whose_relay_runs_is_only_restarting() -> None:
         relay.stop(WAIT_S)
 
 
-@pytest.mark.parametrize("host", [f"{OLD}, {NEW},{THIRD}", NAME])
+@pytest.mark.parametrize("host", [f"{OLD}, {NEW},{THIRD}", NAME], ids=["list", "name"])
 def test_clients_spread_over_the_hosts_that_answer(start: StartHead, addresses: list[str], host: str) -> None:
     start(OLD), start(NEW)
     addresses[:], chosen = [OLD, NEW, THIRD], set()
