@@ -94,13 +94,19 @@ class CallReader:
             raise ProblemError(415, f"send the form as {MULTIPART}, or send the file itself as the body")
         elif self._is_dag and not first_takes_bytes(await self._signature()):
             await self._add_json(body)
-        elif kind == "text/plain" and not self._is_dag and _begins_as_json(body):
-            await self._read_text(body)
+        elif kind == "text/plain" and not self._is_dag:
+            await self._read_text(body, content_type)
         else:
             self._add_bytes(body)
 
-    async def _read_text(self, body: bytes) -> None:
+    async def _read_text(self, body: bytes, content_type: str) -> None:
         """Read a text that may be the arguments as JSON: `fetch` labels every string as `text/plain`."""
+        signature = await self._signature()
+        if first_takes_text(signature) and not first_takes_bytes(signature):
+            body = await asyncio.to_thread(forms.as_utf8, body, content_type)
+        if not _begins_as_json(body):
+            self._add_bytes(body)
+            return
         try:
             as_json, places = await self._places_in(body)
         except ProblemError as problem:
@@ -108,7 +114,7 @@ class CallReader:
                 raise
             self._add_bytes(body)
             return
-        if _are_arguments(as_json, places, await self._signature()):
+        if _are_arguments(as_json, places, signature):
             self._add_places(as_json, places)
         else:
             self._add_bytes(body)

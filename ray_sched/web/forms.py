@@ -167,12 +167,23 @@ async def multipart_fields(body: bytes, content_type: str) -> list[Field]:
         content = await large_bodies.joined(part.pieces)
         part.pieces.clear()
         if part.filename is None:
-            trusted = b"" if part.charset.lower() == _DEFAULT_LABEL else part.charset
-            text = _text_in(content, trusted, charset, b"utf-8", part.charset)
+            text = _labelled_text(content, part.charset, charset)
             fields.append((name, content if text is None else text))
         elif part.filename or content:  # else a browser's user has chosen no file
             fields.append((name, content))
     return fields
+
+
+def as_utf8(body: bytes, content_type: str) -> bytes:
+    """Return a text body in UTF-8, if it has the character set that its type names; else unchanged."""
+    charset = parse_options_header(content_type)[1].get(b"charset", b"utf-8")
+    text = None if charset.lower() == b"utf-8" else _labelled_text(body, charset, b"")
+    return body if text is None else text.encode()
+
+
+def _labelled_text(content: bytes, label: bytes, default: bytes) -> str | None:
+    trusted = b"" if label.lower() == _DEFAULT_LABEL else label
+    return _text_in(content, trusted, default, b"utf-8", label)
 
 
 def _text_in(content: bytes, *charsets: bytes) -> str | None:

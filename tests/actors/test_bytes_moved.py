@@ -492,6 +492,14 @@ def test_a_client_knows_the_message_limit_of_its_group(
         assert machine.total.options(key="once")(VALUES).result(WAIT_S) == SIZE // 8
 
 
+def test_an_argument_above_a_low_message_limit_goes_through_the_store(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        machine = Machine(stack, tmp_path, is_durable=True, **{"scheduler.max_message_bytes": 200_000})
+        length = machine.client.function(len)
+        for options in {}, {"key": "once"}, {"detached": True}:
+            assert length.options(**options)(bytes(900_000)).result(WAIT_S) == 900_000
+
+
 @durable
 def test_an_argument_keeps_its_future_when_it_moves_into_the_message(machine: Machine) -> None:
     async def in_loop() -> Any:

@@ -112,6 +112,13 @@ def test_a_form_may_name_its_character_set() -> None:
         assert read("rank", *form(labelled)) == ([], {"text": "日本"})
 
 
+def test_a_plain_text_may_name_its_character_set() -> None:
+    for charset in "UTF-16LE", "ISO-8859-1", "UTF-8":
+        body, content_type = "café".encode(charset), f"text/plain; charset={charset}"
+        assert read("rank", body, content_type) == (["café".encode()], {})
+        assert read("classify", body, content_type) == ([body], {})
+
+
 def test_a_form_may_have_fields_that_are_no_parameters() -> None:
     csrf = ("csrfmiddlewaretoken", (None, "abc"))
     assert read("rank", *form(csrf, ("text", (None, "hi")))) == ([], {"text": "hi"})

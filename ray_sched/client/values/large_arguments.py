@@ -91,7 +91,7 @@ class LargeArguments:
         """Choose the place for the arguments of a call that is sent next."""
         # A job may wait for long. In the store, its arguments take no memory meanwhile.
         is_on_disk = call.options.detached and self._peer.is_durable
-        stored_bytes = LARGE_BYTES if is_on_disk else STORED_BYTES
+        stored_bytes = min(LARGE_BYTES if is_on_disk else STORED_BYTES, self._peer.max_message_bytes // 2)
         if not call.has_files and len(call.arguments) < stored_bytes:
             call.large = None
             return
