@@ -37,3 +37,5 @@
       - tests/system/test_http_connections.py::test_a_good_request_admits_no_other_one[headers2-415]
     a call after the interpreter's shutdown raises the same RuntimeError, now with the standard pool's text:
       - tests/programs/test_as_the_pool.py::test_a_call_after_the_shutdown_of_the_interpreter_is_refused
+    a deleted DAG is unpinned only after its accepted calls have ended, which an earlier unpin made fail:
+      - tests/wire/test_pins.py::test_a_deleted_dag_is_unpinned_and_can_be_created_again
