@@ -77,7 +77,10 @@ print(json.dumps([result.output if result.exit_code == 0 else repr(result) for r
 
 
 def test_the_commands_that_only_read_need_one_port_and_no_ray(group: Group, client: Client) -> None:
-    call = client.submit(print, "said on a far machine")
+    def say(text):  # Ray may have replaced `print`, and its name
+        print(text)
+
+    call = client.submit(say, "said on a far machine")
     call.result(60)
     commands = ["status", f"why {call.id}", f"logs {call.id}", "logs -n 10000", "apps", "jobs", "schedules"]
     program = [sys.executable, "-c", WITHOUT_RAY, *commands]
@@ -87,6 +90,6 @@ def test_the_commands_that_only_read_need_one_port_and_no_ray(group: Group, clie
     assert status.startswith(f"Group {group.name}: ") and "not answering" not in status
     assert "Web page: http://" in status and "secret" not in status
     assert "last event:" in why
-    assert prints == "[print] said on a far machine\n"
+    assert prints == "[say] said on a far machine\n"
     assert "said on a far machine\n" in logs and "level=INFO" in logs
     assert not any(text.startswith("<Result") for text in lists), lists
