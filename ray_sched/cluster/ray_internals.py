@@ -125,6 +125,8 @@ def logs_folder() -> Path | None:
     with _guarded("say where its logs are"):
         import ray
 
+        if not ray.is_initialized():  # `get_runtime_context` would start a cluster
+            return None
         return Path(ray.get_runtime_context().worker.node.get_logs_dir_path())
     return None
 
