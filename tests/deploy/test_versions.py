@@ -72,7 +72,7 @@ def test_the_package_allows_the_versions_of_ray_that_are_accepted() -> None:
 
 
 def test_every_dependency_has_an_upper_bound_that_the_locked_version_reaches() -> None:
-    found = locked("dev")
+    found = locked("packages") | locked("dev")  # tests import pandas from outside their environment
     for each in DECLARED:
         bounds = {spec.operator: spec.version for spec in each.specifier}
         if each.extras or "==" in bounds or each.name in DATA:
