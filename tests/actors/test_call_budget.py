@@ -6,6 +6,7 @@ If this test fails, let the new work happen once for each header, or only for th
 
 from __future__ import annotations
 
+import math
 import sys
 import threading
 import time
@@ -16,26 +17,44 @@ from unittest import mock
 import pytest
 
 import ray_sched
+from ray_sched.client.transport import connection
 from ray_sched.core.runs import load
-from ray_sched.ingress import loop
+from ray_sched.executor.io import io_thread
+from ray_sched.executor.run import run_thread
+from ray_sched.ingress import job_handler, loop, stalls
 from tests.actors.in_process import group_with_executor
 from tests.actors.neighbours import HOST
 from tests.waiting import WAIT_S
 
 MEASURED = {
-    "call": {"client": 2245, "ingress": 3746, "executor": 3075},
-    "chain": {"client": 2570, "ingress": 4106, "executor": 5829},
-    "job": {"client": 4152, "ingress": 8577, "executor": 3725},
+    "call": {"client": 2249, "ingress": 3743, "executor": 3071},
+    "chain": {"client": 2628, "ingress": 3843, "executor": 5417},
+    "job": {"client": 4177, "ingress": 6109, "executor": 3325},
 }
 """The instructions for one call, when calls come one after the other."""
 HEADROOM = 1.03
 PYTHON = (3, 11)
 """The Python of the locked environment. Other versions compile to other instructions."""
-CALLS = 101
+CALLS = 25
 IDLE_S = 0.015
-"""Longer than the delay with which the Ingress commits the end of a job."""
-ROUNDS = 3
+ROUNDS = 8
 """On an overloaded machine, a timer may run during every call of a round. New work shows in all rounds."""
+AS_IF_FAST = [
+    # Long calls take another way, and add reports.
+    (load, "LONG_US", 1),
+    (load, "REPORT_S", math.inf),
+    (run_thread, "SHORT_S", math.inf),
+    # A timer with a period below the time of a counted call would run during each of them.
+    (load, "REPEATS_S", (1.0, 1.0)),
+    (io_thread, "BUSY_S", 1.0),
+    (io_thread, "IDLE_PAUSE_S", 1.0),
+    (loop, "SWEEP_S", 1.0),
+    (loop, "POLL_S", 1.0),
+    (job_handler, "LAZY_S", 1.0),
+    (stalls, "PRECISION_S", 1.0),
+    (connection, "STANDBY_SLEEP_S", 1.0),
+]
+"""Counting makes calls slow. With these constants, the counts do not depend on the machine's speed."""
 THREADS = {"connection": "client", "ingress-loop": "ingress", "executor": "executor"}
 """The parts, by the start of their threads' names."""
 
@@ -90,9 +109,9 @@ class Instructions:
 
 
 def usual(counts):
-    """Return the instructions that nine in ten calls run. That leaves out timers, even on a busy machine."""
+    """Return the instructions that all calls run. That leaves out timers, even on a busy machine."""
     functions = {code for each in counts for code in each}
-    return +Counter({code: sorted(each.get(code, 0) for each in counts)[CALLS // 10] for code in functions})
+    return +Counter({code: min(each.get(code, 0) for each in counts) for code in functions})
 
 
 @pytest.fixture(scope="module")
@@ -100,9 +119,8 @@ def counted(tmp_path_factory):
     """The counter, and a function for each row of the budget."""
     folder, instructions = tmp_path_factory.mktemp("group"), Instructions()
     with ExitStack() as stack:
-        # Long functions take another way. These count as short, however slow the machine is.
-        stack.enter_context(mock.patch.object(load, "LONG_US", 100))
-        stack.enter_context(mock.patch.object(loop, "SWEEP_S", 1.0))
+        for module, name, value in AS_IF_FAST:
+            stack.enter_context(mock.patch.object(module, name, value))
         threading.settrace(instructions.in_new_thread)
         stack.callback(threading.settrace, None)
         stack.enter_context(group_with_executor(HOST, folder))
