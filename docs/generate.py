@@ -47,6 +47,8 @@ def default(field: config_loading.Field) -> str:
         return f"{value:g}"
     if field.name.endswith("_bytes"):
         return f"{value / 2**30:g} GiB" if value >= 2**30 else f"{value / 2**20:g} MiB"
+    if isinstance(value, bool):
+        return f"`{str(value).lower()}`"
     if isinstance(value, int | float):
         return f"{value:,}".removesuffix(".0") + (" s" if field.name.endswith("_s") else "")
     return f"`{value}`" if value else "empty"

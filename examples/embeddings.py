@@ -1,7 +1,7 @@
 """An embedding model that two executors keep loaded, and that gets the texts of many callers at once.
 
 pip install onnxruntime "tokenizers<1" huggingface_hub
-ray-sched up --detach
+ray-sched up --private --detach
 python embeddings.py
 curl -H "Authorization: Bearer $TOKEN" -d '["a good day"]' http://127.0.0.1:8266/functions/embed
 """

@@ -35,6 +35,10 @@ class NotRunningError(RaySchedError, ConnectionError):
     """No scheduler group runs there."""
 
 
+class AccessDeniedError(NotRunningError):
+    """The group runs, but does not admit this client. The message says which key or setting is missing."""
+
+
 class AlreadyRunningError(RaySchedError):
     """A scheduler group of that name, or on that host, runs already."""
 

@@ -24,7 +24,8 @@ class KvsActor:
         self._config = config
         self._was_restarted = actor_process.was_restarted()
         self._temporary = None if config.kvs.path else runtime_file(config, "kvs.scratch")
-        self._server = KvsServer(config.address, self._open, keys=Keys.of_group(config.security.curve))
+        keys = Keys.of_group(config.security.curve)
+        self._server = KvsServer(config.address, self._open, keys, config.security.user_ids)
         self._server.start()
 
     def _open(self) -> Store:

@@ -14,6 +14,8 @@ with contextlib.suppress(ImportError):  # as in `shared_files`
 
 HAS_SHARED_MEMORY: Final = hasattr(os, "eventfd")
 """Whether this system has `eventfd` and shared memory. Linux has both; macOS and Windows have neither."""
+_KEYS: Final = b"keys="
+"""The start of a `NearMark`. Those of version 0.4 are empty."""
 
 
 def shared_folder() -> Path | None:
@@ -46,17 +48,19 @@ def address_path(kind: str, address: str) -> str:
 
 
 class NearMark:
-    """An empty file that says: the process at this ZeroMQ address reads this machine's shared memory.
+    """A file that says: the process at this ZeroMQ address reads this machine's shared memory.
+
+    The file also names the folder with the access keys of that process, for its user's other programs.
 
     The mark counts only while its process locks it. The file may outlive the process, and another process may
-    get the address.
+    get the address. `renew` creates the file.
     """
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, keys_folder: str = "") -> None:
         self._address = address
+        self._content = _KEYS + os.fsencode(keys_folder)
         self._path = ""
         self._file: int | None = None
-        self.renew()
 
     def renew(self) -> None:
         """Create the file if it is missing."""
@@ -67,6 +71,7 @@ class NearMark:
         with contextlib.suppress(OSError):  # without the mark, large values travel as between machines
             self._file = os.open(self._path, os.O_CREAT | os.O_WRONLY, 0o600)
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.ftruncate(self._file, os.write(self._file, self._content))
 
     def remove(self) -> None:
         file, self._file = self._file, None
@@ -84,6 +89,15 @@ def is_near(address: str) -> bool:
     except OSError as error:
         return isinstance(error, BlockingIOError)
     return False
+
+
+def keys_folder_at(address: str) -> str | None:
+    """Return the folder of access keys that a `NearMark` names: "" for no keys, and None without a mark."""
+    with contextlib.suppress(OSError):
+        content = Path(_mark_path(address)).read_bytes() if is_near(address) else b""
+        if content.startswith(_KEYS):
+            return os.fsdecode(content.removeprefix(_KEYS))
+    return None
 
 
 def _mark_path(address: str) -> str:

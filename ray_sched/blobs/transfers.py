@@ -32,7 +32,8 @@ import zmq.utils.garbage
 
 from ray_sched.blobs import shared_files
 from ray_sched.errors import BadMessageError
-from ray_sched.wire.curve import Authenticator, Keys
+from ray_sched.wire.authentication import ALL_USERS, Authenticator, Users
+from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_EXECUTORS
 from ray_sched.wire.readiness import Socket, Waker
 from ray_sched.wire.sockets import LITERAL_ADDRESS, new_context
@@ -75,16 +76,16 @@ class BlobServer:
         verbs: Mapping[str, Callable[[str], str]] | None = None,
         on_idle: Callable[[], None] = lambda: None,
         port: int = 0,
+        users: Users = ALL_USERS,
     ) -> None:
         self._content_of, self._verbs, self._on_idle = content_of, verbs or {}, on_idle
         self._token = secrets.token_hex(8)
         self._context = new_context()
-        self._authenticator = Authenticator(self._context, keys)
+        self._authenticator = Authenticator(self._context, keys, users)
         self._socket = socket = _new_socket(self._context, zmq.ROUTER)
         socket.maxmsgsize = MAX_REQUEST_BYTES
         try:
-            if keys is not None:
-                keys.bind(socket, FROM_EXECUTORS)
+            self._authenticator.protect(socket, FROM_EXECUTORS)
             try:
                 socket.bind(f"tcp://{ip}:{port or '*'}")
             except zmq.ZMQError:

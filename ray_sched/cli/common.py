@@ -22,6 +22,7 @@ _SETTINGS: Final = {
     "address": "ray_address",
     "web_host": "web.host",
     "no_web": "web.port",
+    "private": "security.private",
 }
 """The setting of each option."""
 CONNECT_S: Final = 5.0
@@ -31,7 +32,7 @@ keys_option = click.option(
     "--keys",
     metavar="FOLDER",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Your access keys, if the group requires them.",
+    help="Your access keys, if the group requires them.  [default: RAY_SCHED_KEYS]",
 )
 
 

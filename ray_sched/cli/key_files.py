@@ -5,12 +5,16 @@ from __future__ import annotations
 import os
 import shutil
 from pathlib import Path
+from typing import Final
 
 import zmq.auth
 
 from ray_sched.errors import ConfigError
 from ray_sched.wire.curve import EXECUTOR, GROUP
 from ray_sched.wire.ports import CLIENTS
+
+IGNORED: Final = "*.key\n*.key_secret\n"
+"""The `.gitignore` of a folder of keys. The folder may have other files, too."""
 
 
 def new(name: str, folder: Path) -> Path:
@@ -26,6 +30,8 @@ def new(name: str, folder: Path) -> Path:
     try:
         clients = folder / CLIENTS
         clients.mkdir(parents=True, exist_ok=True)
+        if not (folder / ".gitignore").exists():
+            (folder / ".gitignore").write_text(IGNORED)
         if (clients / f"{name}.key").exists():
             raise ConfigError(f"{clients}/{name}.key exists; choose another name, or remove it first")
         for pair in (GROUP, EXECUTOR):
@@ -33,6 +39,7 @@ def new(name: str, folder: Path) -> Path:
                 zmq.auth.create_certificates(folder, pair)
         client = clients / name
         client.mkdir(exist_ok=True)
+        (client / ".gitignore").write_text(IGNORED)
         _, secret = zmq.auth.create_certificates(clients, name)
         shutil.move(secret, client / f"{name}.key_secret")
         for pair in (GROUP, EXECUTOR):

@@ -113,6 +113,7 @@ def main() -> None:
     "[default: this machine only]",
 )
 @click.option("--no-web", is_flag=True, flag_value=0, type=int, help="Start no web page and no HTTP API.")
+@click.option("--private", is_flag=True, default=None, help="Admit only your Unix user and root.")
 @click.option("--config", "file", metavar="FILE", help="Read settings from this YAML file.")
 @click.option("--detach", is_flag=True, help="Return when the group is ready, and leave it running.")
 def up(file: str | None, detach: bool, **options: Any) -> None:
@@ -313,7 +314,7 @@ def keys_new(name: str, folder: Path) -> None:
     client = key_files.new(name, folder)
     click.echo(
         f"""{name} can connect to groups with the setting security.curve: {folder.absolute()}
-Move {client} to the machine of {name}, and connect with keys={client.name!r} (or --keys {client.name}).
+Move {client} to the machine of {name}, and set RAY_SCHED_KEYS to its path there.
 To revoke the access of {name}, remove {folder / "clients" / f"{name}.key"}."""
     )
 

@@ -132,6 +132,19 @@ def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
     return 0
 
 
+def who_can_run_code(config: Config) -> str:
+    """Return one line that says whom a group admits."""
+    security = config.security
+    if security.user_ids:
+        users = "you, root and the users of security.users" if security.users else "you and root"
+        return f"Only {users} can run code here{', with an access key' if security.curve else ''}."
+    if security.curve:
+        return "Only you and clients with an access key can run code here."
+    if config.host.startswith("127."):
+        return "Every user of this machine can run code here as you. To prevent that, start with --private."
+    return f"Everybody who reaches {config.host} can run code here as you."
+
+
 def warnings(config: Config) -> Iterator[str]:
     """Yield a warning for each way in which other machines can run code here."""
     if not config.security.curve and not config.host.startswith("127."):
@@ -153,7 +166,6 @@ class StartEvents:
     def __init__(self, config: Config, detached: bool) -> None:
         self._detached = detached
         self._began = time.monotonic()
-        self._keys = config.security.curve
         self._config = config
         self._url = ""
 
@@ -180,18 +192,16 @@ class StartEvents:
     def _show_next_steps(self, host: str) -> None:
         command, python = _as_typed("ray-sched"), _as_typed("python3")
         where = "" if host == "127.0.0.1" else f" --host {host}"
-        keys = f"{self._keys}/clients/NAME"
-        arguments = f"'{host}', keys='{keys}'" if self._keys else f"'{host}'"
-        with_keys = f" --keys {keys}" if self._keys else ""
         page = f"\nSee what it does: {self._url}\n" if self._url else ""
         click.echo(
             f"""
 The scheduler group on {host} is ready. Try it{"" if self._detached else " in another terminal"}:
 
-  {python} -c "import ray_sched; c = ray_sched.connect({arguments}); c.function(lambda x: x + 1, name='incr')"
-  {command} call incr 41{where}{with_keys}
+  {python} -c "import ray_sched; c = ray_sched.connect('{host}'); c.function(lambda x: x + 1, name='incr')"
+  {command} call incr 41{where}
   {command} status{where}
 {page}
+{who_can_run_code(self._config)}
 {"Stop it with:" if self._detached else "Stop it with Ctrl-C, or:"} {command} down{where}"""
         )
 

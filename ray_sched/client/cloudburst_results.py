@@ -11,6 +11,9 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice, MultiCausal, SingleCausal
 from ray_sched.kvs.objects import object_in
 from ray_sched.serialization.values import loads
+from ray_sched.wire.authentication import Authenticator, Users
+from ray_sched.wire.curve import Keys
+from ray_sched.wire.ports import FROM_EXECUTORS
 from ray_sched.wire.readiness import Socket
 from ray_sched.wire.sockets import bind_pull, new_context
 
@@ -46,15 +49,25 @@ def stored_object(lattice: Lattice) -> Any:
 class DirectResponses:
     """The port to which results are sent. It is bound when its address is first needed."""
 
-    def __init__(self, ip: str) -> None:
+    def __init__(self, ip: str, keys: Keys | None, users: Users) -> None:
         self._ip = ip
+        self._keys = keys
         self._context = new_context()
+        self._authenticator = Authenticator(self._context, keys, users)
         self._socket: Socket | None = None
 
     def address(self) -> str:
         if self._socket is None:
-            self._socket = bind_pull(self._context, self._ip, 0, "another program")
-        return self._socket.getsockopt_string(zmq.LAST_ENDPOINT)
+            self._socket = bind_pull(
+                self._context,
+                self._ip,
+                0,
+                "another program",
+                authenticator=self._authenticator,
+                admits=FROM_EXECUTORS,
+            )
+        address = self._socket.getsockopt_string(zmq.LAST_ENDPOINT)
+        return address if self._keys is None else self._keys.address_with_key(address)
 
     def receive(self, timeout_s: float) -> Any:
         """Return the next result; None if none comes in time."""
@@ -71,4 +84,5 @@ class DirectResponses:
             self._socket = None
 
     def close(self) -> None:
+        self._authenticator.close()
         self._context.destroy(0)

@@ -7,10 +7,12 @@ import random
 import threading
 import time
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from ray_sched import pickling
 from ray_sched.client.client import Client
+from ray_sched.client.default_keys import default_keys
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.follower import Follower
 from ray_sched.client.peers.greeting import Greeting, greet
@@ -18,7 +20,7 @@ from ray_sched.client.peers.older import peer_of
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.port_probe import find_ports, greeting_address
 from ray_sched.client.transport.routes import GroupRoute, hosts_in, local_ip_for, resolve
-from ray_sched.errors import NotRunningError, TimedOutError
+from ray_sched.errors import AccessDeniedError, NotRunningError, TimedOutError
 from ray_sched.inside_ray import group_host
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime import nesting
@@ -59,9 +61,11 @@ def connect(
             one from which `host` is reached.
         kvs_routing_ports: 4 for an original Anna in cluster mode, else 1.
         keys: The folder with this client's keys, if the scheduler requires them (`ray-sched keys new`).
+            Default: the variable `RAY_SCHED_KEYS`. The group's owner needs none on its machine.
         prints: Show what functions print and log on this program's standard error.
 
     Raises:
+        AccessDeniedError: The group requires other access keys, or is private to other users.
         NotRunningError: No scheduler answered within `timeout_s` seconds.
         ConfigError: `local_ip` is not an address of this machine, `keys` is not a folder of keys, or the
             group has to be [upgraded](upgrading.md) first.
@@ -72,10 +76,12 @@ def connect(
             assert client.submit(pow, 2, 10).result() == 1024
         ```
     """
-    own_keys = Keys.of_client(keys) if keys is not None else None
     home = nesting.home
     if home is not None and host in (None, ports.endpoint(home.host, 0)[0]) and nesting.is_importing():
         return reconnect(home.host, timeout_s)  # a module may be imported here again and again
+    # A release has no secret keys, so a module that names them uses its executor's.
+    has_keys = keys is not None and (home is None or any(Path(keys).glob("*.key_secret")))
+    own_keys = Keys.of_client(keys) if keys is not None and has_keys else None
     if home is not None and host is None:
         host, local_ip, own_keys = home.host, local_ip or home.local_ip, own_keys or home.keys
         kvs_routing_ports = home.kvs_routing_ports
@@ -93,6 +99,7 @@ def open_contact(
 ) -> Contact:
     """Connect to a scheduler and its store. For the arguments and the errors see `connect`."""
     connection, greeting = open_connection(host, local_ip, own_keys, timeout_s)
+    own_keys = connection.keys
     try:
         peer = peer_of(greeting.about)
         kvs = KvsClient(
@@ -101,6 +108,7 @@ def open_contact(
             timeout_s=min(timeout_s, 3.0),
             routing_ports=kvs_ports,
             keys=own_keys,
+            users=connection.users,
             relay=connection if connection.route.relay_port else None,
         )
     except BaseException:
@@ -119,6 +127,7 @@ def open_contact(
         is_program=is_program,
         again=partial(open_contact, host, local_ip, kvs_ports, own_keys),
         follower=None if is_at_home else Follower(host, connection, kvs, peer, greeting),
+        users=connection.users,
     )
 
 
@@ -129,19 +138,32 @@ def open_connection(
     deadline = time.monotonic() + timeout_s
     addresses = resolve(hosts_in(host))
     if len(addresses) < 2:  # its scheduler may still start
-        return _open_at((addresses or [host])[0], host, local_ip, own_keys, timeout_s)
+        return _open_with_keys((addresses or [host])[0], host, local_ip, own_keys, timeout_s)
     if spreads:
         random.SystemRandom().shuffle(addresses)
     failure = NotRunningError(f"no scheduler answers at any of {', '.join(addresses)}. {HOW_TO_START}")
     while True:
         for address in filter(greeting_address, addresses):
             try:
-                return _open_at(address, host, local_ip, own_keys, timeout_s)
+                return _open_with_keys(address, host, local_ip, own_keys, timeout_s)
             except NotRunningError as error:
                 failure = error
-        if time.monotonic() >= deadline:
+        if time.monotonic() >= deadline or isinstance(failure, AccessDeniedError):
             raise failure
         time.sleep(PAUSE_S)
+
+
+def _open_with_keys(
+    address: str, name: str, local_ip: str, own_keys: Keys | None, timeout_s: float
+) -> tuple[Connection, Greeting]:
+    """As `_open_at`, with the default keys if there are no others."""
+    keys = own_keys or default_keys(address)
+    try:
+        return _open_at(address, name, local_ip, keys, timeout_s)
+    except AccessDeniedError:
+        if keys == (own_keys or default_keys(address)):
+            raise
+    return _open_at(address, name, local_ip, default_keys(address), timeout_s)  # its group has just started
 
 
 def _open_at(
@@ -175,6 +197,7 @@ def _open_at(
         is_open = route.relay_port or nesting.home is not None or connection.is_near or not greeting.about
         if not is_open and not _is_reached(connection, took_s):
             greeting, _ = reconnect_to(route.through_relay)
+        connection.admit_only(greeting.users)
     except TimedOutError as error:
         connection.close()
         raise NotRunningError(f"{str(error).rstrip('?')}. {HOW_TO_START}") from None

@@ -29,12 +29,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, ov
 from ray_sched.client import tracing
 from ray_sched.client.client import Client
 from ray_sched.client.connecting import CONNECT_S, connect, default_host, reconnect
+from ray_sched.client.default_keys import default_keys
 from ray_sched.client.functions import RemoteFunction, plain, unless_deployed
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, open_sessions
-from ray_sched.client.transport.port_probe import unless_down
+from ray_sched.client.transport.port_probe import greeting_address, unless_down
+from ray_sched.client.transport.refusals import check_access
+from ray_sched.client.transport.routes import GroupRoute, hosts_in, resolve
 from ray_sched.client.uploads.function_maker import (
     AnyResult,
     BatchDecorator,
@@ -472,6 +475,18 @@ def default_client() -> Client:
             if client is None or client.connect_again is None:
                 client = _clients[host] = _connect(host)
     return client
+
+
+def check_default_access() -> None:
+    """Raise AccessDeniedError if the group refuses `default_client`. A group that is down delays nothing."""
+    home = nesting.home
+    if home is None and (others := open_sessions(os.environ.get("RAY_SCHED_HOST", ""))):
+        others[-1].check_access()
+        return
+    for address in resolve(hosts_in(default_host() if home is None else home.host)):
+        if found := greeting_address(address):
+            check_access(GroupRoute.parse(found), default_keys(found))
+            return
 
 
 def _connect(host: str) -> Client:

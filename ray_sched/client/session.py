@@ -23,6 +23,7 @@ from ray_sched.client.peers.peer import Feature
 from ray_sched.client.request_builders import DagFunction, build_dag, check_replicas
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.port_probe import unless_down
+from ray_sched.client.transport.refusals import check_access
 from ray_sched.client.transport.replies import refusal, response_in
 from ray_sched.code import sources
 from ray_sched.code.large_variables import Piece
@@ -35,6 +36,7 @@ from ray_sched.core.catalog.registry import (
     kinds_in,
 )
 from ray_sched.errors import (
+    AccessDeniedError,
     DagExistsError,
     FunctionNotFoundError,
     InvalidDagError,
@@ -350,6 +352,8 @@ class Session:
             return
         try:
             exists = self._kvs.existing([FUNCTIONS + name])
+        except AccessDeniedError:
+            raise
         except TimedOutError as error:
             raise NotRunningError(
                 f"the group on {self._host} does not answer, so no job of {title(name)!r} was made: is it "
@@ -369,6 +373,10 @@ class Session:
         """Not for users: return a context that fails at once while the group is known to be down."""
         follower = self._contact.follower
         return unless_down(self._host, follower.hosts if follower else ())
+
+    def check_access(self) -> None:
+        """Not for users: raise AccessDeniedError if the group refuses this client now."""
+        check_access(self._connection.route, self._connection.keys)
 
     def timeout_or_default(self, timeout_s: float | None) -> float:
         return self._timeout_s if timeout_s is None else timeout_s

@@ -71,7 +71,7 @@ class CloudburstConnection:
     def __init__(self, func_addr: str, ip: str, tid: int = 0, local: bool = False) -> None:
         routing_ports = 1 if local else ports.KVS_ROUTING_THREADS
         self._contact = contact = open_contact(func_addr, ip, routing_ports, None, CONNECT_S)
-        self._responses = DirectResponses(ip)
+        self._responses = DirectResponses(ip, contact.connection.keys, contact.users)
         self._close = weakref.finalize(self, _close, contact, self._responses)
         self.kvs_client = AnnaClient(contact.kvs)
         self.rid = 0

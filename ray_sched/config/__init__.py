@@ -7,6 +7,7 @@ flags. `make docs` generates a page from this file.
 from __future__ import annotations
 
 import dataclasses
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -29,7 +30,7 @@ def setting(
     """Return a dataclass field with a description and the allowed values. The default is always allowed.
 
     `kind` is the value's meaning: `address`, `file`, `folder`, `listen address`, `name`, `origin`, `policy`,
-    `ray address` or `size`.
+    `ray address`, `size` or `user`.
     """
     allowed = {"choices": choices, "minimum": minimum, "maximum": maximum, "kind": kind}
     if default == {}:
@@ -258,9 +259,27 @@ class GossipConfig:
 class SecurityConfig:
     curve: str = setting(
         "",
-        "Folder with the access keys: only peers with such a key can connect. Empty: anybody can.",
+        "Folder with the access keys: only peers with such a key can connect. Empty: no keys are needed.",
         kind="folder",
     )
+    functions_call: bool = setting(
+        False,
+        "With access keys: functions may call and enqueue functions, and do all else that a client can.",
+    )
+    private: bool = setting(
+        False,
+        "Only the group's Unix user and root can connect. `start()` turns this on, unless it gets a `host`.",
+    )
+    users: tuple[str, ...] = setting(
+        (), "Further Unix users who can connect, by name or id. This makes the group private.", kind="user"
+    )
+
+    @property
+    def user_ids(self) -> frozenset[int]:
+        """For a process of the group: the Unix users who can connect. Empty: users are not checked."""
+        if not self.private and not self.users:
+            return frozenset()
+        return frozenset((0, os.geteuid(), *map(int, self.users)))
 
 
 ALL_ADDRESSES: Final = "0.0.0.0"

@@ -15,7 +15,7 @@ from ray_sched.client.jobs import Job
 from ray_sched.code import declarations
 from ray_sched.django.commits import send_at_commit, send_early, send_now
 from ray_sched.django.framework import BaseTaskBackend, base, exceptions
-from ray_sched.django.jobs import GROUP_IS_DOWN, TaskJob, check_deployed, options_of
+from ray_sched.django.jobs import UNREACHABLE, TaskJob, check_deployed, is_outage, options_of
 from ray_sched.django.outbox import find_row, has_outbox
 from ray_sched.django.queues import TaskQueues
 from ray_sched.django.results import Note, as_in_project, fail, succeed, task_named
@@ -48,7 +48,8 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Make a job of a task: at the commit if a transaction is open, and otherwise at once.
 
-        Without the outbox, this raises as `RemoteFunction.enqueue`, and so does the commit.
+        Without the outbox, this raises as `RemoteFunction.enqueue`, and so does the commit. With it, this
+        raises AccessDeniedError if the group refuses this process.
         """
         self.validate_task(task)
         job = TaskJob.new(task, args, kwargs)
@@ -74,8 +75,8 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
         unsent = find_row(id) if has_outbox() else None  # first, because its row goes after it is sent
         try:
             result = _result_in_group(id)
-        except GROUP_IS_DOWN:
-            if unsent is None:
+        except UNREACHABLE as error:
+            if unsent is None or not is_outage(error):
                 raise
             result = None
         if result is None and unsent is not None and (task := task_named(unsent.function)) is not None:

@@ -14,8 +14,8 @@ from django import db
 
 from ray_sched.client import declared
 from ray_sched.django.framework import signals
-from ray_sched.django.jobs import GROUP_IS_DOWN, TaskJob, check_deployed, send_jobs
-from ray_sched.django.outbox import add_row, find_row, has_outbox, outbox_database, send_rows
+from ray_sched.django.jobs import UNREACHABLE, TaskJob, check_deployed, is_outage, send_jobs
+from ray_sched.django.outbox import add_row, check_admitted, find_row, has_outbox, outbox_database, send_rows
 
 
 def send_now(job: TaskJob, result: Any) -> None:
@@ -102,12 +102,15 @@ class _Batch:
         """
 
     def add(self, job: TaskJob, result: Any) -> None:
-        if not self._has_outbox:  # an error at the commit would come too late for a rollback
+        # An error at the commit would come too late for a rollback.
+        if not self._has_outbox:
             check_deployed(declared.default_client(), job.function)
-        elif not self.savepoints or outbox_database() in self.savepoints:
-            self._write(job)
         else:
-            self._unwritten.append(job)
+            check_admitted()
+            if not self.savepoints or outbox_database() in self.savepoints:
+                self._write(job)
+            else:
+                self._unwritten.append(job)
         self.tasks[job.id] = job, result
 
     def _write(self, job: TaskJob) -> None:
@@ -127,8 +130,8 @@ class _Batch:
             return
         try:
             send_now(job, result)
-        except GROUP_IS_DOWN:
-            if not self._has_outbox:
+        except UNREACHABLE as error:
+            if not self._has_outbox or not is_outage(error):
                 raise
         else:
             del self.tasks[id]

@@ -25,10 +25,22 @@ from ray_sched.client.options import Options
 from ray_sched.core.calls.programs import ID_LENGTH, detached
 from ray_sched.django.framework import task_backends
 from ray_sched.django.results import Note
-from ray_sched.errors import FunctionNotFoundError, NotRunningError, RaySchedError, TimedOutError
+from ray_sched.errors import (
+    AccessDeniedError,
+    FunctionNotFoundError,
+    NotRunningError,
+    RaySchedError,
+    TimedOutError,
+)
 from ray_sched.runtime import nesting
 
-GROUP_IS_DOWN = NotRunningError, TimedOutError
+UNREACHABLE = NotRunningError, TimedOutError
+"""The errors of a group that is down, or that refuses this process."""
+
+
+def is_outage(error: Exception) -> bool:
+    """Return whether an error passes without anybody's help, when the group is back."""
+    return isinstance(error, UNREACHABLE) and not isinstance(error, AccessDeniedError)
 
 
 class TaskJob(NamedTuple):
@@ -100,7 +112,7 @@ def send_jobs(jobs: Sequence[TaskJob]) -> dict[str, Exception]:
     for position, job in enumerate(jobs):
         try:
             offers.append(_offer(job))
-        except GROUP_IS_DOWN as error:
+        except UNREACHABLE as error:
             errors |= {each.id: error for each in jobs[position:]}
             break
         except Exception as error:  # for example, the settings no longer have its backend

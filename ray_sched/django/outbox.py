@@ -21,7 +21,9 @@ from typing import Any, Final
 from django import db
 from django.apps import apps
 
-from ray_sched.django.jobs import GROUP_IS_DOWN, TaskJob, send_jobs
+from ray_sched.client import declared
+from ray_sched.django.jobs import TaskJob, is_outage, send_jobs
+from ray_sched.errors import AccessDeniedError
 from ray_sched.runtime import nesting
 
 log = logging.getLogger("django.ray_sched_outbox")
@@ -52,6 +54,15 @@ def outbox_database() -> str:
 
 def _rows() -> Any:
     return apps.get_model("ray_sched.OutboxRow").objects.using(outbox_database())
+
+
+@functools.cache
+def check_admitted() -> None:
+    """Raise AccessDeniedError if the group refuses this process. Its rows would pile up unnoticed.
+
+    This asks the group at the first task, and again after a refusal.
+    """
+    declared.check_default_access()
 
 
 def add_row(job: TaskJob) -> None:
@@ -118,7 +129,9 @@ def _send(jobs: Sequence[TaskJob]) -> list[str]:
 
 def _report(function: str, error: Exception) -> None:
     """Log why a row stays. A group that is down comes back, but other errors need a person."""
-    level = logging.WARNING if isinstance(error, GROUP_IS_DOWN) else logging.ERROR
+    if isinstance(error, AccessDeniedError):
+        check_admitted.cache_clear()
+    level = logging.WARNING if is_outage(error) else logging.ERROR
     _log_hourly(level, f"a task {function} stays in the outbox: {error}")
 
 

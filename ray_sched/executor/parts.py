@@ -44,8 +44,9 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.codec import parse
-from ray_sched.wire.curve import Authenticator, Keys
+from ray_sched.wire.curve import Keys
 from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.sockets import make_room, new_context
 
@@ -134,8 +135,9 @@ class Components:
             retries=constants.kvs_retries,
             routing_ports=config.kvs.routing_ports,
             keys=keys,
+            users=config.security.user_ids,
         )
-        self._authenticator = Authenticator(self._context, keys)
+        self._authenticator = Authenticator(self._context, keys, config.security.user_ids)
         try:
             self.receiver = Receiver(
                 self._context,
@@ -150,7 +152,7 @@ class Components:
                 max_message_bytes=2 * config.scheduler.max_message_bytes,
                 max_control_bytes=constants.max_control_bytes,
                 max_name_bytes=constants.max_name_bytes,
-                keys=keys,
+                authenticator=self._authenticator,
             )
             # Only now: the process that has the ports owns the files.
             self.unfinished = PendingRecords(journal_path, Destination)

@@ -61,8 +61,9 @@ from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.metrics import Histogram, Sample, refusals
 from ray_sched.wire import internal_pb2, kinds, message_types, ports
+from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON, Reply, parse, parse_text
-from ray_sched.wire.curve import Authenticator, Keys
+from ray_sched.wire.curve import Keys
 from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.membership import Membership
 from ray_sched.wire.readiness import Readiness, Socket, has_message
@@ -119,13 +120,15 @@ class IngressLoop:
         """Controls Python's garbage collection. Set this only if the Ingress has the process to itself."""
 
         self._context = new_context()
-        self._keys = Keys.of_group(config.security.curve)
-        self._authenticator = Authenticator(self._context, self._keys)
+        self._keys = Keys.of_group(config.security.curve, functions_call=config.security.functions_call)
+        self._authenticator = Authenticator(self._context, self._keys, config.security.user_ids)
         self.out = ExecutorSender(self._context, config.ports, self.counts.drop, self._keys)
         self._events = EventForwarding(self._policy, self._worker, self.mailbox, self.counts.drop)
         self._handlers: Handlers = {}
+        self._near = NearMark(ports.tcp(config.address, ports.FUNCTION_CALL), config.security.curve)
         try:
             sockets = {port: self._bound(port) for port in ports.SCHEDULER}
+            self._near.renew()
             now = time.monotonic()
             # The files belong to the process that has the ports, so they are opened after binding.
             self._files = Files.open(partial(runtime_file, config), config)
@@ -164,7 +167,6 @@ class IngressLoop:
         self._local_peers = LocalPeers(self._readiness, self._handlers, self.out.local)
         for port, socket in sockets.items():
             (self._serve if port.has_replies else self._listen)(port.number, socket)
-        self._near = NearMark(ports.tcp(config.address, ports.FUNCTION_CALL))
         self._thread = threading.Thread(target=self._run, name="ingress-loop", daemon=True)
 
     def start(self) -> None:
@@ -260,7 +262,7 @@ class IngressLoop:
         )  # fmt: skip
         take: Take = take_request
         if port == ports.CONNECT:
-            self._connections = Connections(socket)
+            self._connections = Connections(self._authenticator.disconnections(socket))
             self._add(self._connections.events, self._on_connections_closed)
             take = self._connections.take
         self._add(socket, handler(take))
@@ -312,7 +314,7 @@ class IngressLoop:
             port.number,
             PORT_HOLDERS,
             max_message_bytes=self._limit(port.number).hard_bytes,
-            keys=self._keys,
+            authenticator=self._authenticator,
             admits=port.admits,
             keep_alive_probes=KEEP_ALIVE_PROBES if port.number == ports.CONNECT else KEEP_ALIVE["KEEPCNT"],
         )
@@ -374,7 +376,6 @@ class IngressLoop:
             self.out.close()
             self._readiness.close()
             self.mailbox.close()
-            self._near.remove()
             self._close()
 
     def _tick(self, now: float) -> None:
@@ -405,6 +406,7 @@ class IngressLoop:
 
     def _close(self) -> None:
         """Free the ports."""
+        self._near.remove()
         self._authenticator.close()
         self._context.destroy(0)
 
@@ -441,6 +443,7 @@ class IngressLoop:
         present = sum(each.kind == kinds.CPU for each in executors)
         on_host = max(present, config.executors_on_host - config.executor.gpu_count)
         most = config.executor.max_count if config.ray_address else on_host
+        users = config.security.user_ids
         is_true = {
             message_types.OWNS_CALLS: True,
             message_types.HAS_JOBS: True,
@@ -455,6 +458,7 @@ class IngressLoop:
             f"{message_types.MAX_MESSAGE}{config.scheduler.max_message_bytes}": True,
             message_types.OPTIONS + ",".join(options.NAMES): True,
             str(Membership(config.address)): True,
+            message_types.USERS + ",".join(map(str, sorted(users))): bool(users),
         }
         return " ".join([self._versions, *(word for word in is_true if is_true[word])])
 

@@ -257,8 +257,8 @@ class Connections:
     Their numbers are used again: read `closed` before noting a new one.
     """
 
-    def __init__(self, server: Socket) -> None:
-        self.events: Socket = server.get_monitor_socket(int(zmq.EVENT_DISCONNECTED))
+    def __init__(self, events: Socket) -> None:
+        self.events = events
         """A socket that is readable when a connection was closed."""
         self.latest = -1
         """The connection of the latest message."""

@@ -22,14 +22,15 @@ from typing import Final, Protocol, TypeVar
 import zmq
 
 from ray_sched.config import Config
-from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, PortTakenError
+from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, PortTakenError, RaySchedError
 from ray_sched.kvs.exchange import Effect, Exchange, Operation, Reconnect, Results, SendRequest
 from ray_sched.kvs.lattices import LWW, Lattice, Priority, type_name
 from ray_sched.kvs.tasks import OnDone, Steps, Task, Tasks, read, write, write_large
 from ray_sched.kvs.timestamps import Timestamps
 from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.observe.logs import RateLimitedWarnings
-from ray_sched.wire.curve import Authenticator, Keys
+from ray_sched.wire.authentication import ALL_USERS, Authenticator, Users
+from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import (
     FROM_GROUP,
     KVS_CLIENT_ADDRESS,
@@ -101,13 +102,16 @@ class KvsClient:
         retries: int = 2,
         routing_ports: int = 1,
         keys: Keys | None = None,
+        users: Users = ALL_USERS,
         relay: RelayConnection | None = None,
     ) -> None:
         self._timeout_s = timeout_s
         self._timestamps = Timestamps()
         self._context = new_context()
         self._keys = keys
-        self._authenticator = Authenticator(self._context, keys)
+        self._authenticator = (
+            Authenticator(self._context) if relay else Authenticator(self._context, keys, users)
+        )
         self._wake = Waker()
         self._relay = relay
         self._relayed: deque[tuple[bytes, bytes]] = deque()
@@ -118,7 +122,7 @@ class KvsClient:
             if relay is not None:
                 addresses = relay.receive_from_store(self._on_relayed)
             else:
-                bound = _bind(self._context, local_ip, keys)
+                bound = _bind(self._context, local_ip, self._authenticator)
                 self._sockets = dict(zip(bound, (FROM_STORE, FROM_ROUTING), strict=True))
                 responses, routing = [socket.getsockopt_string(zmq.LAST_ENDPOINT) for socket in bound]
                 addresses = responses, routing
@@ -142,6 +146,7 @@ class KvsClient:
         )
         self._routing_host = routing_host
         self._has_moved = False
+        self._failures: deque[RaySchedError] = deque()
         self._silent_since = math.inf
         """When the first request since the latest answer was sent."""
         self._tasks = Tasks(self._start)
@@ -166,6 +171,7 @@ class KvsClient:
             retries=config.constants.kvs_retries,
             routing_ports=config.kvs.routing_ports,
             keys=Keys.of_group(config.security.curve),
+            users=config.security.user_ids,
         )
 
     def get(self, key: str) -> Lattice | None:
@@ -292,6 +298,11 @@ class KvsClient:
                 self._routing_host, self.addresses, self._has_moved = routing_host, addresses, True
                 self._wake.wake()
 
+    def fail_requests(self, error: RaySchedError) -> None:
+        """End the operations in flight with an error. The client stays usable."""
+        self._failures.append(error)
+        self._wake.wake()
+
     def is_in_callback(self) -> bool:
         """Return whether this thread runs a callback, which must not wait for the store."""
         return threading.current_thread() is self._thread
@@ -367,6 +378,8 @@ class KvsClient:
                 if woken:
                     if self._has_moved:
                         self._follow_move()
+                    while self._failures:
+                        self._carry_out(self._exchange.fail_all(self._failures.popleft()))
                     while self._submitted:
                         self._tasks.begin(self._submitted.popleft())
                 while self._relayed:
@@ -449,7 +462,7 @@ def _is_large(lattice: Lattice) -> bool:
 
 
 def _bind(
-    context: zmq.Context[zmq.Socket[bytes]], ip: str, keys: Keys | None
+    context: zmq.Context[zmq.Socket[bytes]], ip: str, authenticator: Authenticator
 ) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes]]:
     """Bind and return the sockets for responses and for addresses.
 
@@ -463,7 +476,7 @@ def _bind(
             port,
             "another client",
             max_message_bytes=MAX_VALUE_BYTES,
-            keys=keys,
+            authenticator=authenticator,
             admits=FROM_GROUP,
         )
 

@@ -242,6 +242,14 @@ class Exchange:
         self._servers_of_all = ()
         return [effect for each in [*self._operations.values()] for effect in self._try(each, now)]
 
+    def fail_all(self, error: RaySchedError) -> list[Effect]:
+        """End all operations with an error."""
+        effects: list[Effect] = []
+        for operation in [*self._operations.values()]:
+            operation.errors.append(error)
+            effects += self._finish(operation)
+        return effects
+
     def tick(self, now: float) -> list[Effect]:
         """Handle the time-outs and pauses that have ended."""
         effects: list[Effect] = []

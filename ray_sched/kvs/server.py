@@ -1,8 +1,7 @@
 """The embedded store on the network. It speaks Anna's protocol, as routing tier and storage server in one.
 
-Every client that may connect may read and write all keys, because Anna's protocol has no users. Without
-`security.curve` that is everybody who reaches the port. With it, that is the clients and executors with an
-access key.
+Every client that may connect may read and write all keys, because Anna's protocol has no users.
+`wire/authentication.py` decides who may connect.
 
 `ray_sched.kvs.exchange` explains the protocol. One thread serves all requests, in their order. It applies the
 writes that have arrived, commits them together, and only then answers them and the reads between them. So a
@@ -31,8 +30,9 @@ from ray_sched.kvs.value_parts import PART_BYTES, LargeLWW, NoTransferError, spl
 from ray_sched.kvs.waiting_reads import WaitingReads
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import anna_pb2 as anna
+from ray_sched.wire.authentication import ALL_USERS, Authenticator, Users
 from ray_sched.wire.codec import parse
-from ray_sched.wire.curve import Authenticator, Keys
+from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_ALL, KVS_ROUTING, KVS_ROUTING_THREADS, KVS_STORAGE, tcp
 from ray_sched.wire.readiness import Readiness, Waker, has_message
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
@@ -73,12 +73,15 @@ class KvsServer:
     process that has the ports also has the file. The caller closes the store.
     """
 
-    def __init__(self, ip: str, store: Store | Callable[[], Store], keys: Keys | None = None) -> None:
+    def __init__(
+        self, ip: str, store: Store | Callable[[], Store], keys: Keys | None = None, users: Users = ALL_USERS
+    ) -> None:
         self.ip = ip
         self._open = store if callable(store) else lambda: store
         self._room_bytes = self._small_room_bytes = 0
         """What is left of `MAX_ANSWER_BYTES` and `BATCH_BYTES` for the answers to a batch."""
         self._keys = keys
+        self._users = users
         self._counts = dict.fromkeys(COUNTED, 0)
         self._warnings = RateLimitedWarnings(logger)
         self._waiting = WaitingReads(self._exists)
@@ -98,7 +101,7 @@ class KvsServer:
             raise KvsError("the key-value server was started already")
         context = new_context()
         connections = make_room(context)
-        self._authenticator = Authenticator(context, self._keys)
+        self._authenticator = Authenticator(context, self._keys, self._users)
         try:
             # Original clients pick one of Anna's routing threads.
             routing = [self._bound(context, KVS_ROUTING + thread) for thread in range(KVS_ROUTING_THREADS)]
@@ -128,7 +131,7 @@ class KvsServer:
             port,
             "another scheduler group or an Anna on the same address, or one that is still stopping,",
             max_message_bytes=MAX_VALUE_BYTES,
-            keys=self._keys,
+            authenticator=self._authenticator,
             admits=FROM_ALL,
         )
 

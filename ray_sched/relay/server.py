@@ -20,12 +20,14 @@ from typing import Final
 
 import zmq
 
+from ray_sched.blobs.shared_memory import NearMark
 from ray_sched.cluster.actor_process import run_or_exit
 from ray_sched.config import Config
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import ports
-from ray_sched.wire.curve import Authenticator, Keys
+from ray_sched.wire.authentication import Authenticator
+from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import CLIENTS, FROM_EXECUTORS, FROM_GROUP
 from ray_sched.wire.readiness import Readiness, Socket, Waker
 from ray_sched.wire.relay_protocol import (
@@ -101,17 +103,19 @@ class Relay:
         self._config = config
         self._context = new_context()
         self._context.set(zmq.MAX_SOCKETS, MAX_SOCKETS)
-        self._keys = Keys.of_group(config.security.curve)
-        self._authenticator = Authenticator(self._context, self._keys)
+        self._keys = Keys.of_group(config.security.curve, functions_call=config.security.functions_call)
+        self._authenticator = Authenticator(self._context, self._keys, config.security.user_ids)
         try:
             self._server = bind(
                 self._context, zmq.ROUTER, config.address, ports.RELAY, "another scheduler group",
-                max_message_bytes=MAX_MESSAGE_BYTES, keys=self._keys, admits=CLIENTS,
+                max_message_bytes=MAX_MESSAGE_BYTES, authenticator=self._authenticator, admits=CLIENTS,
             )  # fmt: skip
         except BaseException:
             self._authenticator.close()
             self._context.destroy(0)
             raise
+        self._near = NearMark(ports.tcp(config.address, ports.RELAY), config.security.curve)
+        self._near.renew()
         if "KUBERNETES_SERVICE_HOST" in os.environ:  # `kubectl port-forward` connects to localhost in the pod
             with contextlib.suppress(zmq.ZMQError):
                 self._server.bind(ports.tcp(config.ports.address("127.0.0.1"), ports.RELAY))
@@ -160,7 +164,9 @@ class Relay:
                 if (now := time.monotonic()) >= next_sweep:
                     next_sweep = now + SWEEP_S
                     self._sweep(now)
+                    self._near.renew()
         finally:
+            self._near.remove()
             self._readiness.close()
             self._out.close()
             self._authenticator.close()
@@ -227,8 +233,7 @@ class Relay:
             client.answers.append(socket)
             socket.linger = 0
             socket.setsockopt(zmq.MAXMSGSIZE, MAX_VALUE_BYTES)
-            if self._keys is not None:
-                self._keys.bind(socket, admits)
+            self._authenticator.protect(socket, admits)
             before = ADDRESS.match(addresses[number]) if addresses else None
             port = before[2] if before and before[1] == self._config.host else "*"
             socket.bind(f"tcp://{self._config.host}:{port}")

@@ -112,7 +112,8 @@ class HandleMethods:
     """
 
     def __init__(self, config: Config, kvs: KvsClient) -> None:
-        connection = Connection(config.address, config.host, Keys.of_group(config.security.curve))
+        keys = Keys.of_group(config.security.curve)
+        connection = Connection(config.address, config.host, keys, users=config.security.user_ids)
         contact = Contact(connection, kvs, own_peer(config))
         self._client = Client(contact, timeout_s=config.constants.request_timeout_s)
         self._declared = DeclaredOptions(kvs, config.kvs_host)

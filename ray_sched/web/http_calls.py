@@ -127,12 +127,18 @@ class HttpCalls:
 
     def __init__(self, config: Config) -> None:
         keys = Keys.of_group(config.security.curve)
-        self._connection = Connection(config.address, config.host, keys)
+        self._connection = Connection(config.address, config.host, keys, users=config.security.user_ids)
         self._kvs = KvsClient.of_group(config)
         peer = own_peer(config)
         # Original executors cannot read HTTP arguments anyway.
         peer.takes_stored_arguments = config.kvs.host == "embedded"
-        contact = Contact(self._connection, self._kvs, peer, open_ip=config.host if keys is None else "")
+        contact = Contact(
+            self._connection,
+            self._kvs,
+            peer,
+            open_ip=config.host if keys is None else "",
+            users=self._connection.users,
+        )
         self._calls = Calls(contact, is_for_server=True)
         self._declared = DeclaredOptions(self._kvs, config.kvs_host)
         self._signatures = WatchedValues(self._kvs, config.kvs_host, signature_in)

@@ -7,13 +7,13 @@ A folder holds the keys as ZeroMQ certificates, which `ray-sched keys new NAME` 
     clients/NAME.key                     the public keys of admitted clients
 
 A client's own folder holds `group.key`, `executor.key` and `NAME.key_secret`. A machine that has only
-executors needs neither the group's secret key nor the clients' keys.
+executors needs neither the group's secret key nor the clients' keys. Without `clients`, the clients' public
+keys are beside the others, because a secret of Kubernetes has no subfolders.
 
-Each bound port has the key pair of its process. Who may connect depends on the port, and is checked by
-ZeroMQ's authentication protocol (ZAP, RFC 27), whose "domains" are groups of admitted keys. A process that
-connects has to know the port's public key. For fixed ports it follows from the port number. Other addresses
-name it at their end: `tcp://127.0.0.1:6480/<64 hexadecimal digits>`. The management node's ports have no
-keys.
+Each bound port has the key pair of its process. Who may connect depends on the port, and is checked in
+`authentication.py`. A process that connects has to know the port's public key. For fixed ports it follows
+from the port number. Other addresses name it at their end: `tcp://127.0.0.1:6480/<64 hexadecimal digits>`.
+The management node's ports have no keys.
 """
 
 from __future__ import annotations
@@ -21,23 +21,24 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 import zmq
 import zmq.auth
-from zmq.auth.thread import ThreadAuthenticator
 from zmq.utils import z85
 
 from ray_sched.errors import BadMessageError, ConfigError
 from ray_sched.wire import ports
-from ray_sched.wire.ports import CLIENTS, FROM_ALL, FROM_EXECUTORS, FROM_GROUP
+from ray_sched.wire.ports import CLIENTS, FROM_ALL, FROM_EXECUTORS
 
 log = logging.getLogger(__name__)
 
 GROUP, EXECUTOR = "group", "executor"
 """The names of the two pairs."""
+KEYS_VARIABLE: Final = "RAY_SCHED_KEYS"
+"""The environment variable with a client's folder."""
 
 _GROUP_PORTS: Final = frozenset(
     layout.connect - ports.CONNECT + port
@@ -71,13 +72,14 @@ class Keys:
     secret: bytes
     group: bytes
     executor: bytes
-    clients: str = ""
-    """The folder of the clients' public keys. It is read again when it changes."""
+    folder: str
+    functions_call: bool = False
+    """Whether the ports for clients admit the executors' key, too."""
 
     @classmethod
-    def of_group(cls, folder: str) -> Keys | None:
+    def of_group(cls, folder: str, *, functions_call: bool = False) -> Keys | None:
         """Read the keys for the group's own actors; None without a folder. Raises ConfigError."""
-        return cls._read(folder, GROUP) if folder else None
+        return replace(cls._read(folder, GROUP), functions_call=functions_call) if folder else None
 
     @classmethod
     def of_executor(cls, folder: str) -> Keys | None:
@@ -99,7 +101,7 @@ class Keys:
     def _read(cls, folder: str | os.PathLike[str], own: str) -> Keys:
         public, secret = _read_certificate(Path(folder) / f"{own}.key_secret", secret=True)
         group, executor = (_read_certificate(Path(folder) / f"{name}.key")[0] for name in (GROUP, EXECUTOR))
-        return cls(public, secret, group, executor, str(Path(folder) / CLIENTS))
+        return cls(public, secret, group, executor, os.path.abspath(folder))
 
     def __repr__(self) -> str:
         return f"<keys of {self.public.decode()}>"
@@ -125,77 +127,62 @@ class Keys:
         socket.curve_serverkey = server
         socket.curve_publickey, socket.curve_secretkey = self.public, self.secret
 
-    def bind(self, socket: zmq.Socket[bytes], domain: str) -> None:
-        """Encrypt a socket that is going to be bound, and admit only the domain.
-
-        The socket's context needs an `Authenticator`.
-        """
+    def bind(self, socket: zmq.Socket[bytes]) -> None:
+        """Encrypt a socket that is going to be bound. Only `Authenticator.protect` also checks its peers."""
         socket.curve_publickey, socket.curve_secretkey = self.public, self.secret
         socket.curve_server = True
-        socket.zap_domain = domain.encode()
 
 
-class Authenticator:
-    """Checks the connections to all bound sockets of one context, in a thread of its own.
+class AdmittedKeys:
+    """The public keys that may connect to the ports of a process. Those of clients may change."""
 
-    Create it before the first socket is bound, and close it before the context ends. Without keys it does
-    nothing.
-    """
-
-    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], keys: Keys | None) -> None:
-        self._authenticator: ThreadAuthenticator | None = None
-        if keys is None:
-            return
-        self._authenticator = ThreadAuthenticator(context, log=log)
-        self._authenticator.start()
-        for domain, admitted in (
-            (CLIENTS, _Admitted({keys.group}, keys.clients)),
-            (FROM_GROUP, _Admitted({keys.group})),
-            (FROM_EXECUTORS, _Admitted({keys.group, keys.executor})),
-            (FROM_ALL, _Admitted({keys.group, keys.executor}, keys.clients)),
-        ):
-            self._authenticator.configure_curve_callback(domain, admitted)
-
-    def close(self) -> None:
-        """Not thread-safe."""
-        if self._authenticator is not None:
-            self._authenticator.stop()
-
-
-class _Admitted:
-    """The public keys of one domain: fixed ones, and those in a folder that may change."""
-
-    def __init__(self, fixed: Collection[bytes], folder: str = "") -> None:
-        self._fixed = fixed
-        self._folder = folder
+    def __init__(self, keys: Keys) -> None:
+        self._keys = keys
         self._read_at = -1
         self._clients: Collection[bytes] = ()
 
-    def callback(self, domain: str, key: bytes) -> bool:
-        """Called by pyzmq for each new connection."""
-        admitted = key in self._fixed or key in self._read_clients()
-        if not admitted:
-            log.warning(
-                "a connection was refused: its access key %s is not admitted to %s", key.decode(), domain
-            )
-        return admitted
+    def has(self, admits: str, binary_key: bytes) -> bool:
+        """Return whether a key may connect to a port. `admits` is one of the four names in `ports`."""
+        keys, key = self._keys, z85.encode(binary_key)
+        if key == keys.group:
+            return True
+        if key == keys.executor and (admits in (FROM_EXECUTORS, FROM_ALL) or self._admits_functions(admits)):
+            return True
+        if admits in (CLIENTS, FROM_ALL) and key in self._read_clients():
+            return True
+        log.warning("a connection was refused: its access key %s is not admitted to %s", key.decode(), admits)
+        return False
+
+    def _admits_functions(self, admits: str) -> bool:
+        return admits == CLIENTS and self._keys.functions_call
 
     def _read_clients(self) -> Collection[bytes]:
-        if self._folder:
-            try:
-                changed_at = os.stat(self._folder).st_mtime_ns
-                if changed_at != self._read_at:
-                    self._clients = zmq.auth.load_certificates(self._folder)
-                    self._read_at = changed_at
-            except (OSError, ValueError) as error:
-                log.warning("the clients' access keys could not be read again: %s", error)
+        folder = Path(self._keys.folder, CLIENTS)
+        is_flat = not folder.is_dir()
+        if is_flat:
+            folder = folder.parent
+        try:
+            changed_at = folder.stat().st_mtime_ns
+            if changed_at != self._read_at:
+                found = {*zmq.auth.load_certificates(folder)}
+                self._clients = found - {self._keys.executor} if is_flat else found
+                self._read_at = changed_at
+        except (OSError, ValueError) as error:
+            log.warning("the clients' access keys could not be read again: %s", error)
         return self._clients
+
+
+def _is_readable_by_others(file: Path) -> bool:
+    """Root may give a file to another group. Kubernetes does that with secrets."""
+    found = file.stat()
+    is_from_root = found.st_uid == 0 and found.st_gid != 0
+    return bool(found.st_mode & (0o037 if is_from_root else 0o077))
 
 
 def _read_certificate(file: Path, *, secret: bool = False) -> tuple[bytes, bytes]:
     """Return the public key and, with `secret`, the secret one."""
     try:
-        if secret and file.stat().st_mode & 0o077:
+        if secret and _is_readable_by_others(file):
             raise ConfigError(f"{file} can be read by others: chmod 600 {file}")
         public, own = zmq.auth.load_certificate(file)
     except (OSError, ValueError) as error:

@@ -53,6 +53,8 @@ MAX_MESSAGE: Final = "max-message-bytes="
 """In the connect reply: the group's `scheduler.max_message_bytes` follows."""
 DURABLE: Final = "durable"
 """In the connect reply: jobs and schedules outlive the group, because `kvs.path` is set."""
+USERS: Final = "users="
+"""In the connect reply of a private group: the ids of the Unix users that it admits follow, with commas."""
 
 NONE_OPEN: Final = "none open"
 """The `response_id` in the reply to a `Cancellation` that has found no call that waits or runs."""

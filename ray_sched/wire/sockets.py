@@ -26,6 +26,7 @@ import zmq
 import zmq.backend
 
 from ray_sched.errors import BadMessageError, ConfigError, PortTakenError
+from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import tcp
 from ray_sched.wire.readiness import Socket, has_message
@@ -367,23 +368,22 @@ def bind(
     holders: str,
     *,
     max_message_bytes: int = -1,
-    keys: Keys | None = None,
+    authenticator: Authenticator | None = None,
     admits: str = "",
     keep_alive_probes: int = KEEP_ALIVE["KEEPCNT"],
 ) -> Socket:
     """Return a socket that is bound to a port of one IP address.
 
-    With `keys` it is encrypted, and only the domain `admits` may connect (see `curve`). Raises
-    PortTakenError, which names `holders` as possible owners of the port, or ConfigError if this machine does
-    not have the address.
+    The `authenticator` checks its peers: see `Authenticator.protect`. Raises PortTakenError, which names
+    `holders` as possible owners of the port, or ConfigError if this machine does not have the address.
     """
     socket: Socket = context.socket(kind)
     socket.linger = 0
     socket.rcvhwm = socket.sndhwm = HIGH_WATER_MARK
     socket.setsockopt(zmq.MAXMSGSIZE, max_message_bytes)
     socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, keep_alive_probes)
-    if keys is not None:
-        keys.bind(socket, admits)
+    if authenticator is not None:
+        authenticator.protect(socket, admits)
     try:
         socket.bind(tcp(ip, port))
     except zmq.ZMQError as error:

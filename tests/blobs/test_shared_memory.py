@@ -73,6 +73,7 @@ def use_full_memory() -> None:
     server.stop()
     if shared_folder() is not None:
         mark = NearMark(f"tcp://{IP}:5000")
+        mark.renew()
         assert is_near(f"tcp://{IP}:5000")
         mark.remove()
 
@@ -103,6 +104,7 @@ def use_removed_memory() -> None:
     server = KvsServer(IP, Store(""))
     server.start()
     counters, mark = ChangeCounters(IP), NearMark(f"tcp://{IP}:5000")
+    mark.renew()
     with KvsClient(IP, IP) as client:
         files = MachineCache(IP, 1 << 30)
         cache = ValueCache(client, files, 0.0, counters)
@@ -168,10 +170,13 @@ def crowd_the_cache() -> None:
 
 def test_the_mark_of_a_process_that_has_ended_does_not_count() -> None:
     address = f"tcp://{IP}:5001"
-    code = f"from ray_sched.blobs.shared_memory import *; NearMark({address!r}); assert is_near({address!r})"
+    code = f"from ray_sched.blobs.shared_memory import *; NearMark({address!r}).renew()"
+    code += f"; assert is_near({address!r})"
     subprocess.run([sys.executable, "-c", code], check=True)
     assert not is_near(address)
-    NearMark(address).remove()
+    mark = NearMark(address)
+    mark.renew()
+    mark.remove()
 
 
 @pytest.fixture

@@ -195,6 +195,7 @@ def test_calls_and_the_state_of_a_group(started: list[str]) -> None:
     for_calls = ["ray", "kvs", "policy", "scheduler", "ingress", f"executor-{HOST}-0"]
     assert parts == [*for_calls, "stats", "gossip", "web"]
     assert any(f"ray-sched status --host {HOST}" in line for line in started)
+    assert any(line.startswith("Every user of this machine can run code here") for line in started)
     assert f"ray-sched down --host {HOST}" in error("up")
 
     with ray_sched.connect(HOST) as client:

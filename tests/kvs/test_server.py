@@ -17,7 +17,9 @@ from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.wire import anna_pb2 as anna
-from ray_sched.wire.curve import FROM_GROUP, Authenticator, Keys
+from ray_sched.wire.authentication import Authenticator
+from ray_sched.wire.curve import Keys
+from ray_sched.wire.ports import FROM_GROUP
 from ray_sched.wire.sockets import Channels
 from tests.waiting import WAIT_S
 from tests.wire.fakes import AnnaClient, Mailbox, Pusher
@@ -131,13 +133,12 @@ def test_fifteen_hundred_clients_get_answers_over_connections_that_stay_open(
     stack.callback(server.stop)
     context = zmq.Context()
     stack.callback(context.destroy, 0)
-    stack.enter_context(closing(Authenticator(context, client)))
+    authenticator = stack.enter_context(closing(Authenticator(context, client)))
     answers = context.socket(zmq.PULL)
     closed = answers.get_monitor_socket(zmq.EVENT_DISCONNECTED)
     for socket in (closed, answers):  # closed in the other order
         stack.enter_context(socket)
-    if client is not None:
-        client.bind(answers, FROM_GROUP)
+    authenticator.protect(answers, FROM_GROUP)
     requests = Channels(context, 1, keys=client)
     stack.callback(requests.close)
     addresses = []

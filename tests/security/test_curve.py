@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import shutil
 import time
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -12,19 +13,22 @@ import psutil
 import pytest
 import zmq
 from click.testing import CliRunner
+from zmq.utils import z85
 
 import ray_sched
 from ray_sched.cli import key_files
 from ray_sched.cli.main import main
 from ray_sched.cluster import names
-from ray_sched.errors import ConfigError, KeyMissingError, NotRunningError, TimedOutError
+from ray_sched.errors import AccessDeniedError, ConfigError, KeyMissingError, TimedOutError
 from ray_sched.kvs.client import KvsClient
-from ray_sched.wire.curve import Authenticator, Keys
-from ray_sched.wire.ports import FROM_GROUP, RELAY
+from ray_sched.wire.authentication import Authenticator
+from ray_sched.wire.curve import AdmittedKeys, Keys
+from ray_sched.wire.ports import CLIENTS, FROM_GROUP, RELAY
 from ray_sched.wire.sockets import Channels, bind_pull
 from tests.security import admission
 from tests.security.admission import Port, table
 from tests.security.conftest import CLIENT, EXECUTORS, HOST
+from tests.security.users import needs_root
 from tests.waiting import WAIT_S
 
 
@@ -48,8 +52,6 @@ def test_everything_works_with_a_key_over_one_port(actors: dict[str, Any], keys_
         assert client.submit(pow, 2, 10).result(WAIT_S) == 1024
         client.put("one port", [1])
         assert client.get("one port") == [1]
-    with pytest.raises(NotRunningError, match="requires access keys, connect with keys=FOLDER"):
-        ray_sched.connect(f"{HOST}:{RELAY}", timeout_s=1.0)
 
 
 def test_functions_on_different_executors_exchange_messages(alice: ray_sched.Client) -> None:
@@ -82,10 +84,6 @@ def test_each_port_admits_only_the_keys_that_the_documentation_names(
     mallory = key_files.new("mallory", tmp_path)
     for name in ("group.key", "executor.key"):
         (mallory / name).write_bytes((keys_folder / name).read_bytes())
-    with pytest.raises(NotRunningError, match="requires access keys, connect with keys=FOLDER"):
-        ray_sched.connect(HOST, timeout_s=1.0)
-    with pytest.raises(NotRunningError, match=r"Is this client.s access key, .* among those that it admits"):
-        ray_sched.connect(HOST, timeout_s=1.0, keys=mallory)
     for own in (None, Keys.of_client(mallory)):
         kvs = KvsClient(HOST, "127.0.18.7", timeout_s=0.5, retries=0, keys=own)
         with kvs, pytest.raises(TimedOutError):
@@ -126,17 +124,17 @@ def test_clients_are_added_and_removed_without_a_restart(actors: dict[str, Any],
     with ray_sched.connect(HOST, keys=bob) as client:
         assert client.list() is not None
     (keys_folder / "clients" / "bob.key").unlink()
-    with pytest.raises(NotRunningError):
-        ray_sched.connect(HOST, timeout_s=1.0, keys=bob)
+    with pytest.raises(AccessDeniedError, match="it was revoked"):
+        ray_sched.connect(HOST, timeout_s=WAIT_S, keys=bob)
 
 
 def test_keys_are_made_by_a_command(tmp_path: Path) -> None:
     command = ["keys", "new", "alice", "--dir", str(tmp_path)]
     made = CliRunner().invoke(main, command)
     assert made.exit_code == 0, made.output
-    assert "connect with keys='alice' (or --keys alice)" in made.output
+    assert "set RAY_SCHED_KEYS to its path" in made.output
     alice = tmp_path / "clients" / "alice"
-    assert {file.name for file in alice.iterdir()} == {"alice.key_secret", "group.key", "executor.key"}
+    assert {file.name for file in alice.glob("[!.]*")} == {"alice.key_secret", "group.key", "executor.key"}
     assert {file.stat().st_mode & 0o777 for file in tmp_path.rglob("*.key*")} == {0o600}
     again = CliRunner().invoke(main, command)
     assert again.exit_code == 2 and "alice.key exists" in again.output
@@ -156,14 +154,28 @@ def test_bad_folders_of_keys_are_refused(tmp_path: Path) -> None:
         Keys.of_group(str(tmp_path))
 
 
+@needs_root
+def test_the_keys_may_be_a_secret_of_kubernetes(tmp_path: Path) -> None:
+    """That has no subfolders, and its files belong to root and to the pod's group."""
+    alice = Keys.of_client(key_files.new("alice", tmp_path / "keys"))
+    (secret := tmp_path / "secret").mkdir()
+    for file in (*tmp_path.glob("keys/*.key*"), *tmp_path.glob("keys/clients/*.key")):
+        shutil.chown(shutil.copy(file, secret), 0, 100)
+        (secret / file.name).chmod(0o440)
+    group = Keys.of_group(str(secret))
+    assert group is not None
+    assert AdmittedKeys(group).has(CLIENTS, z85.decode(alice.public))
+    assert not AdmittedKeys(group).has(CLIENTS, z85.decode(group.executor))
+
+
 def test_addresses_for_answers_need_a_key(keys_folder: Path) -> None:
     alice, group = Keys.of_client(keys_folder / "clients" / "alice"), Keys.of_group(str(keys_folder))
     address = "tcp://127.0.18.8:45680"
     with ExitStack() as stack:
         context: zmq.Context[zmq.Socket[bytes]] = stack.enter_context(zmq.Context())
-        stack.enter_context(closing(Authenticator(context, alice)))
+        authenticator = stack.enter_context(closing(Authenticator(context, alice)))
         inbox = stack.enter_context(
-            bind_pull(context, "127.0.18.8", 45680, "nobody", keys=alice, admits=FROM_GROUP)
+            bind_pull(context, "127.0.18.8", 45680, "nobody", authenticator=authenticator, admits=FROM_GROUP)
         )
         sender, without_keys = (
             stack.enter_context(closing(Channels(context, 8, keys=keys))) for keys in (group, None)

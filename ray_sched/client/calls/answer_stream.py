@@ -16,7 +16,7 @@ from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import Presence
 from ray_sched.core.calls.numbering import Incoming
 from ray_sched.core.stats.open_maps import MAX_MAPS
-from ray_sched.errors import NotRunningError, RaySchedError
+from ray_sched.errors import AccessDeniedError, NotRunningError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON, parse
@@ -54,7 +54,7 @@ class AnswerStream:
         caller: str,
         in_flight: Sized,
         on_new_stream: Callable[[], None],
-        on_silent: Callable[[str], None],
+        on_silent: Callable[[str, type[NotRunningError]], None],
         presence: Presence | None = None,
         on_no_stream: Callable[[], None] = lambda: None,
     ) -> None:
@@ -187,8 +187,11 @@ class AnswerStream:
 
     def _on_checked(self, reply: list[bytes] | RaySchedError) -> None:
         self._missed = self._missed + 1 if isinstance(reply, RaySchedError) else 0
-        if self._missed * CHECK_S >= SILENT_S:
+        if isinstance(reply, AccessDeniedError):
+            self._on_silent(str(reply), AccessDeniedError)
+        elif self._missed * CHECK_S >= SILENT_S:
             host = self._connection.host
             self._on_silent(
-                f"the scheduler on {host} has not answered for {SILENT_S:g} s: is it still running?"
+                f"the scheduler on {host} has not answered for {SILENT_S:g} s: is it still running?",
+                NotRunningError,
             )

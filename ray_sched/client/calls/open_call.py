@@ -157,6 +157,6 @@ class OpenCalls:
         was_sent = self.sent.pop(call.future.id, None) is not None
         return self.unfinished.pop(call.future, None) is not None or (was_sent and not call.is_own)
 
-    def fail_sent(self, reason: str) -> None:
+    def fail_sent(self, reason: str, error: type[NotRunningError] = NotRunningError) -> None:
         for call in [*self.sent.values()]:
-            self.fail(call, NotRunningError(f"call {call.future.what}: {reason}"))
+            self.fail(call, error(f"call {call.future.what}: {reason}"))

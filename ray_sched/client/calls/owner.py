@@ -107,7 +107,10 @@ class Calls:
             is_for_server=is_for_server,
         )
         self._files = ArgumentFiles(
-            self._is_near, peer.ip_for_files(contact.open_ip), may_be_linked=peer.links_files
+            self._is_near,
+            peer.ip_for_files(contact.open_ip),
+            may_be_linked=peer.links_files,
+            users=contact.users,
         )
         self.large_arguments: LargeArguments = LargeArguments(
             connection, contact.kvs, peer, self.channel, self._files

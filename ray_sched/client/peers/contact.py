@@ -11,6 +11,7 @@ from ray_sched.client.peers.peer import Peer
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import NotRunningError
 from ray_sched.kvs.client import KvsClient
+from ray_sched.wire.authentication import ALL_USERS, Users
 
 
 @dataclass(frozen=True)
@@ -26,6 +27,8 @@ class Contact:
     """Connects to the same group again, within a time."""
     follower: Follower | None = None
     """None on an executor or in an actor: they end with their group."""
+    users: Users = ALL_USERS
+    """The Unix users who may fetch large arguments from `open_ip`."""
 
     def reopen(self, timeout_s: float) -> Contact:
         """Return another contact with the same group. Raises NotRunningError."""

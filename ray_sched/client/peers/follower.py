@@ -27,8 +27,9 @@ from ray_sched.client.peers.older import peer_of
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.port_probe import Liveness, greeting_address, liveness_of
+from ray_sched.client.transport.refusals import RequestDeniedError
 from ray_sched.client.transport.routes import GroupRoute, hosts_in, resolve
-from ray_sched.errors import RaySchedError
+from ray_sched.errors import AccessDeniedError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON
@@ -68,7 +69,7 @@ class Follower:
         self._waiting = self._timeouts = 0
         """The connection's oldest request and its number of time-outs, at the latest check."""
         self._stalled_since = math.inf
-        self._is_searching = False
+        self._is_searching = self._was_refused = False
         connection.subscribe(lambda kind, body: None, on_moved=self._greet_again)
         connection.call_later(CHECK_S, self._check)
 
@@ -138,8 +139,16 @@ class Follower:
     def _follow_replacement(self, route: GroupRoute) -> None:
         """Connect again if another scheduler has this address now, as behind a service of Kubernetes."""
         with contextlib.suppress(RaySchedError), contextlib.closing(self._connection.other(route)) as trial:
-            greeting = greet(trial, GREET_S)
-            if _identity(greeting) != _identity(self.greeting):
+            try:
+                greeting = greet(trial, GREET_S)
+            except AccessDeniedError as error:
+                self._was_refused = True
+                self._connection.fail_requests(RequestDeniedError(*error.args))
+                self._kvs.fail_requests(RequestDeniedError(*error.args))
+                return
+            # ZeroMQ does not connect again after a refusal.
+            if self._was_refused or _identity(greeting) != _identity(self.greeting):
+                self._was_refused = False
                 self._move_if_fit(trial, greeting, is_given=True)
 
     def _leave(self, lost: GroupRoute, since: float) -> None:

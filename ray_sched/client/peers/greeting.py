@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from typing import NamedTuple
 
+from ray_sched.client.transport import refusals
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.wire import ports
+from ray_sched.wire.authentication import ALL_USERS, Users
 from ray_sched.wire.codec import WANTS_REASON, parse_text
 from ray_sched.wire.membership import Membership
+from ray_sched.wire.message_types import USERS
 
 
 class Greeting(NamedTuple):
@@ -25,12 +30,20 @@ class Greeting(NamedTuple):
     def membership(self) -> Membership:
         return Membership.parse(self.about)
 
+    @property
+    def users(self) -> Users:
+        """The Unix users whom a client of a private group admits: those of the group, and its own."""
+        for word in self.about.split():
+            if word.startswith(USERS) and sys.platform == "linux":
+                return frozenset((os.geteuid(), *map(int, word.removeprefix(USERS).split(","))))
+        return ALL_USERS
+
 
 def greet(connection: Connection, timeout_s: float) -> Greeting:
-    """Raises TimedOutError, NotRunningError, BadMessageError."""
+    """Raises AccessDeniedError, TimedOutError, NotRunningError, BadMessageError."""
     # An original scheduler accepts any string here, and replies with one part. Ours adds a second part to the
     # reply to this string. Only then may later requests ask for reasons: they would crash an original one.
     what = f"connect to {connection.host}"
-    return Greeting.parse(
-        connection.request(ports.CONNECT, [WANTS_REASON], what, timeout_s, attempts=READ_ATTEMPTS)
-    )
+    with refusals.watching(connection):
+        reply = connection.request(ports.CONNECT, [WANTS_REASON], what, timeout_s, attempts=READ_ATTEMPTS)
+    return Greeting.parse(reply)

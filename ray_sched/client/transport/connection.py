@@ -46,8 +46,9 @@ from ray_sched.client.transport.port_sockets import (
 )
 from ray_sched.client.transport.routes import GroupRoute
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
+from ray_sched.wire.authentication import ALL_USERS, Authenticator, Users
 from ray_sched.wire.codec import ACCEPTED, OK, WORKING
-from ray_sched.wire.curve import Authenticator, Keys
+from ray_sched.wire.curve import Keys
 from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.ports import FUNCTION_CALL, tcp
 from ray_sched.wire.readiness import READABLE, Readiness, Socket, Waker, has_epoll, has_message
@@ -106,7 +107,14 @@ class Connection:
     """
 
     def __init__(
-        self, host: str, local_ip: str, keys: Keys | None = None, relay_port: int = 0, *, name: str = ""
+        self,
+        host: str,
+        local_ip: str,
+        keys: Keys | None = None,
+        relay_port: int = 0,
+        *,
+        name: str = "",
+        users: Users = ALL_USERS,
     ) -> None:
         """Receive results at `local_ip`, or through the relay at `relay_port`.
 
@@ -121,26 +129,24 @@ class Connection:
         """How many requests have timed out."""
         self.local_ip = local_ip
         self._subscribers: list[_Subscriber] = []
-        self._keys = keys
+        self.keys = keys
+        self.users = ALL_USERS if relay_port else users
+        """The Unix users who may connect to this client's ports."""
         self._context = new_context()
-        self._authenticator = Authenticator(self._context, None if relay_port else keys)
+        self._authenticator = Authenticator(self._context, None if relay_port else keys, self.users)
         self._link: Link | None = None
+        self._address = ""
         own_sockets: list[Socket] = []
         try:
             if relay_port:
                 self._link = self._linked()
                 own_sockets += self._link.socket, self._link.events
             else:
-                own_sockets.append(socket_for_results(self._context, keys, local_ip))
+                self._listen()
         except BaseException as error:
             self._authenticator.close()
             destroy_after(error, self._context)
             raise
-        self._address = ""
-        if not relay_port:
-            address = self._address = str(own_sockets[0].getsockopt_string(zmq.LAST_ENDPOINT))
-            if keys is not None:
-                self._address = keys.address_with_key(address)
         self._lock = threading.Lock()
         self._ports: dict[int, PortSocket] = {}
         self._local: LocalPortSocket
@@ -189,7 +195,7 @@ class Connection:
     @property
     def is_near(self) -> bool:
         """Whether the scheduler runs on this machine, for this user."""
-        return self._link is None and self._keys is None and is_near(self.address_of(FUNCTION_CALL))
+        return self._link is None and self.keys is None and is_near(self.address_of(FUNCTION_CALL))
 
     @property
     def heard_at(self) -> float:
@@ -335,7 +341,12 @@ class Connection:
 
         `on_failure` is called if an error closes the connection, and `on_moved` after a `move`.
         """
-        self._subscribers.append(_Subscriber(on_message, on_failure, on_moved))
+        with self._lock:
+            # Not earlier: until `admit_only`, anybody could send a reply to the greeting there.
+            if self._link is None and not self._subscribers and not self._closed:
+                self._readiness.add(self._results)
+                self._wake.wake()
+            self._subscribers.append(_Subscriber(on_message, on_failure, on_moved))
 
     def is_in_callback(self) -> bool:
         """Return whether this thread runs a callback. It can make requests, but must not wait for results."""
@@ -572,27 +583,31 @@ class Connection:
                     return
                 del port.unsent[number]
             self.timeouts += 1
-        if self._keys is None:
-            hint = "If it requires access keys, connect with keys=FOLDER"
-        else:  # a scheduler does not answer clients that it does not admit
-            public_key = self._keys.public.decode()
-            hint = (
-                "Does it use access keys (security.curve)? Has the group's access key changed? "
-                f"Is this client's access key, {public_key}, among those that it admits?"
-            )
         request.on_reply(
             TimedOutError(
                 f"{request.what}: no reply from {self.address_of(request.port)} within "
                 f"{request.timeout_s:g} s: is the scheduler running (`ray-sched up`), and reachable from "
-                f"here? {hint}"
+                "here?"
             )
         )
+
+    def fail_requests(self, error: RaySchedError) -> None:
+        """End all requests without a reply with an error. The connection stays usable."""
+        with self._lock:
+            requests = [*self._requests.values()]
+            self._requests.clear()
+            for port in self._ports.values():
+                port.unsent.clear()
+            self._after_move += [partial(self._run_callback, each.on_reply, error) for each in requests]
+            self._wake.wake()
 
     # --- moving ---
 
     def other(self, route: GroupRoute) -> Connection:
         """Return a new connection with this one's local address and keys. Raises as the constructor does."""
-        return Connection(route.host, self.local_ip, self._keys, route.relay_port, name=self.host)
+        return Connection(
+            route.host, self.local_ip, self.keys, route.relay_port, name=self.host, users=self.users
+        )
 
     def move(self, route: GroupRoute) -> None:
         """Send all further requests along another route, which has a relay if the present one has.
@@ -634,9 +649,29 @@ class Connection:
 
     # --- opening and closing ---
 
+    def _listen(self) -> None:
+        self._results = socket_for_results(self._context, self._authenticator, self.local_ip)
+        address = self._results.getsockopt_string(zmq.LAST_ENDPOINT)
+        self._address = address if self.keys is None else self.keys.address_with_key(address)
+
+    def admit_only(self, users: Users) -> None:
+        """Receive results at a new port that admits only these users. Call this once, before any call."""
+        with self._lock:
+            if self._link is not None or users == self.users:
+                return
+            if self._subscribers:
+                self._readiness.remove(self._results)
+            self._results.close()
+            self.users = users
+            self._authenticator.close()
+            self._authenticator = Authenticator(self._context, self.keys, users)
+            self._listen()
+            if self._subscribers:
+                self._readiness.add(self._results)
+
     def _linked(self) -> Link:
         try:
-            return Link(self._context, *self.route, self._keys)
+            return Link(self._context, *self.route, self.keys)
         except zmq.ZMQError as error:
             raise NotRunningError(f"cannot connect to {self.address_of(0)}: {error}") from error
 
@@ -644,7 +679,7 @@ class Connection:
         if self._link is not None:
             relayed = self._ports[port] = RelayedPortSocket(self._link, port, self._readiness)
             return relayed
-        if port == FUNCTION_CALL and self._keys is None:
+        if port == FUNCTION_CALL and self.keys is None:
             local = LocalPortSocket(self.address_of(port), self._address, self._readiness)
             if local.connect():
                 self._local = self._ports[port] = local
@@ -652,7 +687,7 @@ class Connection:
         return self._connect_over_tcp(port)
 
     def _connect_over_tcp(self, port: int) -> PortSocket:
-        socket = socket_for_requests(self._context, self._keys, self.route.host, port)
+        socket = socket_for_requests(self._context, self.keys, self.route.host, port)
         connected = self._ports[port] = ZeroMqPortSocket(socket, self._readiness)
         self._readiness.add(socket)
         return connected

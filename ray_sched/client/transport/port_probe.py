@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
 from ray_sched.client.transport.routes import GroupRoute, hosts_in, resolve
-from ray_sched.errors import NotRunningError, TimedOutError
+from ray_sched.errors import AccessDeniedError, NotRunningError, TimedOutError
 from ray_sched.wire.ports import CLASSIC, CONNECT, HIGH, RELAY, endpoint
 
 GREETING: Final = b"\xff"
@@ -97,6 +97,8 @@ def unless_down(host: str, others: Sequence[str] = ()) -> Iterator[None]:
         _down.pop(host, None)
     try:
         yield
+    except AccessDeniedError:
+        raise
     except (NotRunningError, TimedOutError):
         _down.setdefault(host, 0.0)
         raise

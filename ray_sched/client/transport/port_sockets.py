@@ -15,6 +15,7 @@ import zmq
 from ray_sched.client.transport.link import Link
 from ray_sched.errors import ConfigError, NotRunningError
 from ray_sched.wire import local_channels
+from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_EXECUTORS, tcp
 from ray_sched.wire.readiness import Readiness, Socket, has_message
@@ -143,14 +144,13 @@ class LocalPortSocket(PortSocket):
             channel.close()
 
 
-def socket_for_results(context: zmq.Context[Socket], keys: Keys | None, ip: str) -> Socket:
+def socket_for_results(context: zmq.Context[Socket], authenticator: Authenticator, ip: str) -> Socket:
     """Return a socket at a free port of this address. Raises ConfigError."""
     try:
         socket: Socket = context.socket(zmq.PULL)
         socket.linger = 0
         socket.setsockopt(zmq.MAXMSGSIZE, MAX_VALUE_BYTES)
-        if keys is not None:
-            keys.bind(socket, FROM_EXECUTORS)
+        authenticator.protect(socket, FROM_EXECUTORS)
         socket.bind(f"tcp://{ip}:*")
     except zmq.ZMQError as error:
         if error.errno == errno.EMFILE:

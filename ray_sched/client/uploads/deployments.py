@@ -20,7 +20,14 @@ from ray_sched.client.peers.peer import Feature
 from ray_sched.client.transport.replies import response_in
 from ray_sched.config.sizes import bytes_in, size_text
 from ray_sched.core.catalog import releases
-from ray_sched.errors import BadMessageError, DeployError, NoResourcesError, NotRunningError, TimedOutError
+from ray_sched.errors import (
+    AccessDeniedError,
+    BadMessageError,
+    DeployError,
+    NoResourcesError,
+    NotRunningError,
+    TimedOutError,
+)
 from ray_sched.wire import kinds, message_types, ports
 from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, ReleaseFiles, ReleaseSettings
 from ray_sched.wire.codec import check_name, parse
@@ -260,6 +267,8 @@ class Deployments(Jobs):
         while True:
             try:
                 return self._reply_to(request, REPLY_S)
+            except AccessDeniedError:
+                raise
             except (TimedOutError, NoResourcesError, NotRunningError):
                 if time.monotonic() >= deadline or self._connection.is_closed:
                     raise

@@ -17,6 +17,7 @@ from ray_sched.blobs.own_files import STORED_BYTES, Sharing
 from ray_sched.blobs.shared_memory import shared_folder
 from ray_sched.blobs.transfers import BlobServer
 from ray_sched.client.options import Options
+from ray_sched.wire.authentication import ALL_USERS, Users
 
 MAX_SAMPLES: Final = 16
 _REUSING: Final = Sharing(reuses=True)
@@ -26,9 +27,12 @@ _BESIDE_STORE: Final = Sharing(least_bytes=STORED_BYTES)
 
 
 class ArgumentFiles:
-    def __init__(self, is_near: bool, ip: str, *, may_be_linked: bool = False) -> None:
+    def __init__(
+        self, is_near: bool, ip: str, *, may_be_linked: bool = False, users: Users = ALL_USERS
+    ) -> None:
         """`is_near` is True if the scheduler is on this machine. Executors connect to `ip`, if it is set."""
         self._is_near = is_near
+        self._users = users
         self._ip = ip if ip and shared_folder() is not None else ""
         self.in_files = is_near or bool(self._ip)
         self.are_linked = is_near and may_be_linked
@@ -66,6 +70,7 @@ class ArgumentFiles:
                 self._server = BlobServer(
                     self._ip, None, lambda name: own_files.named(name).content(), verbs,
                     shared_files.remove_spare,  # this machine may have no executor that does it
+                    users=self._users,
                 )  # fmt: skip
                 self.origin = self._server.origin
 

@@ -37,7 +37,7 @@ _MAY_INSTALL_US: Final = (
 )
 """In a conda environment: this package, or a file or repository that may contain it."""
 _PREFIX: Final = "RAY_SCHED_"
-_OTHER_VARIABLES: Final = ("RAY_SCHED_STATE_DIR", ray_environment.ANY_RAY, processes.MARK)
+_OTHER_VARIABLES: Final = ("RAY_SCHED_STATE_DIR", "RAY_SCHED_KEYS", ray_environment.ANY_RAY, processes.MARK)
 
 _ORIGINAL_SETTINGS: Final = {
     "ip": "host",
@@ -286,7 +286,9 @@ def _typed(value: Any, key: str = "") -> Any:
 
 
 def _parsed(kind: type[Any], value: Any) -> Any:
-    """Convert a value to str, int or float. A ValueError says what is allowed."""
+    """Convert a value to str, bool, int or float. A ValueError says what is allowed."""
+    if kind is bool:
+        return _one_of(("true", "false", "1", "0"), str(value).strip()) in ("true", "1")
     if kind is str:
         if isinstance(value, (dict, list, bool)):
             raise ValueError("a text")
@@ -328,6 +330,8 @@ def _checked(field: Field, value: Any) -> Any:
         case "name":
             if not all(c.isalnum() or c in "._-" for c in value):
                 raise ValueError("made of letters, digits, dots, dashes and underscores")
+        case "user":
+            return _user_id(value)
         case "origin":
             return _origin(value)
         case "ray address":
@@ -335,6 +339,15 @@ def _checked(field: Field, value: Any) -> Any:
             if value != "auto" and not (host and "/" not in host and port.isdigit()):
                 raise ValueError("HOST:PORT of the cluster's head, or auto")
     return value
+
+
+def _user_id(value: str) -> str:
+    import pwd  # Windows has none
+
+    try:
+        return value if value.isdecimal() else str(pwd.getpwnam(value).pw_uid)
+    except KeyError:
+        raise ValueError(f"names or ids of this machine's users, and there is no user {value!r}") from None
 
 
 def _origin(value: str) -> str:
@@ -391,6 +404,9 @@ def _check_together(config: Config, given: _Given) -> None:
         refuse(
             "security.curve", config.security.curve, "empty with an Anna, which does not support access keys"
         )
+    if (config.security.private or config.security.users) and not config.host.startswith("127."):
+        allowed = "an address like 127.0.0.1 in a private group; for other machines, use security.curve"
+        refuse("host", config.host, allowed)
     if kvs.path and kvs.host != "embedded":
         refuse("kvs.path", kvs.path, f"empty unless kvs.host is embedded (it is {kvs.host})")
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import ray_sched
 from ray_sched.cluster.launch import config_loading
-from ray_sched.config import Config
+from ray_sched.config import Config, SecurityConfig
 from ray_sched.errors import ConfigError, NotRunningError
 
 if TYPE_CHECKING:
@@ -34,6 +34,9 @@ def start(
     """Start a group on this machine, and return its client. The group ends with the client or the program.
 
     `client.group.url` is the address of its web page, and `client.group.host` is its own address.
+
+    The group is [private](security.md): only this Unix user and root can connect. With the setting `host`,
+    everybody who reaches that address can.
 
     Args:
         config: [Settings](settings.md): a YAML file, or a dictionary such as `{"web.port": 0}`.
@@ -61,10 +64,11 @@ def start(
     source = config if config is None or isinstance(config, Mapping) else os.fspath(config)
     free_host = ".".join(map(str, [127, *random.SystemRandom().sample(range(1, 255), 3)]))
     settings = config_loading.load(source, variables, flags, Config(host=free_host))
-    if settings.security.curve or settings.ray_address:
-        raise ConfigError(
-            "start() takes neither security.curve nor ray_address: use ray-sched up and connect()"
-        )
+    if settings.host == free_host:
+        private = Config(host=free_host, security=SecurityConfig(private=True))
+        settings = config_loading.load(source, variables, flags, private)
+    if settings.ray_address:
+        raise ConfigError("start() takes no ray_address: use ray-sched up and connect()")
     group = _Group(settings, is_last=settings.group_name == free_host)
     try:
         # Only now, while the supervisor imports Ray.

@@ -38,6 +38,7 @@ from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
 from ray_sched.journal.runtime_folder import keep_from_ageing
+from ray_sched.wire.socket_owners import knows_owners
 
 if TYPE_CHECKING:
     from ray_sched.cluster.group import Group
@@ -199,7 +200,7 @@ def _supervise(config: Config, drain_s: float, on_event: OnEvent, with_helpers: 
     signals = _Signals(entry)
     try:
         signals.install()
-        _check_keys(config)
+        _check_security(config)
         running_groups.claim(entry)
         check_free(config)
         return _run(config, on_event, signals, entry, with_helpers)
@@ -218,8 +219,13 @@ def _supervise(config: Config, drain_s: float, on_event: OnEvent, with_helpers: 
         running_groups.forget(entry)
 
 
-def _check_keys(config: Config) -> None:
-    """Raise ConfigError at once if the group's access keys cannot be read, before any actor starts."""
+def _check_security(config: Config) -> None:
+    """Raise ConfigError at once if the group could admit nobody, before any actor starts."""
+    if config.security.user_ids and not knows_owners(config.host):
+        raise ConfigError(
+            "this system does not show the users of connections, so a group cannot be private here: set "
+            "RAY_SCHED_SECURITY_PRIVATE=false, and use security.curve if others share the machine"
+        )
     if config.security.curve and not config.ray_address:
         from ray_sched.wire.curve import Keys
 

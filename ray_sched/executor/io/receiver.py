@@ -28,8 +28,8 @@ from ray_sched.errors import BadMessageError
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
+from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.codec import check_names, parse, parse_text
-from ray_sched.wire.curve import Keys
 from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.ports import EXECUTOR, Layout
 from ray_sched.wire.readiness import Readiness, Socket, Waker, has_message
@@ -81,7 +81,7 @@ class Receiver:
         max_message_bytes: int,
         max_control_bytes: int,
         max_name_bytes: int,
-        keys: Keys | None = None,
+        authenticator: Authenticator | None = None,
     ) -> None:
         self.bad_messages = 0
         self._max_name_bytes = max_name_bytes
@@ -138,7 +138,7 @@ class Receiver:
                     layout.port(base, tid),
                     HOLDERS,
                     max_message_bytes=max_control_bytes if ports[base].is_small else max_message_bytes,
-                    keys=keys,
+                    authenticator=authenticator,
                     admits=ports[base].admits,
                 )
                 self._takers[socket] = take

@@ -80,7 +80,11 @@ class MachineBlobs:
         try:
             self._folder()
             self._server = BlobServer(
-                ip, keys, lambda name: self._folder().content_of(name), port=blob_port(tid)
+                ip,
+                keys,
+                lambda name: self._folder().content_of(name),
+                port=blob_port(tid),
+                users=config.security.user_ids,
             )
         except OSError as error:
             logger.warning("Large results travel through the store: %s", error)

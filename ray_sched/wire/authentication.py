@@ -1,0 +1,292 @@
+"""Decides who may connect to the bound sockets of a context: by access key, by Unix user, or by both.
+
+ZeroMQ holds back a new connection until it has the reply to a request of its authentication protocol (ZAP,
+RFC 27). That costs nothing for each message, and peers see the usual bytes.
+
+A request has the peer's access key, but does not say which connection it belongs to. So users are checked
+for all new connections of a socket together:
+
+1. The socket's monitor reports the descriptor of each connection, before that can cause a request.
+2. After a request, each new connection of a user who is not admitted is shut down.
+3. The reply waits until the monitor reports that ZeroMQ has dropped these connections. Before that, it could
+   still read what they have sent.
+"""
+
+from __future__ import annotations
+
+import _socket
+import contextlib
+import itertools
+import logging
+import os
+import threading
+from collections import deque
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import zmq
+from zmq.utils.monitor import parse_monitor_message
+
+from ray_sched.wire.curve import AdmittedKeys, Keys
+from ray_sched.wire.readiness import Readiness, Socket, Waker, has_message
+from ray_sched.wire.socket_owners import Endpoint, owner_of
+
+log = logging.getLogger(__name__)
+
+Users = frozenset[int]
+"""The ids of the Unix users who may connect. Empty: users are not checked."""
+ALL_USERS: Final[Users] = frozenset()
+
+RETRY_S: Final = 0.05
+"""The pause before a check is repeated, for example because the process had no file descriptor left."""
+_ZAP_ADDRESS: Final = "inproc://zeromq.zap.01"
+_EVENTS: Final = int(zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_MONITOR_STOPPED)
+_DOMAIN, _KEY = 4, 8
+"""Positions in a request, which begins with the sender's identity and an empty part."""
+
+_Request = list[bytes]
+_numbers: Final = itertools.count()
+
+
+class Authenticator:
+    """Checks the connections to the bound sockets of one context, in a thread of its own.
+
+    Close it when these sockets are no longer read, and before the context ends. Without keys and users, it
+    does nothing.
+    """
+
+    def __init__(
+        self, context: zmq.Context[Socket], keys: Keys | None = None, users: Users = ALL_USERS
+    ) -> None:
+        self._context = context
+        self._keys = keys
+        self._users = users
+        self._thread: threading.Thread | None = None
+        self._is_closed = False
+        if keys is None and not users:
+            return
+        self._admitted_keys = None if keys is None else AdmittedKeys(keys)
+        self._pid = os.getpid()
+        self._monitors: dict[bytes, _Monitor] = {}
+        """The monitor of each socket, by the socket's domain."""
+        self._new_monitors: deque[_Monitor] = deque()
+        self._watched: dict[Socket, _Monitor] = {}
+        self._refused_users: set[int] = set()
+        self._requests: Socket = context.socket(zmq.ROUTER)
+        self._requests.linger = 0
+        self._requests.bind(_ZAP_ADDRESS)
+        self._waker = Waker()
+        self._readiness = Readiness([self._requests], self._waker)
+        self._thread = threading.Thread(target=self._run, name="authenticator", daemon=True)
+        self._thread.start()
+
+    def protect(self, socket: Socket, admits: str) -> None:
+        """Prepare a socket that is going to be bound. `admits` says whose keys it accepts: see `ports`."""
+        if self._thread is None:
+            return
+        domain = f"{admits} {next(_numbers)}"
+        socket.zap_domain = domain.encode()
+        if self._keys is not None:
+            self._keys.bind(socket)
+        if self._users:
+            address = f"inproc://connections {domain}"
+            socket.monitor(address, _EVENTS)
+            monitor = _Monitor(domain.encode(), self._reader_of(address))
+            self._monitors[monitor.domain] = monitor
+            self._new_monitors.append(monitor)
+            self._waker.wake()
+
+    def disconnections(self, socket: Socket) -> Socket:
+        """Return a socket with the monitor's events for the closed connections of a protected socket.
+
+        Use this in place of a monitor, because a socket can have only one. As there, an event comes before
+        the messages of the next connection with the same descriptor.
+        """
+        if not self._users:
+            return socket.get_monitor_socket(int(zmq.EVENT_DISCONNECTED))
+        monitor = self._monitors[socket.getsockopt_string(zmq.ZAP_DOMAIN).encode()]
+        address = f"inproc://disconnections {monitor.domain.decode()}"
+        copies: Socket = self._context.socket(zmq.PAIR)
+        copies.linger = 0
+        copies.bind(address)
+        reader = self._reader_of(address)
+        monitor.copies = copies
+        return reader
+
+    def _reader_of(self, address: str) -> Socket:
+        reader: Socket = self._context.socket(zmq.PAIR)
+        reader.rcvhwm = 0  # a full monitor would block all sockets of the context
+        reader.connect(address)
+        return reader
+
+    def close(self) -> None:
+        """Can be called again. In a forked process, this does nothing."""
+        if self._thread is None or self._is_closed or os.getpid() != self._pid:
+            return
+        self._is_closed = True
+        self._waker.wake()
+        if threading.current_thread() is not self._thread:  # a finalizer can run in any thread
+            self._thread.join()
+        for monitor in self._monitors.values():
+            monitor.close()
+        self._requests.unbind(_ZAP_ADDRESS)  # at once, because the context may get another authenticator
+        self._requests.close()
+        self._readiness.close()
+        self._waker.close()
+
+    # --- the thread ---
+
+    def _run(self) -> None:
+        """If this fails, no further request gets a reply, so nobody else is admitted."""
+        busy: set[_Monitor] = set()
+        try:
+            while not self._is_closed:
+                ready, _ = self._readiness.wait(RETRY_S if busy else None)
+                busy.update(self._take_requests())
+                while self._new_monitors:
+                    monitor = self._new_monitors.popleft()
+                    self._watched[monitor.events] = monitor
+                    self._readiness.add(monitor.events)
+                busy.update(self._watched[socket] for socket in ready if socket in self._watched)
+                busy = {monitor for monitor in busy if self._advance(monitor)}
+        except Exception:
+            if not self._is_closed:
+                log.exception("connections can no longer be checked, so new ones are not admitted")
+
+    def _take_requests(self) -> Iterator[_Monitor]:
+        """Reply to the waiting requests, or pass them to their monitors. Yield these monitors."""
+        for request in _waiting_messages(self._requests):
+            if not self._users:
+                self._reply(request)
+            elif (monitor := self._monitors.get(request[_DOMAIN])) is not None:
+                monitor.unchecked_requests.append(request)
+                yield monitor
+
+    def _advance(self, monitor: _Monitor) -> bool:
+        """Do what can be done for the requests of a socket. Return whether some are left."""
+        monitor.read_events()
+        if monitor.is_stopped:
+            del self._monitors[monitor.domain], self._watched[monitor.events]
+            self._readiness.remove(monitor.events)
+            monitor.close()
+            return False
+        if not monitor.refused:
+            self._reply_to_checked(monitor)
+        if monitor.unchecked_requests and not monitor.checked_requests:
+            with contextlib.suppress(OSError):  # the next turn tries again
+                self._check_users(monitor)
+            if not monitor.refused:
+                self._reply_to_checked(monitor)
+        return bool(monitor.unchecked_requests or monitor.checked_requests)
+
+    def _check_users(self, monitor: _Monitor) -> None:
+        for descriptor, accepted_at in [*monitor.unchecked.items()]:
+            ends = _ends_of(descriptor)
+            if ends is None or ends.own != accepted_at:  # it has ended, and the event for that will come
+                monitor.refused.add(descriptor)
+            elif (user := owner_of(ends.peer, ends.own)) not in self._users:
+                _shut_down(descriptor, ends)
+                monitor.refused.add(descriptor)
+                self._log_once(user)
+            del monitor.unchecked[descriptor]
+        monitor.checked_requests, monitor.unchecked_requests = monitor.unchecked_requests, []
+
+    def _log_once(self, user: int | None) -> None:
+        if user is not None and user not in self._refused_users:
+            self._refused_users.add(user)
+            log.info("a connection was refused: the user %d is not in security.users", user)
+
+    def _reply_to_checked(self, monitor: _Monitor) -> None:
+        while monitor.checked_requests:
+            self._reply(monitor.checked_requests.pop())
+
+    def _reply(self, request: _Request) -> None:
+        admits = request[_DOMAIN].decode().partition(" ")[0]
+        is_admitted = self._admitted_keys is None or self._admitted_keys.has(admits, request[_KEY])
+        self._requests.send_multipart([*request[:_DOMAIN], b"200" if is_admitted else b"400", b"", b"", b""])
+        self._readiness.check(self._requests)  # sending may consume the signal of a new request
+
+
+class _Monitor:
+    """The connections of one bound socket that are not admitted yet, and its requests without a reply."""
+
+    def __init__(self, domain: bytes, events: Socket) -> None:
+        self.domain = domain
+        self.events = events
+        self.copies: Socket | None = None
+        """Gets the events of closed connections."""
+        self.is_stopped = False
+        """Whether the socket was closed."""
+        self.unchecked: dict[int, Endpoint] = {}
+        """The descriptors of new connections, with the address at which each was accepted."""
+        self.refused: set[int] = set()
+        """The descriptors that were shut down, and that ZeroMQ has not dropped yet."""
+        self.unchecked_requests: list[_Request] = []
+        self.checked_requests: list[_Request] = []
+        """Requests whose connections are either admitted or refused."""
+
+    def read_events(self) -> None:
+        for message in _waiting_messages(self.events):
+            event = parse_monitor_message(message)
+            descriptor = event["value"]
+            if event["event"] == zmq.EVENT_ACCEPTED:
+                ip, _, port = event["endpoint"].decode().removeprefix("tcp://").rpartition(":")
+                self.unchecked[descriptor] = ip, int(port or 0)
+            elif event["event"] == zmq.EVENT_DISCONNECTED:
+                self.unchecked.pop(descriptor, None)
+                self.refused.discard(descriptor)
+                if self.copies is not None:
+                    with contextlib.suppress(zmq.Again):  # the reader was closed
+                        self.copies.send_multipart(message, zmq.DONTWAIT)
+            else:
+                self.is_stopped = True
+
+    def close(self) -> None:
+        self.events.close(0)
+        if self.copies is not None:
+            self.copies.close()
+
+
+def _waiting_messages(socket: Socket) -> Iterator[list[bytes]]:
+    while has_message(socket):
+        yield socket.recv_multipart()
+
+
+# --- ZeroMQ's descriptors: it may close them at any time, and other files may then get their numbers ---
+
+
+class _Ends(NamedTuple):
+    own: Endpoint
+    peer: Endpoint
+
+
+@contextlib.contextmanager
+def _borrowed(descriptor: int) -> Iterator[_socket.socket]:
+    """Wrap a descriptor without changing it, as a default time-out or gevent would."""
+    borrowed = _socket.socket(_socket.AF_INET, _socket.SOCK_STREAM | _socket.SOCK_NONBLOCK, 0, descriptor)
+    try:
+        yield borrowed
+    finally:
+        borrowed.detach()
+
+
+def _ends_of(descriptor: int) -> _Ends | None:
+    """Return the addresses of a connection; None if the descriptor is none."""
+    try:
+        with _borrowed(descriptor) as connection:
+            return _Ends(connection.getsockname(), connection.getpeername())
+    except OSError:
+        return None
+
+
+def _shut_down(descriptor: int, ends: _Ends) -> None:
+    """End the connection between two addresses, if the descriptor still has it. Raises OSError."""
+    if _ends_of(descriptor) != ends:  # closing the copy of another file would release its locks
+        return
+    copy = os.dup(descriptor)  # this one stays the same file between the check and the shutdown
+    try:
+        if _ends_of(copy) == ends:
+            with _borrowed(copy) as connection, contextlib.suppress(OSError):
+                connection.shutdown(_socket.SHUT_RDWR)
+    finally:
+        os.close(copy)
