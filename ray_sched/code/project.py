@@ -7,7 +7,8 @@ Frameworks find code through strings and `sys.path`, so a guess from imports wou
 3. A link stays a link. If its target is outside of the folder, the target travels, too. Ignored data in
    the folder does not, because it may be private. `Project.broken_links` names its links.
 4. So do the user's own modules in other folders that the project imports.
-5. Whatever is left out has a reason in `Project.left_out`.
+5. Our own secret keys and tokens never do, unless they are written into code (`secret_files.py`).
+6. Whatever is left out has a reason in `Project.left_out`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from ray_sched.code import sources
+from ray_sched.code import secret_files, sources
 from ray_sched.code.ignore_rules import IgnoreRules, PathPattern, last_match
 from ray_sched.config.sizes import size_text
 from ray_sched.errors import BadMessageError
@@ -63,6 +64,10 @@ class Project:
     """The folders from which the project's modules are imported."""
     left_out: dict[str, str] = field(default_factory=dict)
     """The reason for each path that is left out. A folder stands for all that it contains."""
+    secrets: dict[str, str] = field(default_factory=dict)
+    """The files that are left out because they have one of our secrets, and which one that is."""
+    suspects: dict[str, str] = field(default_factory=dict)
+    """The files that are sent although they look like a secret or a database, and which of the two."""
 
     @property
     def environments(self) -> list[str]:
@@ -91,6 +96,19 @@ class Project:
             if target not in self.files and target not in self.folders
         ]
 
+    def warnings(self) -> list[str]:
+        """Return what the user should know before the release is made."""
+        lines = [
+            f"{self.relative(path)} is left out, because it has {what}."
+            for path, what in sorted(self.secrets.items())
+        ]
+        lines += [
+            f"{self.relative(path)} looks like {what}, and every client of the group can read it. "
+            "To leave it out, use --exclude."
+            for path, what in sorted(self.suspects.items())
+        ]
+        return self.broken_links() + lines
+
     def summary(self) -> str:
         count = len(self.files)
         return f"{count:,} file{'s' * (count != 1)}, {size_text(sum(self.files.values()))}"
@@ -102,7 +120,7 @@ class Project:
             lines.append(f"{'link':>10}  {self.relative(path)} -> {self.relative(target)}")
         for path, reason in sorted(self.left_out.items()):
             lines.append(f"{'left out':>10}  {self.relative(path)}{'/' * os.path.isdir(path)} ({reason})")
-        return lines + self.broken_links()
+        return lines + self.warnings()
 
     def check_size(self) -> None:
         """Raise BadMessageError if the project is too large for a release."""
@@ -269,9 +287,22 @@ class _Walk:
         elif _belongs_to_store(path):
             project.left_out[path] = "the store of a group"
         else:
-            project.files[path] = os.path.getsize(path)
-            if entry.ignored_by and not entry.is_included:
-                project.ignored_code.add(path)
+            self._add_unless_secret(entry)
+
+    def _add_unless_secret(self, entry: _Entry) -> None:
+        project, path = self._project, entry.path
+        with open(path, "rb") as file:
+            head = file.read(secret_files.HEAD_BYTES)
+        if not _is_code(path) and (
+            secret := secret_files.own_secret(path, head, is_included=entry.is_included)
+        ):
+            project.left_out[path] = project.secrets[path] = secret
+            return
+        project.files[path] = os.path.getsize(path)
+        if entry.ignored_by and not entry.is_included:
+            project.ignored_code.add(path)
+        if suspicion := secret_files.looks_like(path, head):
+            project.suspects[path] = suspicion
 
     def _add_folder(self, folder: _Entry) -> None:
         project = self._project

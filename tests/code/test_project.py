@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from ray_sched.cli import key_files
 from ray_sched.cli.apps import deploy
 from ray_sched.code import release_files
 from ray_sched.code.project import MAX_BYTES, Project, project_of
@@ -45,6 +46,54 @@ def reasons(project: Project) -> dict[str, str]:
 
 def git(folder: Path, *arguments: str) -> str:
     return subprocess.run(["git", *arguments], cwd=folder, capture_output=True, text=True, check=True).stdout
+
+
+@needs_git
+def test_git_ignores_new_access_keys(tmp_path: Path) -> None:
+    git(tmp_path, "init")
+    shutil.move(key_files.new("alice", tmp_path / "keys"), tmp_path)
+    listed = git(tmp_path, "ls-files", "--others", "--exclude-standard")
+    assert listed.split() == ["alice/.gitignore", "keys/.gitignore"]
+
+
+@pytest.mark.parametrize("include", [[], ["*"]])
+def test_our_secrets_never_enter_a_release(tmp_path: Path, include: list[str]) -> None:
+    folder, outside = tmp_path / "project", key_files.new("bob", tmp_path / "outside")
+    key_files.new("alice", folder / "keys")
+    for file in [*folder.rglob(".gitignore")]:  # version 0.4 wrote none
+        file.unlink()
+    shutil.copy(folder / "keys/group.key_secret", folder / "keys/copy.txt")
+    (folder / "linked.py").symlink_to(outside / "bob.key_secret")
+    write(folder, [".ray/auth_token", "store-token", "other-token"], "0123456789abcdef" * 4)
+    write(folder, ["token.txt"], f"rs.billing.{'x' * 43}")
+    write(folder, ["group.yaml"], "web:\n  token: abc\n")
+    write(folder, ["service.conf"], "RAY_SCHED_WEB_TOKEN=abc\n")
+    write(folder, ["store", "run.sh", "other.yaml"], "web: {port: 1}  # RAY_SCHED_WEB_TOKEN=$token\n")
+    project = scanned(folder, include=include)
+    public = {name for name in names(project) if name.endswith(".key")}
+    assert names(project) - public == {"store", "run.sh", "other.yaml", "other-token"}
+    assert "keys/group.key_secret is left out, because it has a secret access key." in project.warnings()
+
+
+def test_files_that_look_like_secrets_or_databases_are_named(tmp_path: Path) -> None:
+    write(tmp_path, [".env", ".env.example", "shop/tasks.py", "shop/credentials.py", "old.dump"], "a = 1")
+    write(tmp_path, [".gitignore"], "credentials.py")
+    write(tmp_path, ["server.pem"], "-----BEGIN RSA PRIVATE KEY-----")
+    write(tmp_path, ["shop/http.py"], f"TOKEN = 'rs.billing.{'x' * 43}'")
+    with closing(sqlite3.connect(tmp_path / "orders")) as database:
+        database.execute("CREATE TABLE orders (number)")
+    project = scanned(tmp_path)
+    assert len(project.files) == 9
+    assert [line.partition(",")[0] for line in project.warnings()] == [
+        ".env looks like a secret",
+        "old.dump looks like a database",
+        "orders looks like a database",
+        "server.pem looks like a secret",
+        "shop/credentials.py looks like a secret",
+        "shop/http.py looks like a secret",
+    ]
+    assert project.listing()[-6:] == project.warnings()
+    assert "shop/credentials.py" not in names(scanned(tmp_path, exclude=["credentials.py"]))
 
 
 def test_all_that_is_left_out_has_a_reason(tmp_path: Path) -> None:

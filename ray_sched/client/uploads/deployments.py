@@ -199,7 +199,7 @@ class Deployments(Jobs):
         log.info("The release has %s.", project.summary())
         if project.left_out:
             log.info("Paths that are left out: %d. --dry-run lists them.", len(project.left_out))
-        for warning in project.broken_links():
+        for warning in project.warnings():
             log.warning("%s", warning)
         upload = ReleaseUpload(self._kvs, self._reply_patiently, partial(self._reply_to, timeout_s=REPLY_S))
         with upload.of(project) as id:

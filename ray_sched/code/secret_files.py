@@ -1,0 +1,81 @@
+"""Finds the files of a project that should not reach the store, where every client can read them.
+
+Our own secrets are known by their content, and never enter a release. For other files there is only a guess.
+An app may need them, so they are sent, and `deploy` names them.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import os
+import re
+from typing import Final
+
+from ray_sched.wire.curve import GROUP
+
+HEAD_BYTES: Final = 1 << 16
+"""How much of a file is searched."""
+
+_SECRET_KEY: Final = re.compile(rb'secret-key\s*=\s*"[^"\n]{40}"')
+_HEX_TOKEN: Final = re.compile(rb"\s*[0-9a-f]{64}\s*")
+_CALL_TOKEN: Final = re.compile(rb"rs\.[A-Za-z0-9][\w-]{0,62}\.[\w-]{43}(?![\w-])")
+_TOKEN_VARIABLE: Final = re.compile(rb"""(RAY_SCHED_WEB_TOKEN|RAY_AUTH_TOKEN)["']?[ \t]*[=:][ \t]*["']?\w""")
+"""A variable with a value. `NAME=$OTHER` has none."""
+_PRIVATE_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY")
+
+_SECRET_NAMES: Final = (
+    ".env", ".env.*", "*.env", ".netrc", ".pgpass", ".pypirc", ".npmrc", "*.p12", "*.pfx", "*.jks",
+    "credentials", "credentials.*", "secret.*", "secrets.*", "local_settings.py",
+)  # fmt: skip
+_DATABASE_NAMES: Final = ("*.db", "*.sqlite", "*.sqlite3", "*.duckdb", "*.rdb", "*.dump", "*.sql.gz")
+_SAMPLES: Final = (".example", ".sample", ".template")
+
+
+def own_secret(path: str, head: bytes, *, is_included: bool) -> str:
+    """Return which of our secrets a file has; "" if it has none. `head` is the start of its content.
+
+    With `--include`, an app gets ZeroMQ keys of its own. Ours are always beside the group's public key.
+    """
+    folder, name = os.path.split(path)
+    if _SECRET_KEY.search(head) and (not is_included or os.path.exists(f"{folder}/{GROUP}.key")):
+        return "a secret access key"
+    if name == "auth_token" and _HEX_TOKEN.fullmatch(head):
+        return "Ray's token"
+    if name.endswith("-token") and os.path.exists(path.removesuffix("-token")) and _HEX_TOKEN.fullmatch(head):
+        return "the token of a group"
+    if _CALL_TOKEN.search(head):
+        return "a call token"
+    if _TOKEN_VARIABLE.search(head) or (name.endswith((".yaml", ".yml", ".json")) and _sets_web_token(head)):
+        return "the token of a group"
+    return ""
+
+
+def _sets_web_token(content: bytes) -> bool:
+    """Return whether a file has our setting `web.token`."""
+    if b"token" not in content or b"web" not in content:
+        return False
+    import yaml  # slow to import
+
+    try:
+        settings = yaml.load(content, yaml.BaseLoader)
+    except (yaml.YAMLError, RecursionError):
+        return False
+    if not isinstance(settings, dict):
+        return False
+    web = settings.get("web")
+    return bool(settings.get("web.token") or (isinstance(web, dict) and web.get("token")))
+
+
+def looks_like(path: str, head: bytes) -> str:
+    """Return "a secret" or "a database" for a file that may be one; else ""."""
+    name = os.path.basename(path).lower()
+
+    def has_name(patterns: tuple[str, ...]) -> bool:
+        return not name.endswith(_SAMPLES) and any(fnmatch.fnmatchcase(name, each) for each in patterns)
+
+    if not head:
+        return ""
+    if head.startswith(b"SQLite format 3\0") or has_name(_DATABASE_NAMES):
+        return "a database"
+    has_secret = any(each.search(head) for each in (_PRIVATE_KEY, _SECRET_KEY, _CALL_TOKEN, _TOKEN_VARIABLE))
+    return "a secret" if has_secret or has_name(_SECRET_NAMES) else ""
