@@ -146,7 +146,7 @@ test-metrics: $(METRICS_VENV)/.installed
 
 # The tests say what is missing.
 test-deploy: $(VENV)/.installed-dev $(FOR_CONTAINERS)
-	$(BIN)/python -m pytest --timeout=1200 $(PLAYED) $(ARGS)
+	$(BIN)/python -m pytest --timeout=1200 -m "$(if $(NIGHTLY),,not )nightly" $(PLAYED) $(ARGS)
 
 test-cluster: $(VENV)/.installed-dev $(FOR_MACHINES) $(if $(QUICK),,$(if $(CONDA),$(KUBERNETES)/bin/kube-apiserver))
 	$(BIN)/python -m pytest --timeout=1200 -m "$(if $(QUICK),not nightly)" $(CLUSTER_TESTS) $(ARGS)
@@ -181,7 +181,7 @@ test-released: $(VENV)/.installed-dev $(PACKAGES)/.installed
 # The seeds differ from day to day. A failure prints its seed.
 nightly: export SEED ?= $(shell date +%y%j)000
 nightly: $(VENV)/.installed-dev $(PACKAGES)/.installed
-	$(MAKE) --no-print-directory --keep-going test-nightly test-released test-cluster faults fuzz
+	$(MAKE) --no-print-directory --keep-going test-nightly test-released test-deploy test-cluster faults fuzz NIGHTLY=1
 
 test-nightly: $(VENV)/.installed-dev $(PACKAGES)/.installed
 	$(BIN)/python -m pytest $(SUITE) -m nightly

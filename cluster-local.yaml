@@ -18,7 +18,8 @@ auth:
 file_mounts:
   /home/ubuntu/.ray/auth_token: ~/.ray/auth_token
   /home/ubuntu/ray_sched: .
-rsync_exclude: [".git", ".venv*", ".hypothesis", ".*cache", "build", "__pycache__", "node_modules", "*.egg-info"]
+rsync_exclude: [".git", ".venv*", ".hypothesis", ".*cache", "build", "__pycache__", "node_modules", "*.egg-info",
+  "keys/clients/*/"]  # the clients' secret keys
 
 # Put the packages that your functions need into deploy/app-requirements.txt.
 head_setup_commands:

@@ -13,7 +13,7 @@ provider:
   cache_stopped_nodes: false
   # Ray opens all ports between the machines of the cluster, and SSH for everybody. These rules are for programs
   # outside the cluster. Set CidrIp to your network, never to 0.0.0.0/0: everybody who reaches these ports can
-  # run code on the executors.
+  # run code on the executors. Ray applies these rules only to a new group: docs/deploy.md says how to change them.
   security_group:
     GroupName: ray-sched
     IpPermissions:
@@ -44,6 +44,8 @@ available_node_types:
   scheduler:
     resources: {CPU: 0}
     node_config:
+      # Without this, the head has full access to EC2 and S3. docs/deploy.md creates the role.
+      # IamInstanceProfile: {Name: ray-sched-head}
       ImageId: UBUNTU
       InstanceType: m6i.xlarge
       BlockDeviceMappings: [{DeviceName: /dev/sda1, Ebs: {VolumeSize: 50, VolumeType: gp3, Encrypted: true}}]
@@ -68,7 +70,8 @@ available_node_types:
 file_mounts:
   /home/ubuntu/.ray/auth_token: ~/.ray/auth_token
   /home/ubuntu/ray_sched: .
-rsync_exclude: [".git", ".venv*", ".hypothesis", ".*cache", "build", "__pycache__", "node_modules", "*.egg-info"]
+rsync_exclude: [".git", ".venv*", ".hypothesis", ".*cache", "build", "__pycache__", "node_modules", "*.egg-info",
+  "keys/clients/*/"]  # the clients' secret keys
 
 # Put the packages that your functions need into deploy/app-requirements.txt.
 setup_commands:

@@ -1,6 +1,6 @@
 # The image for Docker and Kubernetes:  docker build -f deploy/Dockerfile -t ray-sched .
 FROM python:3.11-slim-bookworm
-RUN useradd --create-home --uid 1000 --gid users ray && install -d -o ray -g users /store
+RUN useradd --create-home --uid 1000 --gid users ray && install -d -o ray -g users /store /keys
 WORKDIR /home/ray
 COPY requirements/cluster.txt install/
 RUN pip install --no-cache-dir --require-hashes -r install/cluster.txt
@@ -14,6 +14,8 @@ USER ray
 VOLUME /store
 # Short enough for the 10 s that Docker waits by default. compose.yaml and kuberay.yaml allow more.
 ENV RAY_SCHED_STOP_TIMEOUT_S=4
+# Functions may make calls, also with access keys.
+ENV RAY_SCHED_SECURITY_FUNCTIONS_CALL=true
 # The group listens at the container's own address, where other containers reach it by name.
 CMD exec ray-sched up --host "$(hostname -i | cut -d' ' -f1)" --kvs-path /store/kvs
 HEALTHCHECK --start-period=60s --timeout=20s CMD python /home/ray/healthy.py

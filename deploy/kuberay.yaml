@@ -21,7 +21,7 @@ spec:
       spec: {clusterIP: None, publishNotReadyAddresses: true}
     template:
       spec:
-        securityContext: {fsGroup: 100}  # the image's user may write to the volume
+        securityContext: {fsGroup: 100}  # the image's user may write to the volume, and read the keys
         terminationGracePeriodSeconds: 1210  # twice RAY_SCHED_STOP_TIMEOUT_S, and 10 s
         containers:
           - name: ray-head
@@ -44,6 +44,8 @@ spec:
               - {name: RAY_process_group_cleanup_enabled, value: "1"}
               - {name: RAY_ROTATION_MAX_BYTES, value: "50000000"}
               - {name: RAY_ROTATION_BACKUP_COUNT, value: "1"}
+              # This admits only clients with access keys, which are in the secret ray-sched-keys.
+              # - {name: RAY_SCHED_SECURITY_CURVE, value: /keys}
               # These two let other pods reach HTTP and the web page, with a token that survives restarts.
               # - {name: RAY_SCHED_WEB_HOST, value: 0.0.0.0}
               # - {name: RAY_SCHED_WEB_TOKEN, valueFrom: {secretKeyRef: {name: ray-sched-http, key: token}}}
@@ -61,9 +63,12 @@ spec:
               requests: {cpu: "4", memory: 8Gi}
             volumeMounts:
               - {name: store, mountPath: /store}
+              - {name: keys, mountPath: /keys}
         volumes:
           - name: store
             persistentVolumeClaim: {claimName: ray-sched-store}
+          - name: keys
+            secret: {secretName: ray-sched-keys, optional: true, defaultMode: 0440}
   workerGroupSpecs:
     - groupName: executor  # for the kind `cpu`
       replicas: 1
@@ -72,6 +77,7 @@ spec:
       rayStartParams: {}
       template:
         spec:
+          securityContext: {fsGroup: 100}
           containers:
             - name: ray-worker
               image: REGISTRY/ray-sched:VERSION
@@ -84,6 +90,17 @@ spec:
               resources:
                 limits: {cpu: "4", memory: 8Gi}
                 requests: {cpu: "4", memory: 8Gi}
+              volumeMounts: [{name: keys, mountPath: /keys}]
+          volumes: &keys
+            - name: keys
+              secret:
+                secretName: ray-sched-keys
+                optional: true
+                defaultMode: 0440
+                items:  # not the group's secret key
+                  - {key: group.key, path: group.key}
+                  - {key: executor.key, path: executor.key}
+                  - {key: executor.key_secret, path: executor.key_secret}
     - groupName: gpu-executor  # for the kind `gpu` in group.yaml
       replicas: 0
       minReplicas: 0
@@ -92,6 +109,7 @@ spec:
         num-gpus: "1"
       template:
         spec:
+          securityContext: {fsGroup: 100}
           containers:
             - name: ray-worker
               image: REGISTRY/ray-sched:VERSION
@@ -99,6 +117,8 @@ spec:
               resources:
                 limits: {cpu: "4", memory: 16Gi, nvidia.com/gpu: 1}
                 requests: {cpu: "4", memory: 16Gi, nvidia.com/gpu: 1}
+              volumeMounts: [{name: keys, mountPath: /keys}]
+          volumes: *keys
 ---
 # Jobs, schedules, functions, DAGs and values. They outlive the head's pod.
 apiVersion: v1

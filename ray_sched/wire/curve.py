@@ -133,6 +133,12 @@ class Keys:
         socket.curve_server = True
 
 
+def check_keys(folder: str) -> None:
+    """Raise ConfigError unless a group and its executors can read their keys. "" stands for no keys."""
+    Keys.of_group(folder)
+    Keys.of_executor(folder)
+
+
 class AdmittedKeys:
     """The public keys that may connect to the ports of a process. Those of clients may change."""
 

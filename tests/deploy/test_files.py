@@ -5,9 +5,11 @@ Nothing is started here: see `played` and `cluster`.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -16,13 +18,19 @@ import jsonschema
 import pytest
 import yaml
 from ray.autoscaler._private.util import prepare_config, validate_config
+from ray.autoscaler.tags import TAG_RAY_CLUSTER_NAME
 
+from ray_sched.cli import key_files
+from ray_sched.cli.node.aws_volume import STORE_TAG
+from ray_sched.cli.node.definition import Node
 from ray_sched.cli.node.ray_command import GCS_PORT, PORTS
 from ray_sched.cluster.launch import config_loading
 from ray_sched.cluster.launch.bound_ports import group_ports
 from ray_sched.cluster.ray_environment import EVERY_NODE
 from ray_sched.config import PAGE_PORT, Config
-from ray_sched.wire.ports import CLASSIC, FIRST_PLACED
+from ray_sched.errors import ConfigError
+from ray_sched.wire.curve import Keys
+from ray_sched.wire.ports import CLASSIC, CLIENTS, FIRST_PLACED, OWN_PORTS, SCHEDULER
 
 ROOT = Path(__file__).parents[2]
 GROUP = config_loading.load(ROOT / "deploy/group.yaml", {}, {})
@@ -104,6 +112,72 @@ def test_ray_uses_other_ports_than_the_group() -> None:
     assert not {GCS_PORT, *PORTS.values(), *workers} & {*group_ports(Config()), *EXECUTOR_PORTS}
 
 
+def test_the_policy_of_the_head_names_its_cluster_and_nothing_beyond_ec2() -> None:
+    statements = json.loads((ROOT / "deploy/aws-head-policy.json").read_text())["Statement"]
+    for statement in statements:
+        actions = re.findall(r"\w+:[\w*]+", str(statement["Action"]))
+        assert all(re.fullmatch(r"ec2:\w+", action) for action in actions)
+        for name, value in statement.get("Condition", {}).get("StringEquals", {}).items():
+            if "Tag/" in name:
+                assert name.partition("/")[2] in (TAG_RAY_CLUSTER_NAME, STORE_TAG)
+                assert value == read("cluster.yaml")["cluster_name"]
+
+
+# --- access keys ---
+
+
+def with_keys(name: str) -> str:
+    """Return a file in which the one line for access keys is enabled."""
+    text, count = re.subn(
+        r"(?m)^( *)# (curve:.*|.*RAY_SCHED_SECURITY_CURVE.*)", r"\1\2", (ROOT / name).read_text()
+    )
+    assert count == 1
+    return text
+
+
+@each_cluster
+@pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed")
+def test_one_line_turns_keys_on_for_ray_up(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "group.yaml").write_text(with_keys("deploy/group.yaml"))
+    command = ["ray", "start", "--head", "--node-ip-address=127.0.0.1"]
+    head = Node.of(command, str(tmp_path / "group.yaml"), "", {})
+    with pytest.raises(ConfigError, match="ray-sched keys new"):  # before a running group is stopped
+        head.config()
+
+    key_files.new("alice", tmp_path / "clone/keys")
+    excluded = [f"--exclude={pattern}" for pattern in read(name)["rsync_exclude"]]
+    subprocess.run(["rsync", "-a", *excluded, f"{tmp_path}/clone/", tmp_path / "ray_sched"], check=True)
+    security = head.config().security
+    assert security.functions_call
+    assert [*Path(security.curve, "clients").iterdir()] == [Path(security.curve, "clients/alice.key")]
+
+
+def test_one_line_turns_keys_on_for_systemd() -> None:
+    variables = dict(re.findall(r"(?m)^Environment=(\w+)=(.*)", with_keys("deploy/ray-sched.service")))
+    security = config_loading.load(None, variables, {}).security
+    assert security.functions_call and f"--dir {security.curve}`" in (ROOT / "docs/deploy.md").read_text()
+
+
+def test_one_line_turns_keys_on_for_kubernetes(tmp_path: Path) -> None:
+    spec = next(yaml.safe_load_all(with_keys("deploy/kuberay.yaml")))["spec"]
+    head, *workers = (
+        group["template"]["spec"] for group in (spec["headGroupSpec"], *spec["workerGroupSpecs"])
+    )
+    variables = {entry["name"]: entry.get("value", "") for entry in head["containers"][0]["env"]}
+    security = config_loading.load(ROOT / "deploy/group.yaml", variables, {}).security
+    assert security.functions_call
+    for pod in (head, *workers):
+        assert {"name": "keys", "mountPath": security.curve} in pod["containers"][0]["volumeMounts"]
+        assert pod["volumes"][-1]["secret"]["defaultMode"] == 0o440 and pod["securityContext"]["fsGroup"]
+    key_files.new("alice", tmp_path / "keys")
+    for item in workers[0]["volumes"][-1]["secret"]["items"]:
+        shutil.copy(tmp_path / "keys" / item["key"], tmp_path / item["path"])
+    assert Keys.of_executor(str(tmp_path)) and not (tmp_path / "group.key_secret").exists()
+
+
 # --- the image ---
 
 
@@ -168,6 +242,13 @@ CONTAINER = fields(
     resources=fields(limits="object", requests="object"),
     volumeMounts=array(fields("name mountPath", name="string", mountPath="string")),
 )
+SECRET = fields(
+    "secretName",
+    secretName="string",
+    optional="boolean",
+    defaultMode="integer",
+    items=array(fields("key path", key="string", path="string")),
+)
 POD = fields(
     "spec",
     spec=fields(
@@ -175,7 +256,9 @@ POD = fields(
         containers=array(CONTAINER),
         terminationGracePeriodSeconds="integer",
         securityContext=fields(fsGroup="integer"),
-        volumes=array(fields("name", name="string", persistentVolumeClaim=fields(claimName="string"))),
+        volumes=array(
+            fields("name", name="string", persistentVolumeClaim=fields(claimName="string"), secret=SECRET)
+        ),
     ),
 )
 RAY_CLUSTER = fields(
@@ -265,6 +348,21 @@ def test_executors_run_on_all_pods_but_the_head(manifest: dict[str, Any]) -> Non
         assert "num-cpus" not in group["rayStartParams"]
         limits = group["template"]["spec"]["containers"][0]["resources"]["limits"]
         assert limits.get("nvidia.com/gpu", 0) == int(group["rayStartParams"].get("num-gpus", 0))
+
+
+def test_the_network_policy_opens_only_the_ports_of_clients(manifest: dict[str, Any]) -> None:
+    policy = read("deploy/network-policy.yaml")["spec"]
+    own = {"matchLabels": {"ray.io/cluster": manifest["RayCluster"]["metadata"]["name"]}}
+    members, clients = policy["ingress"]
+    assert policy["podSelector"] == own and members == {"from": [{"podSelector": own}]}
+    opened = {
+        port
+        for each in clients["ports"]
+        for port in range(each["port"], each.get("endPort", each["port"]) + 1)
+    }
+    of_others = {port.number for port in SCHEDULER if port.admits != CLIENTS}
+    of_group = {port["port"] for port in manifest["Service"]["spec"]["ports"]}
+    assert opened == (of_group - of_others) | {*range(OWN_PORTS.start, OWN_PORTS.stop)}
 
 
 def test_the_service_names_the_ports_of_the_group(manifest: dict[str, Any]) -> None:

@@ -25,12 +25,6 @@ from tests.system.conftest import CONFIG
 GUIDES = sorted((Path(__file__).parents[2] / "docs/guides").glob("*.md"))
 BLOCK = re.compile(r"^```(python|console)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
-REPLACED = {
-    "ray_sched.start()": "ray_sched.connect()",
-    "127.0.0.1:8266": f"{CONFIG.host}:{CONFIG.web.port}",
-    "127.0.0.1": CONFIG.host,
-    "$ . .venv/bin/activate\n": "",
-}
 SLOW = ("jobs", "many-calls", "model-service", "pipelines", "text-model")
 """These guides keep all cores busy, or deploy apps, which start executors."""
 
@@ -58,10 +52,21 @@ def terminal(cluster: str, group: Group, tmp_path: Path, monkeypatch: pytest.Mon
     ids=lambda guide: guide.stem,
 )
 def test_a_guide_gives_the_results_that_it_shows(guide: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    follow(guide, CONFIG.host, CONFIG.web.port, monkeypatch)
+
+
+def follow(guide: Path, host: str, web_port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Write a guide's files and run its commands, with a group that runs already."""
+    replaced = {
+        "ray_sched.start()": "ray_sched.connect()",
+        "127.0.0.1:8266": f"{host}:{web_port}",
+        "127.0.0.1": host,
+        "$ . .venv/bin/activate\n": "",
+    }
     text = guide.read_text()
     if "$ curl" in text and not shutil.which("curl"):
         pytest.skip("curl is not installed")
-    for old, new in REPLACED.items():
+    for old, new in replaced.items():
         text = text.replace(old, new)
     assert COMMAND.search(text)
     with ExitStack() as servers:

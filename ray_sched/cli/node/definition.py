@@ -16,6 +16,7 @@ from ray_sched.cluster.launch import config_loading
 from ray_sched.cluster.launch.running_groups import state_folder
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError
+from ray_sched.wire.curve import check_keys
 
 _OF_SESSION: Final = ("SSH_", "XDG_SESSION_", "XDG_RUNTIME_DIR", "DBUS_", "SUDO_", "MOTD_", "SHLVL", "TERM")
 """The beginnings of variables that describe one login."""
@@ -75,7 +76,10 @@ class Node:
         if self.kvs_path:
             _make_folder(Path(self.kvs_path).parent)
             flags["kvs.path"] = "--kvs-path", self.kvs_path
-        return config_loading.load(self.settings, self.variables, flags)
+        config = config_loading.load(self.settings, self.variables, flags)
+        if self.ray.is_head:
+            check_keys(config.security.curve)
+        return config
 
 
 def node_file(name: str) -> Path:

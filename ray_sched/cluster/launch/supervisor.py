@@ -227,10 +227,9 @@ def _check_security(config: Config) -> None:
             "RAY_SCHED_SECURITY_PRIVATE=false, and use security.curve if others share the machine"
         )
     if config.security.curve and not config.ray_address:
-        from ray_sched.wire.curve import Keys
+        from ray_sched.wire.curve import check_keys
 
-        Keys.of_group(config.security.curve)
-        Keys.of_executor(config.security.curve)
+        check_keys(config.security.curve)
 
 
 def _ray_servers(head: str) -> list[str]:

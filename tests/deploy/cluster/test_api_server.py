@@ -74,6 +74,8 @@ def create(api: httpx.Client, path: str, body: dict[str, Any]) -> None:
 def test_it_accepts_the_services_the_claim_and_each_pod(api: httpx.Client) -> None:
     create(api, f"{CORE}/services", OBJECTS["Service"])
     create(api, f"{CORE}/persistentvolumeclaims", OBJECTS["PersistentVolumeClaim"])
+    policy = yaml.safe_load((ROOT / "deploy/network-policy.yaml").read_text())
+    create(api, "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies", policy)
     spec = OBJECTS["RayCluster"]["spec"]
     create(api, f"{CORE}/services", {"metadata": {"name": "head"}, **spec["headGroupSpec"]["headService"]})
     for group in (spec["headGroupSpec"], *spec["workerGroupSpecs"]):

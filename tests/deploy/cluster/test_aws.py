@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +14,7 @@ import boto3
 import moto
 import pytest
 import yaml
+from botocore.client import BaseClient
 from ray.autoscaler import sdk
 from ray.autoscaler._private import commands, providers
 
@@ -86,6 +88,31 @@ def test_the_volume_outlives_each_head(aws: Aws) -> None:
 
     aws.down()
     assert aws.described(volume)["State"] == "available"
+
+
+@pytest.mark.nightly
+def test_the_narrower_policy_has_each_request_of_the_head(aws: Aws, monkeypatch: pytest.MonkeyPatch) -> None:
+    """moto does not evaluate the policy's conditions, so this compares the names of the actions."""
+    boto3.client("iam").create_instance_profile(InstanceProfileName="ray-sched-head")
+    aws.node_config("scheduler")["IamInstanceProfile"] = {"Name": "ray-sched-head"}
+    aws.up()
+    assert boto3.client("iam").list_roles()["Roles"] == []  # Ray has made none with full access
+    cluster = commands._bootstrap_config(aws.cluster, no_config_cache=True)
+    requests, send = set[str](), BaseClient._make_api_call
+
+    def record(client: Any, name: str, parameters: Any) -> Any:
+        requests.add(f"{client.meta.service_model.service_name}:{name}")
+        return send(client, name, parameters)
+
+    monkeypatch.setattr(BaseClient, "_make_api_call", record)
+    aws.volume.mark_as_used(aws.volume.attach(50)["VolumeId"])
+    provider = providers._get_node_provider(cluster["provider"], cluster["cluster_name"], use_cache=False)
+    (worker,) = provider.create_node(cluster["available_node_types"]["executor"]["node_config"], {}, 1)
+    assert worker in provider.non_terminated_nodes({})
+    provider.set_node_tags(worker, {"ray-node-status": "up-to-date"})
+    provider.terminate_nodes([worker])
+    allowed = re.findall(r"ec2:\w+", (ROOT / "deploy/aws-head-policy.json").read_text())
+    assert "ec2:TerminateInstances" in requests and requests <= {*allowed}
 
 
 @pytest.mark.nightly

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from ray_sched.cluster.ray_environment import EVERY_NODE
-from tests.deploy.cluster.image import HOME
+from tests.deploy.cluster.image import HOME, PROJECT
 from tests.deploy.cluster.local_cluster import MESSAGES, LocalCluster, Producer, local_cluster
 from tests.deploy.cluster.machines import Machine, skip_unless_possible
 from tests.deploy.played.containers import START_S
@@ -174,6 +174,21 @@ def test_every_job_is_accounted_for(producer: Producer, before_failures: set[str
     assert [number for number, count in starts.items() if count > 1 + retries[number]] == []
     assert before_failures
     assert [number for number in before_failures if errors[number] or starts[number] != 1] == []
+
+
+@pytest.mark.nightly
+def test_one_line_turns_access_keys_on(cluster: LocalCluster) -> None:
+    cluster.laptop.run(f"cd {PROJECT}; ray-sched keys new alice")
+    cluster.edit("deploy/group.yaml", "# curve:", "curve:")
+    cluster.up()
+    nested = "client.submit(lambda: ray_sched.connect().submit(abs, -1).result()).result()"
+    program = f'python -c "{USE}print({nested})"'
+    assert "AccessDeniedError" in cluster.laptop.run(program, fails=True)
+    for worker in cluster.workers:
+        eventually(worker.path(f"{PROJECT}/keys/executor.key_secret").exists, "it has the keys", START_S)
+    assert cluster.laptop.run(f"RAY_SCHED_KEYS={PROJECT}/keys/clients/alice {program}").split()[-1] == "1"
+    assert not cluster.head.path(f"{PROJECT}/keys/clients/alice").exists()
+    cluster.head.run(f"{HOME}/venv/bin/ray-sched jobs --host head")
 
 
 def test_ray_down_stops_the_head_for_good_and_leaves_the_store(cluster: LocalCluster) -> None:

@@ -7,6 +7,7 @@ import re
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from graphlib import TopologicalSorter
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -23,19 +24,26 @@ UNITS = {"mb": 2**20, "gb": 2**30}
 class Compose:
     """All services have run, or run, in containers of their own when the block begins."""
 
-    def __init__(self, network: Network, volumes: Path) -> None:
+    def __init__(self, network: Network, volumes: Path, *overrides: str) -> None:
         self._network, self._volumes, self._image = network, volumes, Image()
         self._file = yaml.safe_load(FILE.read_text())
+        for name in overrides:
+            self._file = merged(self._file, yaml.safe_load(FILE.with_name(name).read_text()))
         self.containers: dict[str, Container] = {}
         self._exit = ExitStack()
 
     def __enter__(self) -> Compose:
         with self._exit as undo:
-            for name, service in self._file["services"].items():
-                for other, wanted in service.get("depends_on", {}).items():
+            services = self._file["services"]
+            needs = {name: service.get("depends_on", {}) for name, service in services.items()}
+            for name in TopologicalSorter(needs).static_order():
+                for other, wanted in needs[name].items():
+                    if wanted == {"condition": "service_completed_successfully"}:
+                        assert self.containers[other].wait() == 0
+                        continue
                     assert wanted == {"condition": "service_healthy"}
                     wait_until_healthy(self.containers[other], self._image.health_check)
-                self.containers[name] = self._start(name, service, undo)
+                self.containers[name] = self._start(name, services[name], undo)
             self._exit = undo.pop_all()
         return self
 
@@ -65,6 +73,13 @@ class Compose:
             folder.mkdir()
             os.chown(folder, USER_ID, GROUP_ID)
         return target, folder
+
+
+def merged(base: Any, override: Any) -> Any:
+    """Merge two files as Compose does: mappings by their keys, and lists of volumes one after the other."""
+    if isinstance(base, dict):
+        return base | {name: merged(base.get(name), value) for name, value in override.items()}
+    return base + override if isinstance(base, list) else override
 
 
 def wait_until_healthy(container: Container, check: Sequence[str]) -> None:

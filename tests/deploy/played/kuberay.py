@@ -87,6 +87,7 @@ class Kubernetes:
         claims = {
             volume["name"]: self._claims[volume["persistentVolumeClaim"]["claimName"]]
             for volume in spec.get("volumes", [])
+            if not volume.get("secret", {}).get("optional")  # this cluster has no secrets
         }
         for claim in claims.values():
             claim.chmod(0o2775)
@@ -106,7 +107,11 @@ class Kubernetes:
                 "KUBERNETES_SERVICE_HOST": "127.0.0.1",  # every container has this variable
                 **env,
             },
-            {mount["mountPath"]: claims[mount["name"]] for mount in container.get("volumeMounts", [])},
+            {
+                mount["mountPath"]: claims[mount["name"]]
+                for mount in container["volumeMounts"]
+                if mount["name"] in claims
+            },
             shm_bytes=memory,
         )
 

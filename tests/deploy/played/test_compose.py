@@ -43,6 +43,19 @@ def logs(network: Network) -> Iterator[None]:
     network.print_logs()
 
 
+@pytest.mark.nightly
+def test_one_more_file_turns_access_keys_on(network: Network, tmp_path: Path) -> None:
+    """The health check has no variable. This is the first test, because the others share a scheduler."""
+    with Compose(network, tmp_path, "compose.keys.yaml") as services:
+        assert services.containers["client"].wait() == 0
+        scheduler = services.containers["scheduler"]
+        nested = "print(client.submit(lambda: ray_sched.connect().submit(abs, -1).result()).result())"
+        assert scheduler.execute(["python", "-c", USE + nested]).split()[-1] == "1"
+        assert "Only you and clients with an access key" in "".join(
+            log.read_text() for log in network.folder.glob("scheduler-*/log")
+        )
+
+
 def test_a_group_and_its_client_in_containers(services: Compose) -> None:
     assert services.containers["client"].wait() == 0
 
