@@ -478,7 +478,7 @@ def default_client() -> Client:
 
 
 def check_default_access() -> None:
-    """Raise AccessDeniedError if the group refuses `default_client`. A group that is down delays nothing."""
+    """Raise AccessDeniedError if the group refuses `default_client`. This waits for no group to start."""
     home = nesting.home
     if home is None and (others := open_sessions(os.environ.get("RAY_SCHED_HOST", ""))):
         others[-1].check_access()

@@ -22,7 +22,7 @@ from django import db
 from django.apps import apps
 
 from ray_sched.client import declared
-from ray_sched.django.jobs import TaskJob, is_outage, send_jobs
+from ray_sched.django.jobs import UNREACHABLE, TaskJob, is_outage, send_jobs
 from ray_sched.errors import AccessDeniedError
 from ray_sched.runtime import nesting
 
@@ -62,7 +62,11 @@ def check_admitted() -> None:
 
     This asks the group at the first task, and again after a refusal.
     """
-    declared.check_default_access()
+    try:
+        declared.check_default_access()
+    except UNREACHABLE as error:  # in a Ray job, even finding the group's address needs the group
+        if not is_outage(error):
+            raise
 
 
 def add_row(job: TaskJob) -> None:
