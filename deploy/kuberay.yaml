@@ -78,9 +78,20 @@ spec:
       template:
         spec:
           securityContext: {fsGroup: 100}
+          terminationGracePeriodSeconds: 600
           containers:
             - name: ray-worker
               image: REGISTRY/ray-sched:VERSION
+              # Running calls finish before Ray gets SIGTERM: the raylet ends when the executors have left.
+              lifecycle: &drain
+                preStop:
+                  exec:
+                    command:
+                      - sh
+                      - -c
+                      - >-
+                        ray drain-node --address "$RAY_ADDRESS" --reason DRAIN_NODE_REASON_PREEMPTION
+                        --reason-message "the pod is deleted" && while pidof raylet; do sleep 1; done
               env: &worker
                 - {name: RAY_worker_niceness, value: "0"}
                 - {name: RAY_memory_monitor_refresh_ms, value: "0"}
@@ -110,9 +121,11 @@ spec:
       template:
         spec:
           securityContext: {fsGroup: 100}
+          terminationGracePeriodSeconds: 600
           containers:
             - name: ray-worker
               image: REGISTRY/ray-sched:VERSION
+              lifecycle: *drain
               env: *worker
               resources:
                 limits: {cpu: "4", memory: 16Gi, nvidia.com/gpu: 1}

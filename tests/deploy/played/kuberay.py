@@ -33,6 +33,8 @@ class Kubernetes:
         self._name = self._cluster["metadata"]["name"]
         (head,) = self._cluster["spec"]["headGroupSpec"]["template"]["spec"]["containers"]
         self.pre_stop: list[str] = head["lifecycle"]["preStop"]["exec"]["command"]
+        (worker,) = self._cluster["spec"]["workerGroupSpecs"][0]["template"]["spec"]["containers"]
+        self.worker_pre_stop: list[str] = worker["lifecycle"]["preStop"]["exec"]["command"]
         self._numbers = itertools.count(1)
         self._claims = {}
         for each in objects:

@@ -28,6 +28,12 @@ while True:
         if time.monotonic() > deadline:
             raise
 """
+LONG_JOB = """
+job = client.function(lambda: time.sleep(15) or where()).enqueue()
+while job.id not in [each.id for each in client.jobs(state="running")]:
+    time.sleep(0.1)
+print(job.id)
+"""
 
 
 def python(client: Container, program: str) -> str:
@@ -46,9 +52,12 @@ def test_a_group_on_kubernetes(network: Network, tmp_path: Path) -> None:
                 ray_sched.connect(f"127.0.0.1:{port}", timeout_s=120) as outside,
             ):
                 assert outside.submit(pow, 2, 10).result(timeout=300) == 1024
+            job = python(client, LONG_JOB)
             with kubernetes.worker("executor") as (second, _):
+                worker.execute(kubernetes.worker_pre_stop)
                 worker.terminate()
                 worker.wait()
+                assert python(client, f"print(client.future({job!r}).result(timeout=300))") == first.ip
                 found = python(client, "print(client.submit(where).result(timeout=300))")
                 assert found == second.ip
             python(client, "client.put('kept', 12); client.function(pow, name='power')")
