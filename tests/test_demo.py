@@ -17,6 +17,7 @@ HOST = "127.0.5.61"
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.usefixtures("without_extras")
+@pytest.mark.nightly
 def test_ctrl_c_stops_everything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setenv("PYTHONUNBUFFERED", "1")

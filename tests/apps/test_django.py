@@ -28,6 +28,7 @@ def state(client: Client) -> dict[str, object]:
     return dict(client.function("shop.tasks.state")().result())
 
 
+@pytest.mark.nightly
 def test_only_deploy_and_rollback_change_what_jobs_run(shop: Shop, client: Client) -> None:
     stored = client.kvs.get(FUNCTIONS + "shop.tasks.order")
     for name in "ab":  # Django sends its signals for the jobs of a second process, too

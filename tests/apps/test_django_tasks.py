@@ -168,6 +168,7 @@ def test_tasks_behave_as_django_describes_them(project: Project, client: Client)
     project.run()
 
 
+@pytest.mark.nightly
 def test_the_shop_takes_orders_in_forked_web_workers(project: Project, client: Client) -> None:
     shutil.copytree(EXAMPLE, project.folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.db*"))
     project.run("manage.py", "test", RAY_SCHED_HOST="127.0.8.58")  # no group is there

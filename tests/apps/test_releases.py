@@ -135,6 +135,7 @@ def test_deploy_says_why_a_release_does_not_get_ready(
         deploy(client, 1, **settings)
 
 
+@pytest.mark.nightly
 def test_an_executor_is_replaced_after_its_calls_or_with_its_memory(project: Project, client: Client) -> None:
     deploy(client, 1, executors=(1, 1), max_calls=3, max_memory="400MB")
     leak = client.function("work.leak")
@@ -143,6 +144,7 @@ def test_an_executor_is_replaced_after_its_calls_or_with_its_memory(project: Pro
     assert [len([*calls]) for _, calls in itertools.groupby(pids)] == [3, 1, 1]
 
 
+@pytest.mark.nightly
 def test_in_a_full_cluster_the_new_release_takes_the_place_of_an_old_executor(
     project: Project, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -234,6 +236,7 @@ def test_the_decorator_of_a_client_takes_the_options_of_calls(client: Client) ->
     client.remove("third")
 
 
+@pytest.mark.nightly
 def test_a_release_that_drops_the_function_of_a_schedule_says_so(
     project: Project, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -396,6 +399,7 @@ async def block_loop():
 """
 
 
+@pytest.mark.nightly
 def test_async_jobs_survive_the_time_limits_of_others_on_the_only_executor(
     project: Project, client: Client
 ) -> None:

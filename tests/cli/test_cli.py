@@ -254,6 +254,7 @@ def test_logs_have_what_functions_print_and_a_running_call_is_cancelled(started:
 
 @pytest.mark.slow
 @pytest.mark.cluster
+@pytest.mark.nightly
 def test_a_group_in_an_existing_ray_cluster(started: list[str]) -> None:
     folder = Path(os.environ["RAY_SCHED_STATE_DIR"])
     address = json.loads((folder / f"{HOST}.json").read_text())["ray_address"]
@@ -308,6 +309,7 @@ def test_a_signal_stops_everything_while_it_starts(state: Path, start: Any) -> N
 
 @pytest.mark.slow
 @pytest.mark.cluster
+@pytest.mark.nightly
 def test_a_second_signal_stops_everything_at_once(state: Path, start: Any) -> None:
     up = start("Stop it with Ctrl-C", "--host", "127.0.5.45", "--executors", "0")
     below = psutil.Process(up.process.pid).children(recursive=True)
@@ -322,6 +324,7 @@ def test_a_second_signal_stops_everything_at_once(state: Path, start: Any) -> No
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("part", ["raylet", "gcs_server"])
+@pytest.mark.nightly
 def test_a_group_ends_with_its_ray_node(state: Path, start: Any, part: str) -> None:
     up = start("Stop it with Ctrl-C", "--host", "127.0.5.52", "--executors", "0")
     processes = psutil.Process(up.process.pid).children(recursive=True)
@@ -347,6 +350,7 @@ def test_the_next_command_cleans_up_after_a_killed_supervisor(state: Path, start
 
 @pytest.mark.slow
 @pytest.mark.cluster
+@pytest.mark.nightly
 def test_a_group_ends_when_its_up_is_killed_before_it_is_detached(state: Path, start: Any) -> None:
     up = start("  ray ", "--host", "127.0.5.47", "--executors", "0", "--detach")
     up.process.kill()

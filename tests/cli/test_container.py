@@ -26,6 +26,7 @@ USER = ["unshare", "--user", "--map-user=12345"]
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.usefixtures("without_extras")
+@pytest.mark.nightly
 def test_a_group_runs_in_a_container(tmp_path: Path) -> None:
     command = [*CONTAINER, SETUP, "sh", *USER]
     if subprocess.run([*command, "true"], check=False, capture_output=True).returncode:

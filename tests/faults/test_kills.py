@@ -115,6 +115,7 @@ def executors_of(group: Up) -> list[psutil.Process]:
 
 
 @pytest.mark.parametrize("ray_too", WAYS, ids=lambda ray_too: "Ray, too" if ray_too else "all actors")
+@pytest.mark.nightly
 def test_nothing_that_was_accepted_is_lost(
     flags: list[str], ups: list[Up], tmp_path: Path, ray_too: bool
 ) -> None:

@@ -92,6 +92,7 @@ print(starts() - collections.Counter(range(900)))
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_time_limit_stops_an_item_that_holds_the_gil(program: Program) -> None:
     lines = run(program, """
 results = list(mapped(900, {300: "regex"}, client.function(work).options(time_limit_s=10), errors="return"))

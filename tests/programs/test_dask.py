@@ -148,6 +148,7 @@ def test_a_shuffle_on_disk_appends(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_data_frames(program):
     program.write({"main.py": CONNECT + """
 import dask, dask.dataframe as dd, numpy as np, pandas as pd
@@ -416,6 +417,7 @@ def test_the_file_system_in_memory_is_refused(client):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_all_executors_hash_alike_and_restarted_ones_too(client, tmp_path):
     def meet():
         (tmp_path / str(os.getpid())).touch()
@@ -454,6 +456,7 @@ def test_a_task_is_repeated_after_its_executor_has_died(client, tmp_path):
     ids=["its own error", "no retries", "it appends"],
 )
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_task_is_not_repeated(client, tmp_path, end, error, given, options):
     with pytest.raises(error):
         noting(tmp_path / "attempts", end)(given).compute(scheduler=client, **options)

@@ -292,6 +292,7 @@ def test_nested_loops_use_threads_or_the_group(client):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_n_jobs_is_the_size_of_the_group_and_a_prediction_starts_no_threads(client, monkeypatch):
     from sklearn.ensemble import RandomForestClassifier
 

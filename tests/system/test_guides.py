@@ -44,11 +44,17 @@ def terminal(cluster: str, group: Group, tmp_path: Path, monkeypatch: pytest.Mon
             client.remove(app)
 
 
+def marks_of(guide: Path) -> list[pytest.MarkDecorator]:
+    if guide.stem == "model-service":  # text-model also deploys and calls a model, and trains none
+        return [pytest.mark.slow, pytest.mark.nightly]
+    return [pytest.mark.slow] if guide.stem in SLOW else []
+
+
 @pytest.mark.cluster
 @pytest.mark.usefixtures("terminal")
 @pytest.mark.parametrize(
     "guide",
-    [pytest.param(guide, marks=[pytest.mark.slow] if guide.stem in SLOW else []) for guide in GUIDES],
+    [pytest.param(guide, marks=marks_of(guide)) for guide in GUIDES],
     ids=lambda guide: guide.stem,
 )
 def test_a_guide_gives_the_results_that_it_shows(guide: Path, monkeypatch: pytest.MonkeyPatch) -> None:

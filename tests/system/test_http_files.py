@@ -195,6 +195,7 @@ def test_no_response_contradicts_the_document(http: httpx.Client, client: Client
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_large_bodies_take_little_memory_and_hold_up_nobody(
     http: httpx.Client, client: Client, group: Group
 ) -> None:

@@ -201,6 +201,7 @@ def test_a_dag_calls_a_function_with_setup_in_its_release(group: Group, own: Cli
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_dag_with_a_name_keeps_the_release_of_its_function_and_passes_on_its_time_limit(
     group: Group, client: Client, own: Client
 ) -> None:
@@ -223,6 +224,7 @@ def test_a_dag_with_a_name_keeps_the_release_of_its_function_and_passes_on_its_t
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_dag_with_a_name_is_replaced_only_when_its_new_function_has_loaded(
     client: Client, own: Client
 ) -> None:
@@ -266,6 +268,7 @@ def test_async_functions_and_generators_have_a_setup_which_may_be_async(own: Cli
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_no_call_waits_for_a_load_after_a_kill_or_with_new_code(
     group: Group, client: Client, own: Client, tmp_path: Path
 ) -> None:
@@ -304,6 +307,7 @@ def test_no_call_waits_for_a_load_after_a_kill_or_with_new_code(
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_requests_stay_with_the_old_version_if_the_setup_of_a_new_one_crashes(own: Client) -> None:
     old = own.function(os.getpid, name="crashing", setup=dict)().result(WAIT_S)
     try:

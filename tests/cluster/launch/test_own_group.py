@@ -257,6 +257,7 @@ client.submit(save, numpy.ones(200_000), pathlib.Path("second").absolute())
 
 
 @pytest.mark.usefixtures("without_extras")
+@pytest.mark.nightly
 def test_the_group_starts_below_uv_run_and_ends_with_a_program_that_is_killed(tmp_path):
     code = "import os, ray_sched; print(ray_sched.start().group.host, flush=True); os.kill(os.getpid(), 9)"
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "program"\nversion = "1"\n')

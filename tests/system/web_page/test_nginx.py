@@ -83,6 +83,7 @@ def test_a_request_without_a_body_passes_nginx(behind_nginx: str) -> None:
         assert "missing a required argument" in json.load(connection.getresponse())["detail"]
 
 
+@pytest.mark.nightly
 def test_the_page_works_behind_nginx(browser: Browser, behind_nginx: str) -> None:
     page = browser.new_page()
     page.set_default_timeout(1000 * WAIT_S)

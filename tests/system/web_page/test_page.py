@@ -86,6 +86,7 @@ def test_a_running_call_can_be_cancelled(page: Page) -> None:
     expect(page.get_by_text("⊘ cancelled")).to_be_visible()
 
 
+@pytest.mark.nightly
 def test_calls_are_searched(page: Page) -> None:
     call(page, "price", '["marmalade"]')
     open_tab(page, "Calls")
@@ -93,6 +94,7 @@ def test_calls_are_searched(page: Page) -> None:
     expect(page.get_by_role("row")).to_have_count(2)  # with the header
 
 
+@pytest.mark.nightly
 def test_the_keyboard_is_enough(page: Page) -> None:
     page.get_by_role("link", name="Functions").focus()
     page.keyboard.press("Enter")
@@ -105,6 +107,7 @@ def test_the_keyboard_is_enough(page: Page) -> None:
     expect(page.get_by_role("status").locator("pre")).to_have_text("1")
 
 
+@pytest.mark.nightly
 def test_a_click_before_the_first_paint_counts(page: Page) -> None:
     page.add_init_script("""addEventListener("DOMContentLoaded", () => {
         history.replaceState(null, "", "#/jobs");
@@ -132,6 +135,7 @@ def test_a_group_without_functions_shows_how_to_make_one(browser: Browser) -> No
         ("history", 1280, "light"),
     ],
 )
+@pytest.mark.nightly
 def test_pages_fit_the_screen(page: Page, fake_address: str, name: str, width: int, scheme: str) -> None:
     page.goto(fake_address)
     page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
@@ -151,6 +155,7 @@ def test_pages_fit_the_screen(page: Page, fake_address: str, name: str, width: i
     assert page.evaluate("document.documentElement.scrollWidth") == width
 
 
+@pytest.mark.nightly
 def test_a_dag_is_deleted_after_a_question(page: Page) -> None:
     open_function(page, DAG)
     page.get_by_role("button", name="Delete…").click()
@@ -161,6 +166,7 @@ def test_a_dag_is_deleted_after_a_question(page: Page) -> None:
     expect(page.get_by_role("link", name=DAG, exact=True)).to_have_count(0)
 
 
+@pytest.mark.nightly
 def test_calls_are_filtered_by_their_state_and_show_their_arguments(page: Page) -> None:
     call(page, "price", '["unheard of"]')
     expect(page.get_by_role("alert")).to_contain_text("KeyError")

@@ -52,6 +52,7 @@ def open_call(page: Page, address: str, id: str) -> None:
     page.goto(f"{address.partition('?')[0]}#/calls/{id}")
 
 
+@pytest.mark.nightly
 def test_the_history_shows_what_has_failed_and_why(page: Page, address: str, tmp_path: Path) -> None:
     script = tmp_path / "night.py"
     script.write_text(SCRIPT)
@@ -117,6 +118,7 @@ def test_a_job_shows_its_progress_and_another_one_why_it_waits(
     second.result(WAIT_S)
 
 
+@pytest.mark.nightly
 def test_the_counts_are_those_of_a_known_load(page: Page, client: Client, tmp_path: Path) -> None:
     def figure(title: str) -> Locator:
         return page.get_by_role("figure").filter(has_text=title).locator("strong")
