@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
+import psutil
 import pytest
 
 from ray_sched.cluster.actor_process import log_reached_file_limit, lower_priority, raise_file_limit
@@ -32,7 +33,7 @@ def test_an_actor_that_may_not_lower_its_priority_logs_that_and_goes_on(
 def hard_limit() -> Iterator[int]:
     """Lowers the soft limit of open files, and returns the hard one."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 256), hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, psutil.Process().num_fds() + 256), hard))
     yield hard
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
@@ -52,7 +53,7 @@ def test_a_reached_limit_of_open_files_is_logged(hard_limit: int, caplog: pytest
     log_reached_file_limit()
     for file in opened:
         os.close(file)
-    assert "limit of 256 open files" in caplog.text
+    assert f"limit of {resource.getrlimit(resource.RLIMIT_NOFILE)[0]} open files" in caplog.text
 
 
 @pytest.mark.parametrize("nice", [0, 15])

@@ -45,19 +45,20 @@ def test_a_file_keeps_everything(tmp_path: Path) -> None:
     assert contents(tmp_path / "store.db") == written
 
 
+def rank_of(lattice: Lattice) -> object:
+    """Return what decides between two writes. If it is equal, their order does."""
+    if hasattr(lattice, "vector_clock"):
+        return frozenset((name, count) for name, count in lattice.vector_clock.items() if count)
+    return getattr(lattice, "timestamp", getattr(lattice, "priority", object()))
+
+
 @settings(deadline=None, max_examples=15)
 @given(data=st.data())
 def test_neither_the_order_of_writes_nor_a_restart_changes_the_value(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
     number = data.draw(st.sampled_from(sorted(STRATEGIES)))
-    # Of two writes with the same timestamp, the later one wins.
-    writes = st.lists(
-        STRATEGIES[number],
-        min_size=1,
-        max_size=6,
-        unique_by=lambda each: getattr(each, "timestamp", object()),
-    )
+    writes = st.lists(STRATEGIES[number], min_size=1, max_size=6, unique_by=rank_of)
     lattices = data.draw(writes)
     expected = Store()
     for lattice in lattices:
