@@ -11,6 +11,8 @@
     it reads the source tree: &source-tree
       - tests/system/test_examples.py::test_the_files_of_the_architecture_page_exist
       - tests/system/test_examples.py::test_the_architecture_page_names_every_folder
+    it prints a private attribute of the client: &private-attribute
+      - tests/system/test_one_port.py::test_a_client_finds_out_that_it_needs_the_relay
 
 0.3.0:
   commit: 4967ebc7
@@ -18,6 +20,7 @@
     ray_sched.client.in_flight: ray_sched.client.calls
   internal:
     it reads the source tree: *source-tree
+    it prints a private attribute of the client: *private-attribute
     it patches an internal object:
       - tests/system/test_batches.py::test_closures_that_differ_in_small_values_are_one_function
       - tests/programs/test_large_values.py::test_an_array_travels_once_and_calls_outlive_its_file
