@@ -87,6 +87,8 @@ worker_setup_commands:  # Ray gives a machine up after one error
   - until sh ~/ray_sched/deploy/install.sh; do sleep 10; done
 
 # `node start` drains a running node, adds Ray's ports and variables, and installs a service of systemd.
+# To make this cluster a further member of another one (docs/schedulers.md), remove --kvs-path below, and put
+# RAY_SCHED_JOIN=OTHER_HEAD before that command. Give it another cluster_name.
 head_start_ray_commands:
   - ~/venv/bin/ray-sched node volume /store --size-gb 50
   - >-

@@ -95,6 +95,10 @@ class ResultLostError(ExecutionError):
     """A large result is gone, because its machine has failed, and its call has no `retries` left."""
 
 
+class NotPrimaryError(RefusedError):
+    """Only the primary of several schedulers takes this request. Our client then sends it there."""
+
+
 class UnknownInputError(RefusedError):
     """The scheduler does not have a call whose result another one needs. Our client then sends the result."""
 

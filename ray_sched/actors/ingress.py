@@ -101,6 +101,11 @@ class IngressActor:
         """From Gossip: what a peer says about the functions of executors."""
         self._loop.mailbox.put(lambda now: self._loop.executors.merge_locations(locations, now))
 
+    @ray.method(concurrency_group="events")
+    def set_members(self, members: tuple[str, ...]) -> None:
+        """From Gossip: the addresses of the live members, including this one."""
+        self._loop.members = members
+
     # --- questions ---
 
     def statuses(self) -> list[tuple[Status, float]]:

@@ -17,7 +17,8 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
 from typing import Any, Final
@@ -28,10 +29,12 @@ from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Threads, Worker
 from ray_sched.cluster.actor_process import prepare_process, run_or_exit
 from ray_sched.cluster.call_trace import ActorTrace
+from ray_sched.cluster.messages import GossipState
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.cluster.ray_internals import DEFAULT_GROUP
 from ray_sched.cluster.turns import Turn
 from ray_sched.config import Config
+from ray_sched.core.catalog.members import Roster
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
@@ -40,6 +43,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.apps_pb2 import AppRequest
 from ray_sched.wire.codec import OK, Reply, check_texts, parse, parse_text, refusal
+from ray_sched.wire.message_types import CATCH_UP
 
 log = logging.getLogger(__name__)
 
@@ -69,6 +73,7 @@ class SchedulerActor:
         from ray_sched.kvs.client import KvsClient
         from ray_sched.scheduler.apps import Apps  # see `group.PARTS`
         from ray_sched.scheduler.catalog import Catalog
+        from ray_sched.scheduler.catalog_sync import CatalogSync
         from ray_sched.scheduler.dag_catalog import DagCatalog
         from ray_sched.scheduler.function_catalog import FunctionCatalog
         from ray_sched.scheduler.handle_methods import HandleMethods
@@ -79,11 +84,15 @@ class SchedulerActor:
         self._catalog = Catalog(config, self._kvs)
         self._functions = FunctionCatalog(config, self._kvs, self._catalog)
         self._dags = DagCatalog(config, self._catalog, self._functions)
+        self._sync = CatalogSync(self._kvs, self._catalog, self._functions, self._dags)
+        self._gossip = ActorClient(config.group_name, names.GOSSIP)
+        self._catalog.versions.on_changed = self._announce
         self._apps = Apps(config, self._kvs, self._catalog, self._functions)
         self._ingress = ActorClient(config.group_name, names.INGRESS)
         self._handle = HandleMethods(config, self._kvs)
         self._requests = Threads("scheduler", _THREADS)
-        self._worker = Worker("scheduler-clean-up")
+        self._worker = Worker("scheduler-clean-up", waiting=1)
+        self._follower = Worker("scheduler-sync", waiting=1)
         self._drainer = Worker("scheduler-drain", waiting=1)
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=run_or_exit, args=(self._run,), name="scheduler", daemon=True)
@@ -93,9 +102,10 @@ class SchedulerActor:
     def _run(self) -> None:
         while not self._catalog.is_loaded.is_set():
             try:
+                self._catalog.versions.read()
                 self._functions.setups.load()
                 self._apps.load()
-                self._dags.load()
+                self._sync.load()
             except RaySchedError as error:
                 log.warning("waiting for the key-value store: %s", error)
                 if self._stopping.wait(LOAD_RETRY_S):
@@ -111,7 +121,17 @@ class SchedulerActor:
             if time.monotonic() >= next_sync:
                 next_sync = time.monotonic() + self._config.constants.sync_period_s
                 self._dags.reconcile()
-                self._worker.run(self._dags.clean_up)
+                self._worker.run(self._clean_up)
+
+    def _clean_up(self) -> None:
+        with _logged_if_failed():
+            self._sync.poll()
+        self._dags.follow_owners()
+        self._dags.clean_up()
+
+    def _announce(self) -> None:
+        if self._catalog.roster.live:
+            self._gossip.notify("announce", self._catalog.versions.latest)
 
     def stop(self) -> None:
         self._stopping.set()
@@ -119,6 +139,7 @@ class SchedulerActor:
         self._thread.join(self._config.threads_stop_timeout_s)
         self._worker.close()
         self._drainer.close()
+        self._follower.close()
         self._requests.close()
         self._handle.close()
 
@@ -160,9 +181,15 @@ class SchedulerActor:
         if port == ports.FUNCTION_CREATE:
             function = parse(cb.Function, body)
             check_texts(function, self._config.constants.max_name_bytes)
-            self._dags.draining.wait_until_replaceable(function.name)
+            if not function.expires:
+                self._sync.catch_up()
+                self._dags.draining.wait_until_replaceable(function.name)
             self._functions.create_function(function)
             return OK._replace(registered="" if function.expires else function.name)
+        elif port == ports.LIST and body == CATCH_UP:
+            self._sync.catch_up()
+            self._apps.follow_primary()
+            return Reply(b"")
         elif port == ports.LIST:
             prefix = parse_text("prefix", body)
             listed = self._functions.list_functions(prefix)
@@ -172,11 +199,16 @@ class SchedulerActor:
             replicas, replace = dag.num_replicas, dag.replace
             dag.ClearField("num_replicas")
             dag.ClearField("replace")
+            self._sync.catch_up()
             self._dags.create_dag(dag, replicas, replace)
         elif port == ports.DAG_DELETE:
+            self._sync.catch_up()
             self._dags.delete_dag(parse_text("DAG name", body))
         elif port == ports.FUNCTION_CALL:
-            return Reply(self._apps.carry_out(parse(AppRequest, body)).SerializeToString())
+            request = parse(AppRequest, body)
+            if request.action == AppRequest.REMOVE:  # it may name a function that another group's DAG needs
+                self._sync.catch_up()
+            return Reply(self._apps.carry_out(request).SerializeToString())
         else:
             raise BadMessageError(f"port {port} takes no requests")
         return OK
@@ -216,11 +248,33 @@ class SchedulerActor:
         if self._catalog.is_loaded.is_set():  # the Ingress asks again
             await self._requests.run("apps", self._functions.setups.add_private, called)
 
-    def dag_functions(self) -> dict[str, Sequence[str]]:
-        return {name: [each.name for each in dag.functions] for name, dag in self._catalog.dags().items()}
+    def gossip_state(self, with_dags: bool) -> GossipState | None:
+        """Return what Gossip sends to other groups; None until the catalog is loaded."""
+        if not self._catalog.is_loaded.is_set():
+            return None
+        known = self._catalog.dags() if with_dags else {}
+        dags = {name: [each.name for each in dag.functions] for name, dag in known.items()}
+        return GossipState(dags, self._catalog.updates.store_id, self._catalog.versions.latest)
+
+    def set_roster(self, roster: Roster) -> None:
+        """From Gossip: which other groups are live."""
+        if roster != self._catalog.roster:
+            self._catalog.roster = roster
+            self.catch_up_soon()  # a group may have died before it could announce a change
+
+    def catch_up_soon(self) -> None:
+        """From Gossip: another group has changed the catalog."""
+        if self._catalog.is_loaded.is_set():
+            self._follower.run(self._follow_others)
+
+    def _follow_others(self) -> None:
+        with _logged_if_failed():
+            self._sync.catch_up()
+        if self._dags.follow_owners():
+            self._dags.reconcile()
 
     async def learn_dags(self, candidates: Sequence[str]) -> None:
-        await self._requests.run("peers", self._dags.learn_dags, candidates)
+        await self._requests.run("peers", self._sync.learn_dags, candidates)
 
     # --- status ---
 
@@ -251,3 +305,11 @@ class SchedulerActor:
 
     def samples(self) -> Sequence[Sample]:
         return [*self._catalog.samples(), *self._dags.samples()]
+
+
+@contextmanager
+def _logged_if_failed() -> Iterator[None]:
+    try:
+        yield
+    except RaySchedError as error:
+        log.warning("the functions and DAGs may be out of date: %s", error)

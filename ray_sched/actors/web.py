@@ -16,6 +16,7 @@ class WebActor:
     """The actor of the HTTP server. Raises PortTakenError or ConfigError if it cannot listen."""
 
     def __init__(self, config: Config) -> None:
+        from ray_sched.cluster.remote_group import RemoteGroup
         from ray_sched.web.app import create_app  # see `group.PARTS`
         from ray_sched.web.group_view import GroupView
         from ray_sched.web.http_calls import HttpCalls
@@ -28,7 +29,12 @@ class WebActor:
         self._url = f"http://{config.web_url_host}:{port}/?token={config.web.token}"
         self._timeout_s = config.threads_stop_timeout_s
         self._calls = HttpCalls(config)
-        self._server = create_server(create_app(config, GroupView(config.group_name), self._calls))
+
+        def primary() -> RemoteGroup:
+            return RemoteGroup(self._calls.to_primary(), config.constants.answer_timeout_s)
+
+        view = GroupView(config.group_name, primary if config.join else None)
+        self._server = create_server(create_app(config, view, self._calls))
         self._thread = threading.Thread(target=run_or_exit, args=(self._run,), name="web", daemon=True)
         self._thread.start()
         freeze_loaded_objects()

@@ -31,7 +31,10 @@ def store_of(config: Config) -> str:
             from ray_sched.cluster.names import KVS  # it imports Ray, which must see the token first
 
             if KVS not in group.handles:
-                raise KvsError(f"the group on {config.host} uses an Anna, and has no file to back up")
+                raise KvsError(
+                    f"the group on {config.host} uses an Anna or has joined another one: run this at the "
+                    "primary, and name a file of jobs beside an Anna with --kvs-path"
+                )
             facts = group.ask("ready", {KVS: ()}, config.start_timeout_s)[KVS]
     except NotRunningError as error:
         raise NotRunningError(f"{error}; or name the file of a stopped group with --kvs-path") from None

@@ -18,6 +18,7 @@ _SETTINGS: Final = {
     "kvs": "kvs.host",
     "kvs_path": "kvs.path",
     "mgmt": "mgmt",
+    "join": "join",
     "layout": "layout",
     "address": "ray_address",
     "web_host": "web.host",

@@ -61,6 +61,7 @@ def _gather(group: str, answers: dict[str, dict[str, Any]]) -> dict[str, Any]:
     state: dict[str, Any] = {
         "group": group,
         "actors": answers,
+        "members": answers.get(names.GOSSIP, {}).get("members", []),
         "executors": [
             {
                 **executor,
@@ -155,9 +156,18 @@ def as_tables(state: dict[str, Any]) -> str:
     ]
     limits = [(limit["name"], limit["use"], str(limit["waiting"])) for limit in state["limits"]]
     locks = [(lock["name"], lock["first"], str(lock["calls"])) for lock in state["locks"]]
+    members = [
+        (
+            member["address"],
+            "primary" if member["is_primary"] else "joined",
+            "live" if member["is_live"] else f"silent for {member['silent_s']:.0f} s",
+        )
+        for member in state["members"]
+    ]
     tables: list[tuple[Sequence[str], Sequence[Sequence[str]]]] = [
         (("DAG", "PINNED NOWHERE, FOR LACK OF ROOM"), missing),
         (("EXECUTORS", "WANTED", "THERE", "STARTING", "WHY"), supply),
+        (("MEMBER", "ROLE", "STATE"), members if len(members) > 1 else []),
         (("ACTOR", "STATE"), actors),
         (("EXECUTOR", "TYPE", "PINNED", "UTILIZATION", "RUNNING"), executors),
         (("PROGRAM", "NAME", "WAITING", "RUNNING"), programs),

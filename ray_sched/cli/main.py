@@ -98,7 +98,14 @@ def main() -> None:
     metavar="embedded|HOST",
     help="Key-value store: the group's own, or the address of an Anna routing tier.  [default: embedded]",
 )
-@click.option("--kvs-path", metavar="FILE", help="Keep the data of the embedded store in this file.")
+@click.option(
+    "--kvs-path",
+    metavar="FILE",
+    help="Keep the embedded store and the jobs in this file; with an Anna, the jobs.",
+)
+@click.option(
+    "--join", metavar="HOST", help="Form one system with this running group, for more capacity and fail-over."
+)
 @click.option("--mgmt", metavar="HOST", help="Address of Cloudburst's management node, if you have one.")
 @click.option(
     "--layout",
@@ -248,8 +255,7 @@ def logs(
     if id is not None:
         if follow:
             raise click.UsageError("--follow is for the logs of the whole group: leave out ID")
-        with reading.group_at(host, address, keys) as group:
-            lines = group.prints(id)
+        lines = reading.first_answer(host, address, keys, lambda group: group.prints(id), bool)
         if not lines:
             _fail(f"call {id!r} has printed nothing that its executor remembers; see: ray-sched why {id}")
         click.echo("\n".join(lines))
@@ -277,10 +283,11 @@ def why(name: str, host: str | None, address: str | None, keys: Path | None, as_
     """
     from ray_sched.cli import reading, trace_report
 
-    with reading.group_at(host, address, keys) as group:
-        report = trace_report.gather(name, group.why(name))
+    report = reading.first_answer(
+        host, address, keys, lambda group: trace_report.gather(name, group.why(name)), trace_report.is_found
+    )
     click.echo(json.dumps(report) if as_json else trace_report.as_text(report))
-    if not report["events"] and not report["now"]:
+    if not trace_report.is_found(report):
         _fail(
             f"{name!r} is not known; ask for the id of a call, its result key, the name of a DAG or a "
             "function, or an executor as IP:THREAD"

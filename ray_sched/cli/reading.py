@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from ray_sched.cli import group_status
 from ray_sched.cli.common import CONNECT_S, given_host, load_config
@@ -20,11 +20,13 @@ from ray_sched.client.transport.routes import hosts_in, resolve
 from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.cluster.remote_group import RemoteGroup
-from ray_sched.errors import ConfigError, NotRunningError
+from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
 from ray_sched.wire.curve import Keys
 
 if TYPE_CHECKING:
     from ray_sched.cluster.group import Group
+
+T = TypeVar("T")
 
 REPLY_S: Final = 10.0
 """Time for which the group may be silent."""
@@ -43,7 +45,12 @@ def group_at(host: str | None, address: str | None, keys: Path | None) -> Iterat
         with group_status.attached(load_config(host=host, address=address)) as group:
             yield group
         return
-    named = given_host(host)
+    with _remote_group(given_host(host), keys) as remote:
+        yield remote
+
+
+@contextlib.contextmanager
+def _remote_group(named: str, keys: Path | None) -> Iterator[RemoteGroup]:
     if re.fullmatch(r"127\.[\d.]+", named):
         _check_listens(named)
     own_keys = None if keys is None else Keys.of_client(keys)
@@ -55,6 +62,26 @@ def group_at(host: str | None, address: str | None, keys: Path | None) -> Iterat
                 "command on its machine, or upgrade it"
             )
         yield RemoteGroup(connection, REPLY_S)
+
+
+def first_answer(
+    host: str | None,
+    address: str | None,
+    keys: Path | None,
+    ask: Callable[[Group | RemoteGroup], T],
+    is_found: Callable[[T], object],
+) -> T:
+    """Ask a group about a call. If it does not know the call, ask the other members, the primary first."""
+    with group_at(host, address, keys) as group:
+        if is_found(own_answer := ask(group)):
+            return own_answer
+        members = group.status().get("gossip", {}).get("members", [])
+    for member in members:
+        if member["is_live"] and not member["is_self"]:
+            with contextlib.suppress(RaySchedError), _remote_group(member["address"], keys) as other:
+                if is_found(answer := ask(other)):
+                    return answer
+    return own_answer
 
 
 def _check_listens(loopback: str) -> None:

@@ -24,6 +24,10 @@ def gather(name: str, accounts: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def is_found(report: dict[str, Any]) -> bool:
+    return bool(report["events"] or report["now"])
+
+
 def as_text(report: dict[str, Any]) -> str:
     """Return the same as text."""
     width = max(map(len, report["since"]), default=0)

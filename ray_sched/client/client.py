@@ -289,7 +289,8 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         """
         if has_filters(id, filters):
             return self._cancel_jobs(Selection(**filters), force)
-        return self.calls.futures.cancel(check_name("a call", id), force, self.timeout_or_default(timeout_s))
+        name, timeout_s = check_name("a call", id), self.timeout_or_default(timeout_s)
+        return self.calls.holder_of(name, timeout_s).futures.cancel(name, force, timeout_s)
 
     def future(self, id_or_key: str, *, timeout_s: float | None = None) -> Future[Any]:
         """Return the future of an earlier call, also of one that another program made.
@@ -310,7 +311,8 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             assert client.future(id).result() == 9
             ```
         """
-        return self.calls.finder.find(check_name("a call", id_or_key), self.timeout_or_default(timeout_s))
+        name, timeout_s = check_name("a call", id_or_key), self.timeout_or_default(timeout_s)
+        return self.calls.holder_of(name, timeout_s).finder.find(name, timeout_s)
 
     def register(
         self, function: Any, name: str, *, consistency: str = "normal", timeout_s: float | None = None
@@ -445,7 +447,8 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             NoSuchDagError: No DAG of that name exists.
         """
         check_name("a DAG", name)
-        self.calls.shutdown.flush_dag(name, timeout_s)  # the request could overtake these calls
+        for calls in self.calls.opened():
+            calls.shutdown.flush_dag(name, timeout_s)  # the request could overtake these calls
         self._request(ports.DAG_DELETE, name.encode(), f"delete DAG {name!r}", timeout_s)
         self.calls.renewals.by_name.pop(name, None)
 
@@ -504,7 +507,8 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
     def _finish(self) -> None:
         if not self.is_shared:
-            self.calls.shutdown.close_streams()  # they would wait for their readers
+            for calls in self.calls.opened():
+                calls.shutdown.close_streams()  # they would wait for their readers
         for mapped in self._maps:
             mapped.send_all()
         concurrent.futures.wait(self.calls.unfinished())

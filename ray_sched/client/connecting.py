@@ -17,9 +17,11 @@ from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.follower import Follower
 from ray_sched.client.peers.greeting import Greeting, greet
 from ray_sched.client.peers.older import peer_of
-from ray_sched.client.transport.connection import Connection
+from ray_sched.client.peers.peer import Peer
+from ray_sched.client.transport.connection import Connection, primary_is_down
 from ray_sched.client.transport.port_probe import find_ports, greeting_address
 from ray_sched.client.transport.routes import GroupRoute, hosts_in, local_ip_for, resolve
+from ray_sched.config import Config
 from ray_sched.errors import AccessDeniedError, NotRunningError, TimedOutError
 from ray_sched.inside_ray import group_host
 from ray_sched.kvs.client import KvsClient
@@ -53,7 +55,8 @@ def connect(
 
     Args:
         host: The IP address or the name of the scheduler's machine, or HOST:PORT for a [forwarded
-            port](deploy.md#from-a-laptop). Default: the variable `RAY_SCHED_HOST`; in a Ray job, task or
+            port](deploy.md#from-a-laptop). For [several schedulers](schedulers.md), separate hosts by commas.
+            Default: the variable `RAY_SCHED_HOST`; in a Ray job, task or
             actor the scheduler in the same Ray cluster; else this machine. Inside a function that an
             executor runs, it is the scheduler of that executor.
         timeout_s: Seconds that a request waits while the scheduler is silent. A busy one may take longer.
@@ -82,10 +85,14 @@ def connect(
     # A release has no secret keys, so a module that names them uses its executor's.
     has_keys = keys is not None and (home is None or any(Path(keys).glob("*.key_secret")))
     own_keys = Keys.of_client(keys) if keys is not None and has_keys else None
+    names_no_host = host is None
     if home is not None and host is None:
         host, local_ip, own_keys = home.host, local_ip or home.local_ip, own_keys or home.keys
         kvs_routing_ports = home.kvs_routing_ports
-    contact = open_contact(host or default_host(), local_ip or "", kvs_routing_ports, own_keys, timeout_s)
+    contact = open_contact(
+        host or default_host(), local_ip or "", kvs_routing_ports, own_keys, timeout_s,
+        follows_sender=names_no_host,
+    )  # fmt: skip
     return Client(contact, timeout_s=timeout_s, shows_prints=prints, reopen=reconnect)
 
 
@@ -95,9 +102,15 @@ def default_host() -> str:
 
 
 def open_contact(
-    host: str, local_ip: str, kvs_ports: int, own_keys: Keys | None, timeout_s: float
+    host: str,
+    local_ip: str,
+    kvs_ports: int,
+    own_keys: Keys | None,
+    timeout_s: float,
+    *,
+    follows_sender: bool = False,
 ) -> Contact:
-    """Connect to a scheduler and its store. For the arguments and the errors see `connect`."""
+    """Connect to a scheduler and its store. See `connect`, and `Contact.follows_sender`."""
     connection, greeting = open_connection(host, local_ip, own_keys, timeout_s)
     own_keys = connection.keys
     try:
@@ -125,9 +138,56 @@ def open_contact(
         peer,
         open_ip=connection.local_ip if own_keys is None and not connection.route.relay_port else "",
         is_program=is_program,
-        again=partial(open_contact, host, local_ip, kvs_ports, own_keys),
+        again=partial(open_contact, host, local_ip, kvs_ports, own_keys, follows_sender=follows_sender),
         follower=None if is_at_home else Follower(host, connection, kvs, peer, greeting),
         users=connection.users,
+        joined=greeting.membership.primary,
+        follows_sender=follows_sender and nesting.home is not None and bool(nesting.home.others),
+        open_other=partial(_open_other, kvs_ports, own_keys, timeout_s),
+    )
+
+
+def contact_of_actor(config: Config, kvs: KvsClient, peer: Peer, *, serves_files: bool = False) -> Contact:
+    """Return an actor's contact with its own group. It does not wait: the Ingress may still start."""
+    keys = Keys.of_group(config.security.curve)
+    return Contact(
+        Connection(config.address, config.host, keys, users=config.security.user_ids),
+        kvs,
+        peer,
+        open_ip=config.host if serves_files and keys is None else "",
+        users=config.security.user_ids,
+        joined=config.join,
+        open_other=partial(_open_other, config.kvs.routing_ports, keys, CONNECT_S),
+    )
+
+
+def _open_other(
+    kvs_ports: int, own_keys: Keys | None, timeout_s: float, member: Contact, sender: str
+) -> Contact:
+    """See `Contact.open_other`. A sender is the primary of its own calls."""
+    own = member.connection
+    primary = sender or member.primary or own.route.host
+    is_relayed = bool(own.route.relay_port)
+    route = own.route if is_relayed else GroupRoute((resolve([primary]) or [primary])[0])
+    connection = own.other(route, primary)
+    try:
+        greeting = greet(connection, timeout_s)
+        peer = peer_of(greeting.about)
+    except BaseException as error:
+        connection.close()
+        if isinstance(error, TimedOutError):
+            raise NotRunningError(primary_is_down(primary)) from None
+        raise
+    hosts = ",".join([primary, *(member.follower.hosts if member.follower else ())])
+    return Contact(
+        connection,
+        member.kvs,
+        peer,
+        open_ip=member.open_ip,
+        users=member.users,
+        is_program=member.is_program,
+        again=None if is_relayed else partial(open_contact, primary, own.local_ip, kvs_ports, own_keys),
+        follower=Follower(hosts, connection, None, peer, greeting),
     )
 
 
@@ -232,7 +292,9 @@ def reconnect(host: str, timeout_s: float) -> Client:
     with _shared_lock:
         client = _shared.get(home.host)
         if client is None:
-            contact = open_contact(home.host, home.local_ip, home.kvs_routing_ports, home.keys, timeout_s)
+            contact = open_contact(
+                home.host, home.local_ip, home.kvs_routing_ports, home.keys, timeout_s, follows_sender=True
+            )
             client = Client(contact, timeout_s=timeout_s, shows_prints=True, reopen=reconnect, is_shared=True)
             _shared[home.host] = client
         return client

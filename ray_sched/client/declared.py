@@ -331,7 +331,7 @@ class _Declaration:
         """Return the function with a client, and register it if that is due. Raises as `Client.function`."""
         bound = self._bound
         if bound is None or bound.client is not client or not bound.is_current():
-            with _one_at_a_time(), client.unless_down():
+            with _one_at_a_time(), client.calls.unless_down():
                 is_first = self._bound is None or self._bound.client is not client
                 bound = self._bind(client)
                 if is_first and self.name is not None and nesting.home is None:
@@ -494,7 +494,7 @@ def _connect(host: str) -> Client:
     for other in reversed(open_sessions(host)):
         if isinstance(other, Client) and (connect_again := other.connect_again) is not None:
             # The program may close its client at any time. Only a group from `start` ends with it.
-            with other.unless_down():
+            with unless_down(other._host, other._contact.follower.hosts if other._contact.follower else ()):
                 client: Any = connect_again() if other.group is None else other
             return client  # type: ignore[no-any-return]
     with unless_down(default_host()):

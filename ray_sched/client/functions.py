@@ -311,7 +311,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         client = remote._client
         client.warn_unless_durable(stacklevel=3)
         in_position = remote._in_position(args, keywords) if keywords else ()
-        with client.unless_down():
+        with client.calls.unless_primary_down():
             name = remote._registered()
             return client.calls.maker.call_function(
                 name,

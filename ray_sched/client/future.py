@@ -218,6 +218,10 @@ class Future(concurrent.futures.Future[R], Generic[R]):
                 if getattr(waiter, "stop_on_exception", False):
                     waiter.event.set()
 
+    def move(self, host: str, operations: Operations) -> None:
+        """Not for users: let the future belong to another scheduler, which gets its call."""
+        self.host, self._operations = host, operations
+
     @property
     def why(self) -> str:
         """The command that shows what happened to the call: `ray-sched why ID`."""

@@ -104,10 +104,11 @@ class Schedule:
 class JobRequests:
     """Requests about jobs to the scheduler.
 
-    The methods raise TimedOutError, NotRunningError, RefusedError.
+    `connection` returns the connection to that scheduler. The methods raise TimedOutError, NotRunningError,
+    RefusedError.
     """
 
-    def __init__(self, connection: Connection, timeout_s: float) -> None:
+    def __init__(self, connection: Callable[[], Connection], timeout_s: float) -> None:
         self._connection = connection
         self._timeout_s = timeout_s
 
@@ -172,7 +173,9 @@ class JobRequests:
 
     def _ask(self, kind: bytes, message: Message, answer: type[M], what: str, attempts: int = 1) -> M:
         parts = [message.SerializeToString(), kind]
-        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, self._timeout_s, attempts=attempts)
+        reply = self._connection().request(
+            ports.FUNCTION_CALL, parts, what, self._timeout_s, attempts=attempts
+        )
         if any(reply[1:]):
             response_in(reply, what)
         return parse(answer, reply[0])
@@ -247,7 +250,10 @@ class Jobs(StoredValues):
         """Not for users: cancel a call by its name. Raises RefusedError if nothing waits or runs."""
         if not self.peer.has(Feature.JOBS):  # such a scheduler does not report it
             return self.calls.futures.cancel(check_name("a call", name), True, self._timeout_s)
-        reply = self._job_requests().cancel([check_name("a call", name)], is_forced=True)
+        holder = self.calls.holder_of(check_name("a call", name), self._timeout_s)
+        reply = JobRequests(lambda: holder.connection, self._timeout_s).cancel([name], is_forced=True)
+        if holder is not self.calls and reply.response_id == message_types.NONE_OPEN:  # it may name a program
+            reply = JobRequests(lambda: self._connection, self._timeout_s).cancel([name], is_forced=True)
         if reply.response_id == message_types.NONE_OPEN:
             raise RefusedError(
                 f"no call that waits or runs has the id, idempotency key or program {name!r}: for the jobs "
@@ -267,12 +273,12 @@ class Jobs(StoredValues):
         return sorted(found, key=found.__getitem__)
 
     def _future_of_job(self, id: str) -> Future[Any]:
-        return self.calls.finder.future_of_job(f"job {id!r}", id, self._timeout_s)
+        return self.calls.primary().finder.future_of_job(f"job {id!r}", id, self._timeout_s)
 
     def job_with_note(self, id: str) -> tuple[Job | None, bytes]:
         """Not for users: return a listed job and its `CallHeader.note`."""
         wanted = pb.ListJobs(ids=[id[:MAX_NAME_BYTES].encode(errors="replace").decode()], with_notes=True)
-        with self.unless_down():
+        with self.calls.unless_primary_down():
             found = self._job_requests().page(wanted).jobs
         return (job_in(found[0]), found[0].note) if found else (None, b"")
 
@@ -324,15 +330,17 @@ class Jobs(StoredValues):
         header, schedule.arguments = self._remote(function).for_schedule(self, args, keywords)
         self.warn_unless_durable(stacklevel=3)
         shared = self._share_large_arguments(header, schedule)
-        schedule.header, schedule.program = header.SerializeToString(), self.calls.maker.program_of_jobs()
-        self.calls.needs.send(schedule.program, header.name)
+        primary = self.calls.primary()
+        schedule.header, schedule.program = header.SerializeToString(), primary.maker.program_of_jobs()
+        primary.needs.send(primary.connection, schedule.program, header.name)
         requests.schedule(schedule)
         del shared  # from now on, the store keeps these values for the schedule
 
     def _share_large_arguments(self, header: CallHeader, schedule: pb.Schedule) -> builtins.list[object]:
         """Move a schedule's large arguments to shared values, which take no memory. Raises KvsError."""
         shared: builtins.list[object] = []
-        if len(schedule.arguments) < LARGE_BYTES or not (self.peer.is_durable and self.peer.takes_parts):
+        peer = self.calls.primary().peer
+        if len(schedule.arguments) < LARGE_BYTES or not (peer.is_durable and peer.takes_parts):
             return shared
 
         def put(content: bytes) -> str:
@@ -386,7 +394,7 @@ class Jobs(StoredValues):
 
     def _job_requests(self) -> JobRequests:
         self.check_has_jobs()
-        return JobRequests(self._connection, self._timeout_s)
+        return JobRequests(lambda: self.calls.primary().connection, self._timeout_s)
 
 
 def _parts(ids: Sequence[str]) -> Iterator[Sequence[str]]:

@@ -22,7 +22,6 @@ from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.peer import Feature
 from ray_sched.client.request_builders import DagFunction, build_dag, check_replicas
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
-from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.client.transport.refusals import check_access
 from ray_sched.client.transport.replies import refusal, response_in
 from ray_sched.code import sources
@@ -332,7 +331,7 @@ class Session:
     def warn_unless_durable(self, stacklevel: int) -> None:
         """Warn once if jobs end with the group. Raises BadMessageError if it has none."""
         self.check_has_jobs()
-        if not self.peer.is_durable and not self._has_warned and nesting.home is None:
+        if not self._has_warned and nesting.home is None and not self.calls.primary().peer.is_durable:
             self._has_warned = True
             warnings.warn(
                 "this group loses its jobs and schedules when it stops: start it with --kvs-path FILE (the "
@@ -355,8 +354,10 @@ class Session:
         except AccessDeniedError:
             raise
         except TimedOutError as error:
+            primary = self._contact.primary
+            group = f"store of the primary, {primary}," if primary else f"group on {self._host}"
             raise NotRunningError(
-                f"the group on {self._host} does not answer, so no job of {title(name)!r} was made: is it "
+                f"the {group} does not answer, so no job of {title(name)!r} was made: is it "
                 "running (`ray-sched up`)?"
             ) from error
         if not exists:
@@ -368,11 +369,6 @@ class Session:
             except NoSuchDagError:  # the name is that of a DAG
                 raise not_registered(name) from None
         self._found_at[name] = now
-
-    def unless_down(self) -> contextlib.AbstractContextManager[None]:
-        """Not for users: return a context that fails at once while the group is known to be down."""
-        follower = self._contact.follower
-        return unless_down(self._host, follower.hosts if follower else ())
 
     def check_access(self) -> None:
         """Not for users: raise AccessDeniedError if the group refuses this client now."""
@@ -398,6 +394,7 @@ class Session:
         """Send a request once, and raise its refusal. See `response_in`."""
         parts = self.peer.request_parts(body)
         reply = self._connection.request(port, parts, what, self.timeout_or_default(timeout_s))
+        self.calls.on_catalog_changed()
         response_in(reply, what, invalid)
 
 

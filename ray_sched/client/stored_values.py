@@ -11,6 +11,7 @@ from ray_sched.client.peers.contact import Contact
 from ray_sched.client.session import OfProcess, Session
 from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
+from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import BadMessageError, KeyMissingError, OtherPythonError
 from ray_sched.kvs.fallback_error import is_fallback_error
@@ -77,7 +78,10 @@ class StoredValues(Session):
         if lattice is not None and not is_fallback_error(lattice):
             return object_in(lattice)
         try:
-            future = self.calls.finder.find(key, self._timeout_s, ended_only=True)
+            # A job's result may still be on its way to the store.
+            is_job = program_of(key).endswith(DETACHED)
+            calls = self.calls.primary() if is_job else self.calls
+            future = calls.finder.find(key, self._timeout_s, ended_only=True)
         except KeyMissingError:
             raise KeyMissingError(f"the key-value store has no key {key!r}") from None
         return future.result()

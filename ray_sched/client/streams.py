@@ -45,6 +45,10 @@ class Items:
         self.future = future
         future.add_done_callback(self._on_done)
 
+    def move(self, connection: Connection) -> None:
+        """Use the connection of the scheduler that gets the call."""
+        self._connection = connection
+
     def _on_done(self, future: object) -> None:
         # It refers to the call, whose large arguments would stay until a collection of cycles.
         self._abandon = lambda: None

@@ -105,6 +105,10 @@ class Group:
 
         Raises AlreadyRunningError, TimedOutError, or the error of an actor that could not start.
         """
+        if config.join:
+            from ray_sched.cluster.launch.joining import joined  # it imports the client: see `PARTS`
+
+            config = joined(config)
         began = time.monotonic()
         deadline = began + config.start_timeout_s
         if roles := _in_order(names.roles_by_group().get(config.group_name, [])):
@@ -301,7 +305,7 @@ def _actors(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Cal
     """Yield the role of each actor, and a function that starts it."""
     options, gpu_options = _on_host(config)
     is_left_out = {
-        names.KVS: config.kvs.host != "embedded",
+        names.KVS: not config.has_own_store,
         names.WEB: not config.web.port or local_mode.is_on(),
         _EXECUTORS: True,  # they follow below
     }

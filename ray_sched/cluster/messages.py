@@ -146,6 +146,15 @@ class PinResult(NamedTuple):
     """True if nothing is pinned yet, because executors have to start."""
 
 
+class GossipState(NamedTuple):
+    """What the Scheduler has for the updates to other groups."""
+
+    dags: dict[str, list[str]]
+    """The functions of each DAG."""
+    store_id: str
+    catalog_version: int
+
+
 class HandedOverResults(NamedTuple):
     """The latest calls of a DAG that went to original executors, which do not report the end of a call."""
 

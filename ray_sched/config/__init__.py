@@ -238,9 +238,9 @@ class KvsConfig:
     )
     timeout_s: float = setting(3.0, "Time that one try of a request to the store may take.", minimum=0.05)
     cache_age_s: float = setting(
-        1.0,
-        "Age of a cached value after which an external Anna is asked for it again. Values of the "
-        "embedded store are never outdated.",
+        0.0,
+        "With `kvs.host`: time for which functions may read a cached large value without asking the store. "
+        "That is faster with an Anna, but the value may be outdated.",
         minimum=0,
     )
 
@@ -373,6 +373,13 @@ class Config:
         "127.0.0.1", "IP address that the group listens on and names in its messages.", kind="address"
     )
     group: str = setting("", "Name of the group; empty: its host.", kind="name")
+    join: str = setting(
+        "",
+        "Host of a running group. This one becomes a further [member](schedulers.md) of its system; empty: "
+        "it joins nobody.",
+    )
+    primary_group: str = ""
+    """Not a setting: with `join`, the name of the primary's group."""
     mgmt: str = setting(
         "", "IP address of Cloudburst's management node; empty: there is none.", kind="address"
     )
@@ -410,6 +417,11 @@ class Config:
         return self.group or self.host
 
     @property
+    def group_of_apps(self) -> str:
+        """The name of the group that has the apps."""
+        return self.primary_group or self.group_name
+
+    @property
     def standalone(self) -> bool:
         """True without a management node. Cloudburst calls this local mode, which is not Ray's local mode."""
         return not self.mgmt
@@ -442,7 +454,17 @@ class Config:
     @property
     def kvs_host(self) -> str:
         """Address of the store's routing tier, which clients get from port 5000."""
-        return self.address if self.kvs.host == "embedded" else self.kvs.host
+        return (self.join or self.address) if self.kvs.host == "embedded" else self.kvs.host
+
+    @property
+    def shares_executors(self) -> bool:
+        """Whether this group's executors report to other schedulers."""
+        return self.scheduler_ips != (self.address,)
+
+    @property
+    def has_own_store(self) -> bool:
+        """Whether the store is an actor of this group. A joined group uses the primary's embedded store."""
+        return self.kvs.host == "embedded" and not self.join
 
     @property
     def web_host(self) -> str:

@@ -78,7 +78,7 @@ class ExecutorServer:
         self._owns_process = owns_process
         self._release: LoadedRelease | LoadedNamelessRelease | None = None
         if is_nameless(kind):
-            key = nameless_releases.table_key(config.kvs.host, config.group_name)
+            key = nameless_releases.table_key(config)
             self._release = LoadedNamelessRelease(kind, key, on_release)
         elif is_release(kind):
             key = table_key(config.kvs.host, config.group_name)
@@ -184,7 +184,7 @@ class ExecutorServer:
         if not self._threads or self._parts.stopping.is_set():
             return
         self._parts.reports.stopped()
-        if self._config.scheduler_ips != (self._config.address,):
+        if self._config.shares_executors:
             time.sleep(IN_FLIGHT_S)
         self._parts.stopping.set()
         deadline = time.monotonic() + timeout_s

@@ -48,6 +48,7 @@ from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.local_channels import LocalChannel
+from ray_sched.wire.ports import STATUS, tcp
 from ray_sched.wire.sockets import make_room, new_context
 
 MAX_WAITING: Final = 100_000
@@ -79,11 +80,18 @@ class FunctionsChanged:
     names: tuple[str, ...]
 
 
+@dataclass(frozen=True)
+class FunctionsUnchecked:
+    """Nobody has looked whether the functions with these names were registered again."""
+
+    names: tuple[str, ...]
+
+
 class EventQueue:
     """Events that have arrived and are not handled yet. Any thread may add some."""
 
     def __init__(self) -> None:
-        self.queued: deque[Event | FunctionsChanged] = deque()
+        self.queued: deque[Event | FunctionsChanged | FunctionsUnchecked] = deque()
         self.has_pins = False
         """Whether pins have arrived since this was reset."""
 
@@ -195,8 +203,9 @@ class Components:
             self.inbox,
             self.receiver.take_messages,
         )
+        others = {tcp(host, STATUS): host for host in config.scheduler_ips if host != config.address}
         self._home = nesting.home = nesting.Home(
-            config.address, ip, config.kvs.routing_ports, keys, self.library.read, self.blobs.open
+            config.address, ip, config.kvs.routing_ports, keys, self.library.read, self.blobs.open, others
         )
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
         self.programs = LoadedPrograms(folder, self._stored_program) if owns_process else None

@@ -28,6 +28,7 @@ from ray_sched.core.stats.open_maps import OpenMaps
 from ray_sched.core.values.arguments import given_in
 from ray_sched.core.values.inputs import is_stand_in
 from ray_sched.errors import BadMessageError, KvsError, NoSuchDagError, RaySchedError
+from ray_sched.ingress import member_rules
 from ray_sched.ingress.cancellation import CancelRequests, Reached
 from ray_sched.ingress.job_handler import JobHandler
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
@@ -89,7 +90,10 @@ class CallRequests:
         counts: Counts,
         reply: Callable[[Peer, Reply], None],
         link: Callable[[Iterable[str]], None],
+        primary: str,
     ) -> None:
+        """`primary` is the setting `join`."""
+        self._primary = primary
         self.maps = OpenMaps()
         self._owner = owner
         self._jobs = jobs
@@ -164,6 +168,8 @@ class CallRequests:
         if size > self._max_name_bytes:
             check_names(self._max_name_bytes, max(ids, key=len))
         header = header_of(batch.header)
+        if self._primary and not batch.replaces:
+            member_rules.check_call(self._primary, header, self._owner)
         if not (header.is_checked or batch.replaces):
             self._note_program(self._checked(header), now)
         return header
@@ -429,6 +435,8 @@ class CallRequests:
         else:
             id = owner.new_id()
         header, arguments = split(call, body)
+        if self._primary:
+            member_rules.check_call(self._primary, header, owner)
         if not header.is_checked:
             self._checked(header)
         if header.reply_to and header.name.endswith(MAP_SUFFIX):

@@ -23,6 +23,7 @@ from ray_sched.cluster.messages import (
 )
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
+from ray_sched.core.catalog.members import is_same_store
 from ray_sched.core.cloudburst.original_messages import CALL, SCHEDULE
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.pins.events import parse_answer_name
@@ -34,6 +35,7 @@ from ray_sched.ingress.forwarding import EventForwarding
 from ray_sched.ingress.port_watch import BROKEN, GONE, OPEN
 from ray_sched.ingress.request_ports import Counts
 from ray_sched.ingress.startup import Startup
+from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, kinds
@@ -67,8 +69,11 @@ class ExecutorUpdates:
         self._events = events
         self._counts = counts
         self._startup = startup
+        self._warnings = RateLimitedWarnings(log)
         self.is_in_new_cluster = False
         """Whether the group has started its own Ray cluster for this process of the Ingress."""
+        self.store = internal_pb2.StoreName(address=config.kvs_host)
+        """This group's store. Its identity is empty while it is not known."""
         self._reports_due_at = math.inf
         """By then each executor that can reach this process has reported to it."""
         self._ended: set[Address] = set()
@@ -109,6 +114,8 @@ class ExecutorUpdates:
             raise BadMessageError(f"a status of {size} bytes")
         if is_ours and self._owner.sessions.is_outdated(address, message):
             return
+        if message.HasField("store") and not self._may_share(address, message.store):
+            return
         running = message.running or message.serves_ours
         if running and not is_ours:
             self._look_for_restart(address, message, now)
@@ -124,6 +131,23 @@ class ExecutorUpdates:
             self._out.ports.on_status(address)
         else:
             self._forget_port(address)
+
+    def _may_share(self, address: Address, store: internal_pb2.StoreName) -> bool:
+        """Return whether this group may use a shared executor; False while that is not known."""
+        unused = "The executor {}:{} is not used".format(*address)
+        if self._config.join:
+            self._warnings.add("A joined group has only executors of its own", unused)
+            return False
+        if is_same_store(store, self.store):
+            return True
+        if store.identity and self.store.identity:
+            self._counts["statuses_of_other_stores"] += 1
+            self._warnings.add(
+                "Groups with different stores cannot share executors",
+                f"{unused}, because its store is {store.address[:100]}. Give both groups the same --kvs, or "
+                "use --join in place of executor.scheduler_ips.",
+            )
+        return False
 
     # --- the processes of original executors ---
 
@@ -375,7 +399,7 @@ class ExecutorUpdates:
         its first status may be on the way, because that status would make it count as staying.
         """
         executor, owner = self._table.executors.get(address), self._owner
-        if executor is not None and (executor.runs or executor.others or executor.least_depth):
+        if executor is not None and (_open_runs(executor) or executor.least_depth):
             return False
         needed = (each for inputs in owner.inputs.of.values() for each in inputs)
         session = owner.sessions.by_address.get(address)
@@ -442,8 +466,12 @@ def _describe(executor: Executor, now: float) -> dict[str, Any]:
         "functions": sorted(executor.functions),
         "free": executor.free or executor.has_room,
         "overloaded": executor.overloaded,
-        "open_runs": executor.others + len(executor.runs),
+        "open_runs": _open_runs(executor),
         "utilization": round(executor.utilization, 3),
         "recent_calls": executor.recent,
         "last_status_s": round(now - executor.last_seen, 1),
     }
+
+
+def _open_runs(executor: Executor) -> int:
+    return len(executor.runs) + executor.others + executor.foreign_runs

@@ -186,6 +186,7 @@ class CallHandler:
             counts,
             outside.reply,
             outside.links.add,
+            config.join,
         )
         self.executors = ExecutorUpdates(config, self.table, owner, self.startup, out, events, counts)
         self._effects = effects = owner.effects
@@ -453,9 +454,11 @@ class CallHandler:
         plans.learn(update.dags, update.draining)
         for name in update.dags.keys() - plans.keys():
             self.owner.books.arrivals.forget_dag(name)
+        self.executors.store.identity = update.store_id
         self._functions.learn(update.settings, update.kinds, update.versions)
         self.owner.deployed_options = update.options
-        self._dispatcher.codes.update(update.functions)
+        codes = self._dispatcher.codes
+        codes.update({name: max(at_us, codes.get(name, 0)) for name, at_us in update.functions.items()})
         self._dispatcher.traits.update(update.traits)
         for pin in update.pins:
             self.table.pinned(pin.address, pin.function, now)

@@ -35,6 +35,7 @@ from ray_sched.core.calls.programs import Program
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address
 from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.ingress import member_rules
 from ray_sched.ingress.executor_sender import LINGER_MS, ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, ReportForwarding, RequestForwarding
 from ray_sched.ingress.handler import CallHandler, Files
@@ -97,6 +98,8 @@ class IngressLoop:
         """
         self._config = config
         self.counts = Counts()
+        self.members: tuple[str, ...] = (config.address,)
+        """The addresses of the live members, including this one. Any thread may replace it."""
         self._on_failure = on_failure
         self.mailbox: Mailbox[Callable[[float], None]] = Mailbox()
         self.links = LinkedFiles(config, self.mailbox.put)
@@ -133,7 +136,7 @@ class IngressLoop:
             # The files belong to the process that has the ports, so they are opened after binding.
             self._files = Files.open(partial(runtime_file, config), config)
             # Otherwise the jobs are in the store's file, or in a durable one.
-            self._has_own_file = config.kvs.host != "embedded" and not config.kvs.path
+            self._has_own_file = not config.has_own_store and not config.kvs.path
             if self._has_own_file and not is_restart:
                 self._files.jobs.remove()
             self.calls = calls = CallHandler(
@@ -251,6 +254,8 @@ class IngressLoop:
             message_types.APPS: forward,
             message_types.REPORT: self._reports.forward,
         }
+        if self._config.join:
+            typed |= dict.fromkeys(member_rules.OF_PRIMARY, partial(member_rules.refuse, self._config.join))
         typed = {name: self._held.following(handle) for name, handle in typed.items()}
         # A call's acceptance comes with the next sweep, unless it waits for the start or for the disk.
         submit = self._held.following(requests.on_submit) if self._config.kvs.path else requests.on_submit
@@ -444,6 +449,9 @@ class IngressLoop:
         on_host = max(present, config.executors_on_host - config.executor.gpu_count)
         most = config.executor.max_count if config.ray_address else on_host
         users = config.security.user_ids
+        member = Membership(
+            config.address, config.join, self.members, self.executors.store.identity, config.group_of_apps
+        )
         is_true = {
             message_types.OWNS_CALLS: True,
             message_types.HAS_JOBS: True,
@@ -454,10 +462,11 @@ class IngressLoop:
             message_types.GIVEN_VALUES: all(each.reads_stored_arguments for each in sessions),
             # With `kvs.path`, such a call survives a failure of this machine, and a link does not.
             message_types.LINKS_FILES: not config.kvs.path,
+            message_types.ANNA: config.kvs.host != "embedded",
             message_types.DURABLE: bool(config.kvs.path),
             f"{message_types.MAX_MESSAGE}{config.scheduler.max_message_bytes}": True,
             message_types.OPTIONS + ",".join(options.NAMES): True,
-            str(Membership(config.address)): True,
+            str(member): True,
             message_types.USERS + ",".join(map(str, sorted(users))): bool(users),
         }
         return " ".join([self._versions, *(word for word in is_true if is_true[word])])
@@ -533,6 +542,9 @@ class IngressLoop:
         threading.Thread(target=check, name="programs", daemon=True).start()
 
     def remove_shared(self, program: str) -> None:
+        if self._config.join or len(self.members) > 1:  # its calls at another member may need them
+            return
+
         def remove() -> None:
             with (
                 contextlib.suppress(RaySchedError),

@@ -39,6 +39,7 @@ from ray_sched.wire.relay_protocol import (
     MAX_MESSAGE_BYTES,
     REACH,
     REACHED,
+    TO_PRIMARY,
     WELCOME,
     Message,
     RelaySession,
@@ -120,7 +121,7 @@ class Relay:
             with contextlib.suppress(zmq.ZMQError):
                 self._server.bind(ports.tcp(config.ports.address("127.0.0.1"), ports.RELAY))
         self._server.setsockopt(zmq.ROUTER_MANDATORY, 1)  # an error shows that a client is gone
-        self._out = Channels(self._context, SERVERS, host_names=False, keys=self._keys)
+        self._out = Channels(self._context, SERVERS, host_names=bool(config.join), keys=self._keys)
         self._clients: dict[bytes, _Client] = {}
         """The clients, by the ids of their sessions."""
         self._by_peer: dict[bytes, _Client] = {}
@@ -240,8 +241,9 @@ class Relay:
             self._watch(client, socket, origin)
 
     def _forward(self, client: _Client, destination: bytes, parts: list[bytes]) -> None:
-        if destination.isdigit():
-            socket = client.requests.get(int(destination)) or self._connect(client, int(destination))
+        if (port := destination.removeprefix(TO_PRIMARY)).isdigit():
+            host = (self._config.join if port != destination else "") or self._config.address
+            socket = client.requests.get(int(port)) or self._connect(client, host, int(port))
             self._readiness.check(socket)  # sending may consume the signal of a new message
             _send(socket, parts)
         elif not self._is_store(destination.decode()):
@@ -250,13 +252,16 @@ class Relay:
             self._warnings.add("The relay dropped a message", f"{destination.decode()} takes no more")
 
     def _is_store(self, address: str) -> bool:
-        """Return whether an address belongs to the store. An external Anna may have any IP address."""
+        """Return whether an address belongs to the store. Anna and the primary may have any IP address."""
         if address in self._servers:
             return True
-        found = ADDRESS.fullmatch(address)
-        return self._config.kvs.host != "embedded" and found is not None and int(found[2]) in STORAGE_PORTS
+        if (found := ADDRESS.fullmatch(address)) is None or self._config.has_own_store:
+            return False
+        if self._config.kvs.host == "embedded":
+            return int(found[2]) == ports.endpoint(self._config.kvs_host, ports.KVS_STORAGE)[1]
+        return int(found[2]) in STORAGE_PORTS
 
-    def _connect(self, client: _Client, port: int) -> Socket:
+    def _connect(self, client: _Client, host: str, port: int) -> Socket:
         if port not in ports.REQUEST_PORTS:
             raise BadMessageError(f"port {port} takes no requests")
         socket = client.requests[port] = self._context.socket(zmq.DEALER)
@@ -264,7 +269,7 @@ class Relay:
         socket.sndhwm = socket.rcvhwm = HIGH_WATER_MARK
         if self._keys is not None:
             self._keys.connect(socket, port)
-        socket.connect(ports.tcp(self._config.address, port))
+        socket.connect(ports.tcp(host, port))
         self._watch(client, socket, FROM_SCHEDULER)
         return socket
 

@@ -11,10 +11,11 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from ray_sched.core.calls.programs import program_of
@@ -43,6 +44,8 @@ class Home(NamedTuple):
     """Returns the value at a store key. Raises KeyMissingError."""
     open: Callable[[Ref], Content] | None = None
     """Returns a large value. Raises OSError."""
+    others: Mapping[str, str] = MappingProxyType({})
+    """The other schedulers that use this executor: their hosts, by the addresses of their sessions."""
 
 
 home: Home | None = None
@@ -188,6 +191,16 @@ def program_of_calls() -> str:
     """Return the id of the program to which calls of this thread belong; "" if that is this process."""
     function = current()
     return "" if function is None else function.program
+
+
+def foreign_sender() -> str:
+    """Return the host of the scheduler that has sent this thread's call; "" if it is the executor's own.
+
+    An original scheduler does not name itself, and counts as the own one.
+    """
+    function = current()
+    session = function.requests[0].owner if function is not None and function.requests else None
+    return "" if home is None or session is None else home.others.get(session.address, "")
 
 
 def held_locks() -> dict[str, tuple[str, bool]]:

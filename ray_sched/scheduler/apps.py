@@ -9,6 +9,8 @@ rest, so a deployment goes on if its client dies, and after a restart of any act
 
 The Policy learns only after step 3 that an old release may end. The same thread removes unused files, and
 takes the nameless releases of `setups.py` through the same steps.
+
+A joined group runs no apps. It only reads which functions the primary's table has, to refuse their calls.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from ray_sched.core.catalog import releases
 from ray_sched.core.catalog.releases import DRAINING, SERVING, STARTING, ReleaseTable, kind_of
 from ray_sched.errors import BadMessageError, LatticeMismatchError, NoResourcesError, RaySchedError
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import LWW
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.scheduler.catalog import Catalog
 from ray_sched.scheduler.function_catalog import FunctionCatalog
@@ -49,7 +52,7 @@ class Apps:
         self._kvs = kvs
         self._catalog = catalog
         self._functions = functions
-        self._key = releases.table_key(config.kvs.host, config.group_name)
+        self._key = releases.table_key(config.kvs.host, config.group_of_apps)
         self._store = ReleaseStore(kvs, self._key)
         self._policy = ActorClient(config.group_name, names.POLICY)
         self._lock = threading.Lock()
@@ -63,6 +66,9 @@ class Apps:
         """The deadlines of the starting releases, by kind."""
         self._left_to_lender: dict[str, int] = {}
         """For each starting release without room: how many executors the serving one keeps meanwhile."""
+        self._following = threading.Lock()
+        self._followed_at = 0
+        """The timestamp of the primary's table that was read last."""
         self._changed = threading.Event()
         self._setups = functions.setups
         self._setups.on_change = self._changed.set
@@ -70,12 +76,26 @@ class Apps:
 
     def load(self) -> None:
         """Read the releases from before a restart. Raises KvsError, TimedOutError."""
+        if self._config.join:
+            self.follow_primary()
+            return
         with self._lock:
             try:
                 self._table = ReleaseTable(self._kvs.get_bytes(self._key))
             except (BadMessageError, LatticeMismatchError) as error:
                 log.error("key=%s holds no releases: deploy the apps again (%s)", self._key, error)
             self._publish()
+
+    def follow_primary(self) -> None:
+        """In a joined group, read the primary's deployed functions. Raises RaySchedError."""
+        if not self._config.join:
+            return
+        with self._following:
+            stored = self._kvs.get_many([self._key], {self._key: self._followed_at})[self._key]
+            if isinstance(stored, LWW) and stored.timestamp != self._followed_at:
+                table = ReleaseTable(stored.value)
+                self._functions.leave_to_primary([each.name for _, each in table.functions(SERVING)])
+                self._followed_at = stored.timestamp
 
     # --- requests ---
 
@@ -177,6 +197,7 @@ class Apps:
             try:
                 self._step()
                 self._remove_unused_files()
+                self.follow_primary()
             except RaySchedError as error:
                 self._warnings.add("the releases of apps are checked again", error)
             is_starting = self._table.in_state(STARTING) or self._setups.is_loading(self._supply)

@@ -1,6 +1,6 @@
 """The functions and DAGs that the Scheduler knows, and their updates to the Ingress.
 
-`function_catalog.py` and `dag_catalog.py` make the changes.
+`function_catalog.py` and `dag_catalog.py` make the changes. `catalog_sync.py` follows those of other groups.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.config import Config
 from ray_sched.core.catalog.dag_plans import Limits
+from ray_sched.core.catalog.members import Roster, catalog_name
 from ray_sched.core.catalog.registry import (
     Registry,
 )
@@ -31,6 +32,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.logs import entry_logger
 from ray_sched.observe.metrics import Sample
 from ray_sched.scheduler.catalog_store import CatalogStore
+from ray_sched.scheduler.catalog_versions import CatalogVersions
 from ray_sched.wire import cloudburst_pb2 as cb
 
 log = logging.getLogger(__name__)
@@ -44,6 +46,10 @@ class Catalog:
         self._timeout_s = config.constants.request_timeout_s
         self._answer_timeout_s = config.constants.answer_timeout_s
         self.store = CatalogStore(config, kvs)
+        self.versions = CatalogVersions(kvs, config.address)
+        self.name = catalog_name(config)
+        self.roster = Roster(is_member=bool(config.join))
+        """The other groups, as Gossip has reported them last."""
         self.ingress = ActorClient(config.group_name, names.INGRESS)
         self.lock = threading.Lock()
         """Guards `registry` and `updates`. Do not wait for the store while holding it."""

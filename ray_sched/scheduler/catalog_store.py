@@ -1,23 +1,22 @@
 """Keep functions and DAGs in the key-value store.
 
 The original Cloudburst uses the same store keys for functions (`funcs/NAME`), for their index
-(`funcs/index-allfuncs`), and for DAGs (the DAG's name). It forgets its DAGs when it restarts. To read them
-back, this scheduler has an index of its own DAGs. It is spread over the store keys
-`ray_sched/dags/GROUP/NUMBER`, so that a change writes few entries. Each key has a `StringSet` with "REPLICAS
-NAME" for each DAG. Deleted DAGs that still have calls are at `ray_sched/draining/GROUP`.
+(`funcs/index-allfuncs`), and for DAGs (the DAG's name). Each public function and each DAG also has a
+*record* below `ray_sched/catalog/`, with what only our groups know. A deleted DAG leaves an empty value and
+its record. Deleted DAGs that still have calls are at `ray_sched/draining/GROUP`.
+
+Write a function or a DAG only within `CatalogVersions.changing`, so that other groups notice it.
 """
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import re
 import threading
 import time
-import zlib
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from concurrent.futures import Future
-from typing import Final
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Final, TypeVar
 
 from ray_sched.client.options import OF_FUNCTIONS
 from ray_sched.client.uploads.forwarder import Forwarder
@@ -31,6 +30,7 @@ from ray_sched.core.catalog.function_settings import (
     from_stored,
     to_stored,
 )
+from ray_sched.core.catalog.members import catalog_name
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, KnownDag, kinds_in
 from ray_sched.core.catalog.releases import DEPLOYED, REMOVED
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError
@@ -42,16 +42,20 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2
 from ray_sched.wire.apps_pb2 import DeployedFunction
 from ray_sched.wire.codec import parse
+from ray_sched.wire.internal_pb2 import DagRecord, FunctionRecord
 
 log = logging.getLogger(__name__)
 
+Record = TypeVar("Record", DagRecord, FunctionRecord)
+
 FUNCTION_INDEX: Final = "funcs/index-allfuncs"
-DAG_INDEX: Final = "ray_sched/dags/"
+FUNCTION_RECORDS: Final = "ray_sched/catalog/functions/"
+DAG_RECORDS: Final = "ray_sched/catalog/dags/"
 DRAINING: Final = "ray_sched/draining/"
-GENERATIONS: Final = "ray_sched/generations/"
+DAG_INDEX: Final = "ray_sched/dags/"
+"""Up to version 0.4, `ray_sched/dags/GROUP/NUMBER` had a `StringSet` with "REPLICAS NAME" for each DAG."""
 INDEX_KEYS: Final = 256
-MAX_UNERASED: Final = 100_000
-SIGNATURES_AT_ONCE: Final = 500
+KEYS_AT_ONCE: Final = 500
 MAX_VERSION: Final = 2**32 - 1
 """Highest value in a vector clock on the wire."""
 
@@ -65,18 +69,14 @@ class CatalogStore:
         self._max_name_bytes = config.constants.max_name_bytes
         self._max_replicas = config.constants.max_executors
         self._is_causal = config.kvs.consistency == "causal"
-        self._index_key = DAG_INDEX + config.group_name
-        self._draining_key = DRAINING + config.group_name
-        self._index_lock = threading.Lock()
-        self._index: list[dict[str, int]] = [{} for _ in range(INDEX_KEYS)]
+        self._group = config.group_name
+        self._name = catalog_name(config)
+        self._settings_lock = threading.Lock()
         self._changes = ChangeCounters(config.kvs_host)
         self._counts: dict[str, Count | None] = {}
         """How often each DAG had changed when it was looked at last."""
         self._functions_count: Count | None = None
         """How often the index of functions had changed when it was read last."""
-        self._erase_lock = threading.Lock()
-        self._unerased: dict[str, None] = {}
-        """Deleted DAGs that the store may still have."""
 
     # --- functions ---
 
@@ -100,8 +100,10 @@ class CatalogStore:
         if FUNCTIONS + name == FUNCTION_INDEX:
             raise BadMessageError(f"{name!r} is the name of the index: choose another name")
 
-    def store_function(self, function: cb.Function, had_signature: bool = False) -> None:
-        """Write a function's body and signature, and add it to the index.
+    def store_function(
+        self, function: cb.Function, record: FunctionRecord, had_signature: bool = False
+    ) -> None:
+        """Write a function's body, signature and record, and add it to the index.
 
         Raises BadMessageError for a bad name.
         """
@@ -112,6 +114,8 @@ class CatalogStore:
             written[key] = SingleCausal({"base": self._next_version(key)}, frozenset([function.body]))
         else:
             written[key] = self._kvs.last_write(key, function.body)
+        record_key = FUNCTION_RECORDS + function.name
+        written[record_key] = self._kvs.last_write(record_key, record.SerializeToString())
         if function.signature or had_signature:
             signature_key = SIGNATURES + function.name
             written[signature_key] = self._kvs.last_write(signature_key, function.signature.encode())
@@ -121,7 +125,8 @@ class CatalogStore:
         """Write what clients read of a deployed function. Its code is in its release."""
         name = function.name
         body = Forwarder(self._address, name).body()
-        self.store_function(cb.Function(name=name, body=body, signature=function.signature), True)
+        message = cb.Function(name=name, body=body, signature=function.signature)
+        self.store_function(message, FunctionRecord(deployed_at=self._name), had_signature=True)
         # The mark is written last, because a client that finds it reads the body.
         values = {DEPLOYED + name: b"1", OF_FUNCTIONS + name: function.options}
         self._kvs.put_many({key: self._kvs.last_write(key, value) for key, value in values.items()})
@@ -136,18 +141,31 @@ class CatalogStore:
         if name in self.settings():
             self.set_settings(name, NO_SETTINGS)
         self._kvs.put_bytes(REMOVED + name, repr(time.time() if self.is_deployed(name) else 0).encode())
-        for prefix in (FUNCTIONS, SIGNATURES, OF_FUNCTIONS, DEPLOYED):
+        for prefix in (FUNCTIONS, SIGNATURES, OF_FUNCTIONS, DEPLOYED, FUNCTION_RECORDS):
             self._kvs.remove(prefix + name)
 
     def traits(self, functions: Sequence[str]) -> dict[str, Traits]:
         """Return the traits of public functions."""
-        traits = {}
-        for start in range(0, len(functions), SIGNATURES_AT_ONCE):
-            keys = [SIGNATURES + name for name in functions[start : start + SIGNATURES_AT_ONCE]]
-            for key, stored in self._kvs.get_many(keys).items():
-                signature = stored.value if isinstance(stored, LWW) else b""
-                traits[key.removeprefix(SIGNATURES)] = traits_in(signature)
-        return traits
+        found = self._read_all(SIGNATURES, functions)
+        return {name: traits_in(each.value if isinstance(each, LWW) else b"") for name, each in found}
+
+    def function_records(self, functions: Sequence[str]) -> dict[str, FunctionRecord]:
+        return self._records(FunctionRecord, FUNCTION_RECORDS, functions)
+
+    def _records(self, kind: type[Record], prefix: str, names: Sequence[str]) -> dict[str, Record]:
+        """Return the records that the store has. Log values that are not records."""
+        records = {}
+        for name, stored in self._read_all(prefix, names):
+            try:
+                if stored is not None:
+                    records[name] = parse(kind, _bytes_in(stored))
+            except BadMessageError as error:
+                log.warning("key=%s holds no record: %s", prefix + name, error)
+        return records
+
+    def _read_all(self, prefix: str, names: Sequence[str]) -> Iterator[tuple[str, Lattice | None]]:
+        for some in _in_parts([prefix + name for name in names]):
+            yield from ((key.removeprefix(prefix), each) for key, each in self._kvs.get_many(some).items())
 
     def kinds(self) -> dict[str, str]:
         """Return the kinds of executors with which functions were registered."""
@@ -158,7 +176,7 @@ class CatalogStore:
             return {}
 
     def set_kind(self, function: str, kind: str) -> None:
-        with self._index_lock:
+        with self._settings_lock:
             entries = [f"{each} {name}" for name, each in (self.kinds() | {function: kind}).items() if each]
             self._kvs.put_bytes(KINDS, shared_pb2.StringSet(keys=entries).SerializeToString())
 
@@ -171,7 +189,7 @@ class CatalogStore:
             return {}
 
     def set_settings(self, function: str, settings: FunctionSettings) -> None:
-        with self._index_lock:
+        with self._settings_lock:
             entries = (self.settings() | {function: settings}).items()
             self._kvs.put_bytes(
                 SETTINGS, to_stored({name: each for name, each in entries if each != NO_SETTINGS})
@@ -236,10 +254,7 @@ class CatalogStore:
         return [name for name in names if name not in removed]
 
     def _with_key(self, prefix: str, names: Collection[str]) -> list[str]:
-        keys = [prefix + name for name in names]
-        parts = (
-            keys[start : start + SIGNATURES_AT_ONCE] for start in range(0, len(keys), SIGNATURES_AT_ONCE)
-        )
+        parts = _in_parts([prefix + name for name in names])
         return [key.removeprefix(prefix) for part in parts for key in self._kvs.existing(part)]
 
     def has_function(self, name: str) -> bool:
@@ -251,28 +266,38 @@ class CatalogStore:
 
     # --- DAGs ---
 
-    def store_dag(self, dag: cb.Dag) -> None:
-        with self._erase_lock:
-            self._unerased.pop(dag.name, None)
-        # After a read, the client writes with a timestamp that is not below the stored one.
-        stored = self._kvs.get(dag.name)
-        try:
-            self._kvs.put_bytes(dag.name, dag.SerializeToString())
-        except BaseException:  # the store may have written it nevertheless
-            if not isinstance(stored, LWW):  # else the former DAG goes on to exist
-                self.erase_soon(dag.name)
-            raise
+    def dag_records(self, names: Sequence[str]) -> dict[str, DagRecord]:
+        records = self._records(DagRecord, DAG_RECORDS, names)
+        for record in records.values():
+            record.replicas = min(record.replicas, self._max_replicas)
+        return records
 
-    def load_dags(self, names: Iterable[str]) -> dict[str, cb.Dag]:
+    def store_record(self, known: KnownDag) -> None:
+        record = DagRecord(generation=known.generation, owner=known.owner, replicas=known.replicas)
+        self._kvs.put_bytes(DAG_RECORDS + known.dag.name, record.SerializeToString())
+
+    def store_dag(self, known: KnownDag) -> None:
+        """Write a DAG and its record. The DAG exists from the last write on."""
+        name = known.dag.name
+        # After a read, the client writes with a timestamp that is not below the stored one.
+        self._kvs.get_many([name, DAG_RECORDS + name])
+        self.store_record(known)
+        self._kvs.put_bytes(name, known.dag.SerializeToString())
+
+    def erase_dag(self, name: str) -> None:
+        """Leave an empty value in the place of a DAG, because Anna's protocol cannot delete."""
+        self._kvs.get_many([name, DAG_RECORDS + name])  # as in `store_dag`
+        with suppress(LatticeMismatchError):  # a program has put something else there
+            self._kvs.put_bytes(name, b"")
+
+    def load_dags(self, names: Sequence[str]) -> dict[str, cb.Dag]:
         """Return the DAGs that are stored under these names. Log values that are not DAGs."""
         dags = {}
-        for name, lattice in self._kvs.get_many([n for n in names if n not in self._unerased]).items():
+        for name, lattice in self._read_all("", names):
             if lattice is None:
                 continue
             try:
-                if not isinstance(lattice, LWW):
-                    raise BadMessageError(_lattice_type(lattice))
-                dag = parse(cb.Dag, lattice.value)
+                dag = parse(cb.Dag, _bytes_in(lattice))
                 if dag.name != name:
                     raise BadMessageError(f"the DAG in it is named {dag.name!r}")
             except RaySchedError as error:
@@ -281,115 +306,59 @@ class CatalogStore:
             dags[name] = dag
         return dags
 
-    def erase_dag(self, name: str) -> None:
-        """Erase a DAG by writing an empty value, because Anna's protocol cannot delete.
+    def erased(self, names: Sequence[str]) -> set[str]:
+        """Return which of these DAGs were deleted. A DAG that the store has lost is not among them."""
+        return {name for some in _in_parts(names) for name in self._kvs.deleted(some)}
 
-        Peers take it as deleted.
-
-        If the store fails, `retry_erasing` tries again. `load_dags` skips the DAG until then.
-        """
-        self._add_unerased(name)
-        try:
-            self._kvs.put_bytes(name, b"")
-        except LatticeMismatchError:  # the store key does not hold a DAG
-            self._unerased.pop(name, None)
-            raise
-        self._unerased.pop(name, None)
-
-    def erase_soon(self, name: str) -> None:
-        self._add_unerased(name)
-
-        def on_written(written: Future[None]) -> None:
-            if written.exception() is None or isinstance(written.exception(), LatticeMismatchError):
-                self._unerased.pop(name, None)
-
-        with contextlib.suppress(KvsError):
-            self._kvs.put_bytes_future(name, b"").add_done_callback(on_written)
-
-    def retry_erasing(self) -> None:
-        with self._erase_lock:  # so that a DAG that is created again is not erased
-            for name in list(self._unerased):
-                with contextlib.suppress(LatticeMismatchError):
-                    self.erase_dag(name)
-
-    def _add_unerased(self, name: str) -> None:
-        if len(self._unerased) < MAX_UNERASED:
-            self._unerased[name] = None
-
-    def erased_dags(self, names: Collection[str]) -> list[str]:
-        """Return which of these DAGs were erased, by this scheduler or another one.
+    def changed_dags(self, dags: Mapping[str, cb.Dag]) -> list[str]:
+        """Return which of these DAGs the store does not have as they are.
 
         This reads only what may have changed since the last call.
         """
-        counts = {name: self._changes.count(name) for name in names}
-        changed = [name for name, count in counts.items() if count is None or count != self._counts.get(name)]
-        deleted = self._kvs.deleted(changed)
+        counts = {name: self._changes.count(name) for name in dags}
+        names = [name for name, count in counts.items() if count is None or count != self._counts.get(name)]
+        stored = self.load_dags(names)
         self._counts = counts
-        return deleted
-
-    def generations(self, names: Iterable[str]) -> dict[str, int]:
-        """Return the generation of each DAG, or of the next one of its name: see `core/catalog/plans.py`."""
-        generations = {}
-        for key, stored in self._kvs.get_many([GENERATIONS + name for name in names]).items():
-            is_number = isinstance(stored, LWW) and re.fullmatch(b"[0-9]{1,9}", stored.value)
-            generations[key.removeprefix(GENERATIONS)] = (
-                int(payload_of(stored)) if stored and is_number else 0
-            )
-        return generations
-
-    def set_generation(self, name: str, generation: int) -> None:
-        self._kvs.put_bytes(GENERATIONS + name, b"%d" % generation)
+        return [name for name in names if stored.get(name) != dags[name]]
 
     def draining_dags(self) -> list[KnownDag]:
-        """Return the deleted DAGs that may still have calls."""
+        """Return this group's deleted DAGs that may still have calls."""
+        key = DRAINING + self._name
         try:
-            stored = self._kvs.get_bytes(self._draining_key)
+            stored = self._kvs.get_bytes(key) or self._kvs.get_bytes(DRAINING + self._group)  # up to 0.4
             dags = [parse(cb.Dag, value.body) for value in parse(cb.Arguments, stored or b"").values]
         except (BadMessageError, LatticeMismatchError) as error:
-            log.error("key=%s holds no DAGs: %s", self._draining_key, error)
+            log.error("key=%s holds no DAGs: %s", key, error)
             return []
         draining = []
         for dag in dags:
-            draining.append(KnownDag(dag, dag.generation, min(dag.num_replicas, self._max_replicas) or None))
+            replicas = min(dag.num_replicas, self._max_replicas)
+            draining.append(KnownDag(dag, dag.generation, self._name, replicas, bool(replicas)))
             dag.ClearField("generation")
             dag.ClearField("num_replicas")
         return draining
 
     def set_draining_dags(self, dags: Iterable[KnownDag]) -> None:
-        stored = cb.Arguments()
+        stored = cb.Arguments(keywords=["draining"])  # an empty value would count as missing
         for known in dags:  # concatenated messages merge
-            stored.values.add(body=known.serialized() + cb.Dag(num_replicas=known.pins).SerializeToString())
-        self._kvs.put_bytes(self._draining_key, stored.SerializeToString())
+            replicas = cb.Dag(num_replicas=known.pins)
+            stored.values.add(body=known.serialized() + replicas.SerializeToString())
+        self._kvs.put_bytes(DRAINING + self._name, stored.SerializeToString())
 
-    # --- the index of this scheduler's DAGs ---
+    # --- the index of earlier versions ---
 
-    def read_dag_index(self) -> dict[str, int]:
-        """Return the replicas of each DAG in the index. Call this once, before changing the index."""
-        whole = self._index_key
-        found = self._kvs.get_many([whole, *map(self._key_of, range(INDEX_KEYS))])
-        replicas: dict[str, int] = {}
-        for key, lattice in found.items():
-            replicas.update(self._entries(key, lattice))
-        with self._index_lock:
-            for name, number in replicas.items():
-                self._index[place_of(name)][name] = number
-            if found[whole] is not None:  # an earlier version wrote all entries to one store key
-                for place, entries in enumerate(self._index):
-                    if entries:
-                        self._write_index(place, entries)
-                self._kvs.remove(whole)
-        return replicas
+    def read_dag_index(self) -> dict[str, dict[str, int]]:
+        """Return the replicas of the DAGs that an earlier version of this group has created, by store key."""
+        whole = DAG_INDEX + self._group  # up to 0.2, one store key had all entries
+        found = self._kvs.get_many([whole, *(f"{whole}/{place}" for place in range(INDEX_KEYS))])
+        return {key: dict(self._entries(key, each)) for key, each in found.items() if each is not None}
 
-    def _key_of(self, place: int) -> str:
-        return f"{self._index_key}/{place}"
+    def remove_dag_index(self, key: str) -> None:
+        self._kvs.remove(key)
 
-    def _entries(self, key: str, lattice: Lattice | None) -> Iterator[tuple[str, int]]:
-        if lattice is None:
-            return
+    def _entries(self, key: str, lattice: Lattice) -> Iterator[tuple[str, int]]:
         try:
-            if not isinstance(lattice, LWW):
-                raise BadMessageError(_lattice_type(lattice))
-            entries = parse(shared_pb2.StringSet, lattice.value).keys
+            entries = parse(shared_pb2.StringSet, _bytes_in(lattice)).keys
         except BadMessageError as error:
             log.error("key=%s is no index of DAGs: create them again (%s)", key, error)
             return
@@ -401,26 +370,16 @@ class CatalogStore:
             else:
                 log.warning("key=%s has an entry that names no DAG, or too many replicas", key)
 
-    def add_to_index(self, name: str, replicas: int) -> None:
-        with self._index_lock:
-            place = place_of(name)
-            self._write_index(place, {**self._index[place], name: replicas})
 
-    def remove_from_index(self, name: str) -> None:
-        with self._index_lock:
-            place = place_of(name)
-            index = self._index[place]
-            self._write_index(place, {dag: index[dag] for dag in index if dag != name})
-
-    def _write_index(self, place: int, index: dict[str, int]) -> None:
-        entries = [f"{replicas} {name}" for name, replicas in sorted(index.items())]
-        self._kvs.put_bytes(self._key_of(place), shared_pb2.StringSet(keys=entries).SerializeToString())
-        self._index[place] = index
+def _in_parts(keys: Sequence[str]) -> Iterator[Sequence[str]]:
+    return (keys[start : start + KEYS_AT_ONCE] for start in range(0, len(keys), KEYS_AT_ONCE))
 
 
-def place_of(name: str) -> int:
-    """Return the number of the index's store key that has a DAG."""
-    return zlib.crc32(name.encode()) % INDEX_KEYS
+def _bytes_in(lattice: Lattice) -> bytes:
+    """Return a last-writer-wins value. Raises BadMessageError for other lattices."""
+    if not isinstance(lattice, LWW):
+        raise BadMessageError(_lattice_type(lattice))
+    return lattice.value
 
 
 def _lattice_type(lattice: Lattice) -> str:

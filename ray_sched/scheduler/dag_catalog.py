@@ -5,8 +5,12 @@
 1. Look up in the key-value store which functions other schedulers have registered.
 2. Validate the DAG, and reserve its name.
 3. Have the Policy pin each function to as many executors as the DAG has replicas.
-4. Write the DAG to the store, and then to the index, which a restarted Scheduler reads.
-5. Send the DAG to the Ingress, which accepts calls from then on, and to the other schedulers.
+4. Write the DAG to the store.
+5. Send the DAG to the Ingress, which accepts calls from then on.
+
+The group that has created a DAG is its *owner*, and pins it. Each member of a joined system pins it, too, on
+its own executors. Other peers use the owner's pins, and one of them pins the DAG if the owner dies. A group
+keeps its pins until the DAG is deleted or changed, because its unpins would also hit a shared executor.
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient
@@ -41,9 +45,11 @@ from ray_sched.errors import (
 )
 from ray_sched.observe.metrics import Histogram, Sample
 from ray_sched.scheduler.catalog import Catalog
+from ray_sched.scheduler.catalog_versions import DAG, Item
 from ray_sched.scheduler.draining_dags import DrainingDags
 from ray_sched.scheduler.function_catalog import FunctionCatalog
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.internal_pb2 import DagRecord
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +60,7 @@ class DagCatalog:
     def __init__(self, config: Config, catalog: Catalog, functions: FunctionCatalog) -> None:
         self._catalog = catalog
         self._lock, self._registry, self._updates = catalog.lock, catalog.registry, catalog.updates
-        self._store = catalog.store
+        self._store, self._versions = catalog.store, catalog.versions
         self._ingress = catalog.ingress
         self._functions = functions
         self._policy = ActorClient(config.group_name, names.POLICY)
@@ -88,6 +94,7 @@ class DagCatalog:
                 if not function.kind and not function.gpu and function.name not in self._functions.deployed:
                     function.kind = self._updates.kinds.get(function.name, "")
             if self._is_unchanged(dag, replicas, program) and replace:
+                self._change_record(dag.name, replicas)
                 return
             if replace and not is_private(dag.name) and self._registry.has_dag(dag.name):
                 self._functions.setups.check_loaded(dict(zip(dag.callees, dag.callee_kinds, strict=False)))
@@ -104,8 +111,20 @@ class DagCatalog:
     def _is_unchanged(self, dag: cb.Dag, replicas: int, program: str) -> bool:
         with self._lock:
             self._unnamed.on_registered(dag.name, program, time.monotonic())
-            known = self._registry.own_dags().get(dag.name)
-        return known is not None and (known.dag, known.replicas) == (dag, replicas)
+            known = self._registry.dags().get(dag.name)
+        return known is not None and known.is_pinned_here and (known.dag, known.replicas) == (dag, replicas)
+
+    def _change_record(self, name: str, replicas: int) -> None:
+        """Make this group the owner of a DAG that exists, with this number of replicas."""
+        known = self._registry.dags().get(name)
+        if known is None or (known.owner, known.replicas) == (self._catalog.name, replicas):
+            return
+        with self._versions.changing(Item(DAG, name)):
+            if self._registry.dags().get(name) is known:
+                known = known._replace(owner=self._catalog.name, replicas=replicas)
+                self._store.store_record(known)
+                with self._lock:
+                    self._registry.update(known)
 
     def _create_dag(self, dag: cb.Dag, replicas: int, replace: bool, asked_at: float) -> None:
         if replace or not self._registry.has_dag(dag.name):
@@ -113,42 +132,33 @@ class DagCatalog:
         with self._lock:
             self._registry.begin_create(dag, replace=replace)
             former = self._registry.dags().get(dag.name)
-        is_stored = False
         try:
             if former is not None:
                 self._release_pins(former, besides=dag)
             pins = self._pin(dag, replicas, asked_at)
-            known = KnownDag(dag, self._store_generation(dag.name), replicas)
-            self._store.store_dag(dag)
-            is_stored = True
-            self._store.add_to_index(dag.name, replicas)
+            with self._versions.changing(Item(DAG, dag.name)):
+                stored = self._store.dag_records([dag.name]).get(dag.name, DagRecord())
+                with self._lock:
+                    generation = self._registry.next_generation(dag.name, stored.generation)
+                known = KnownDag(dag, generation, self._catalog.name, replicas, is_pinned_here=True)
+                self._store.store_dag(known)
+                with self._lock:
+                    self._commit(known)
         except BaseException:
-            if is_stored and former is None:  # before another DAG can have this name
-                self._store.erase_soon(dag.name)
-            with self._lock:
-                self._registry.abort(dag.name)
             # If this message is lost, `reconcile` repeats it.
             self._policy.notify("release_dag", dag.name, REQUEST.get())
+            with self._lock:
+                self._registry.abort(dag.name)
             raise
-        with self._lock:
-            self._commit(known)
         self._catalog.publish(pins)  # the client may call the DAG as soon as it exists
-
-    def _store_generation(self, name: str) -> int:
-        """Return the generation of a DAG that is created now, and make sure that the store has it."""
-        stored = self._store.generations([name])[name]
-        with self._lock:
-            generation = self._registry.next_generation(name, stored)
-        if generation != stored:
-            self._store.set_generation(name, generation)
-        return generation
 
     def _commit(self, known: KnownDag) -> None:
         self._registry.commit(known)
         self._updates.set_dag(known.dag.name, known.serialized())
 
     def _pin_requests(self, dag: cb.Dag, replicas: int) -> list[PinRequest]:
-        return pin_requests(dag, replicas, self._updates.traits, self._functions.digests)
+        digests = self._functions.digests(function.name for function in dag.functions)
+        return pin_requests(dag, replicas, self._updates.traits, digests)
 
     def _pin(self, dag: cb.Dag, replicas: int, asked_at: float) -> tuple[Pin, ...]:
         began = time.monotonic()
@@ -180,25 +190,19 @@ class DagCatalog:
     # --- delete ---
 
     def delete_dag(self, name: str) -> None:
-        """Delete a DAG. Its pins are released when its calls have ended: see `draining_dags.py`.
-
-        The DAG is deleted once it is not in the index. Errors after that are only logged: `reconcile`
-        releases the pins, and `clean_up` erases the stored DAG.
-        """
+        """Delete a DAG. Its pins are released when its calls have ended: see `draining_dags.py`."""
         self._catalog.wait_until_loaded()
         with self._lock:
             self._registry.begin_delete(name)
-            known = self._registry.dag(name)
         try:
-            self.draining.keep_arguments(known, replaces=True)
-            self._store.remove_from_index(name)
-            self._catalog.note(name, "DAG {} is deleted")
-            self._drain(name)
-            try:
-                self._store.erase_dag(name)  # other schedulers find out from this
-                self._store.set_generation(name, known.generation + 1)
-            except RaySchedError as error:
-                log.warning("dag=%s is deleted, but not completely yet: %s", name, error)
+            with self._versions.changing(Item(DAG, name)):
+                known = self._registry.dag(name)
+                self.draining.keep_arguments(known, replaces=True)
+                self._store.erase_dag(name)
+                self._catalog.note(name, "DAG {} is deleted")
+                self._drain(name)
+                with contextlib.suppress(RaySchedError):  # `next_generation` can do without
+                    self._store.store_record(KnownDag(known.dag, known.generation + 1))
         finally:
             with self._lock:
                 self._registry.end_delete(name)
@@ -211,43 +215,105 @@ class DagCatalog:
 
     # --- read from the store ---
 
-    def learn_dags(self, candidates: Iterable[str]) -> None:
-        """Look up the DAGs that a peer has, so that they can be called here."""
-        unknown = [name for name in candidates if name and not self._registry.has_dag(name)]
-        if self._load_dags(dict.fromkeys(unknown)):
-            self._catalog.publish()
+    def migrate(self) -> None:
+        """Give records and versions to the DAGs that an earlier version of this group has created."""
+        for key, replicas in self._store.read_dag_index().items():
+            records = self._store.dag_records([*replicas])
+            for name, dag in self._store.load_dags([*replicas]).items():
+                record = records.get(name, DagRecord())
+                known = KnownDag(dag, record.generation, record.owner or self._catalog.name, replicas[name])
+                with self._versions.changing(Item(DAG, name)):
+                    self._store.store_record(known)
+                self._versions.mark_outdated([Item(DAG, name)])
+            self._store.remove_dag_index(key)
 
-    def load(self) -> None:
-        """Read the functions and DAGs from before a restart. Raises KvsError, TimedOutError."""
-        self._functions.load()
-        if loaded := self._load_dags(self._store.read_dag_index()):
-            log.info("dags=%d were read back from the key-value store", loaded)
+    def load_draining(self) -> None:
         self._functions.read_traits({name for known in self.draining.load() for name in known.functions})
-        self._catalog.is_loaded.set()
 
-    def _load_dags(self, replicas: Mapping[str, int | None]) -> int:
-        """Add stored DAGs, and return how many. Those without a number belong to other schedulers."""
-        dags = self._store.load_dags(replicas)
+    def refresh(self, names: Sequence[str]) -> bool:
+        """Read DAGs that another group may have changed. Return whether any has changed."""
+        dags, records = self._store.load_dags(names), self._store.dag_records(names)
+        erased = self._store.erased([n for n in names if n not in dags and self._registry.has_dag(n)])
         self._functions.read_traits({function.name for dag in dags.values() for function in dag.functions})
-        generations = self._store.generations(dags)
-        return sum(
-            self._add_stored(KnownDag(dag, generations[name], replicas[name])) for name, dag in dags.items()
-        )
+        has_changed = False
+        for name in names:
+            if name in dags:
+                record = records.get(name, DagRecord())
+                stored = KnownDag(dags[name], record.generation, record.owner, record.replicas)
+                has_changed |= self._follow(name, stored)
+            elif name in erased:
+                has_changed |= self._follow(name, None)
+        if has_changed and self._catalog.is_loaded.is_set():
+            self.follow_owners()
+            self.reconcile()
+            self.draining.advance()
+        return has_changed
 
-    def _add_stored(self, known: KnownDag) -> bool:
-        dag = known.dag
+    def _follow(self, name: str, stored: KnownDag | None) -> bool:
+        """Apply what the store has for a name; None if the DAG was deleted. Return whether that is news."""
+        with self._lock:
+            known = self._registry.dags().get(name)
+            if known is not None and stored == known._replace(is_pinned_here=False):
+                return False
+            if not self._registry.reserve(name):  # a request may still fail, and then this counts
+                self._versions.mark_outdated([Item(DAG, name)])
+                return False
+        try:
+            if known is not None and (stored is None or stored.id != known.id):
+                self.draining.keep_arguments(known, replaces=False)
+                self._catalog.note(name, "DAG {} was deleted by another scheduler")
+                self._drain(name)
+            elif known is not None and stored is not None and known.is_pinned_here:
+                stored = stored._replace(is_pinned_here=True)
+                if (stored.dag, stored.replicas) != (known.dag, known.replicas):
+                    self._release_pins(known, besides=stored.dag if stored.replicas else None)
+            if stored is not None:
+                self.draining.forget(stored.id)  # an older scheduler has created it again
+                self._add_stored(stored)
+        finally:
+            with self._lock:
+                self._registry.abort(name)
+        return True
+
+    def _add_stored(self, stored: KnownDag) -> None:
         try:
             with self._lock:
-                self._registry.begin_create(dag, lambda function: True)
-                self._commit(
-                    known._replace(generation=self._registry.next_generation(dag.name, known.generation))
-                )
-                if known.is_own:
-                    self._unnamed.on_registered(dag.name, "", time.monotonic())
+                self._registry.check(stored.dag, lambda function: True)
+                self._commit(stored)
         except RaySchedError as error:
-            log.warning("dag=%s is stored but cannot be called: %s", dag.name, error)
-            return False
-        return True
+            log.warning("dag=%s is stored but cannot be called: %s", stored.dag.name, error)
+
+    def follow_owners(self) -> bool:
+        """Take on the pins, and the expiry, of the DAGs for which this group has become responsible.
+
+        Returns whether it has to pin further DAGs.
+        """
+        roster, now, has_more = self._catalog.roster, time.monotonic(), False
+        with self._lock:
+            changing = {*self._registry.changing_dags()}
+            for name, known in [*self._registry.dags().items()]:
+                if not known.owner or name in changing:
+                    continue
+                is_own = known.owner == self._catalog.name or roster.takes_over_from(known.owner)
+                if not is_own:
+                    self._unnamed.forget(name)
+                elif name not in self._unnamed:
+                    self._unnamed.on_registered(name, "", now)
+                if not known.is_pinned_here and (is_own or roster.is_member):
+                    self._registry.update(known._replace(is_pinned_here=True))
+                    has_more = True
+        return has_more
+
+    def store_again(self) -> None:
+        """Write the DAGs of our groups to a store that has lost its content, unless it has news of them."""
+        with self._lock:
+            dags = {name: known for name, known in self._registry.dags().items() if known.owner}
+        for name in dags:
+            with self._versions.changing(Item(DAG, name)):
+                known = self._registry.dags().get(name)
+                if known is not None and not (self._store.load_dags([name]) or self._store.erased([name])):
+                    self._store.store_dag(known)
+        self.draining.store_again()
 
     # --- periodic work ---
 
@@ -269,35 +335,9 @@ class DagCatalog:
         self._policy.notify("reconcile", dags, changing, as_of)
 
     def clean_up(self) -> None:
-        """Remove DAGs that other schedulers have deleted, and unused DAGs with generated names."""
-        with self._lock:
-            dags = {**self._registry.dags()}
-        try:
-            self._functions.read_settings()  # other schedulers may have changed them
-            self._store.retry_erasing()
-            for name in self._store.erased_dags(dags):
-                self._remove_erased_dag(name, dags[name])
-        except RaySchedError as error:
-            log.warning("cannot look for erased DAGs: %s", error)
+        """Remove unused DAGs with generated names, and their pins."""
         self._unpin_abandoned()
         self._expire_dags()
-
-    def _remove_erased_dag(self, name: str, known: KnownDag) -> None:
-        with self._lock:
-            is_changing = name in self._registry.changing_dags()
-            if is_changing or self._registry.dags().get(name) is not known:  # it was created again
-                return
-            self._registry.begin_delete(name)
-        try:
-            self.draining.keep_arguments(known, replaces=False)
-            if known.is_own:
-                self._catalog.note(name, "DAG {} was deleted by another scheduler")
-                self._store.remove_from_index(name)
-        finally:
-            self._drain(name)
-            with self._lock:
-                self._registry.end_delete(name)
-        self.draining.advance()
 
     def keep_dags(self, names: Sequence[str]) -> None:
         """Restart the time to live of these DAGs. Other names are ignored."""
@@ -321,7 +361,7 @@ class DagCatalog:
             programs = self._ingress.get("ended_programs", programs, timeout_s=self._answer_timeout_s)
         with self._lock:
             self._unnamed.on_ended(programs)
-            pinned = [name for name, known in self._registry.own_dags().items() if known.pins]
+            pinned = [name for name, known in self._registry.dags().items() if known.pins]
             abandoned = [name for name in pinned if self._unnamed.is_abandoned(name, time.monotonic())]
         if not abandoned:
             return []
@@ -331,17 +371,12 @@ class DagCatalog:
 
     def _unpin(self, name: str) -> None:
         with self._lock:
-            if name in self._registry.changing_dags() or not self._unnamed.is_abandoned(
-                name, time.monotonic()
-            ):
+            known = self._registry.dags().get(name)
+            is_abandoned = self._unnamed.is_abandoned(name, time.monotonic())
+            if known is None or not is_abandoned or not self._registry.reserve(name):
                 return
-            known = self._registry.dag(name)
-            self._registry.commit(known._replace(replicas=0))
-            self._registry.begin_create(
-                known.dag, lambda function: True, replace=True
-            )  # this reserves its name
         try:
-            self._store.add_to_index(name, 0)
+            self._change_record(name, 0)
             self._release_pins(known)
         finally:
             with self._lock:
@@ -351,7 +386,7 @@ class DagCatalog:
     def _expire_dags(self) -> None:
         now = time.monotonic()
         with self._lock:
-            dags, expired = self._registry.own_dags(), self._unnamed.expired(now)
+            dags, expired = {**self._registry.dags()}, self._unnamed.expired(now)
             copies = [*map(kept_arguments_of, self._registry.draining)]
         for name in expired:
             if name in dags:
@@ -360,7 +395,8 @@ class DagCatalog:
             with self._lock:  # also one that was never created
                 self._unnamed.forget(name)
         if now >= self._renew_at:
-            self._store.renew([*private_functions_of(known.dag for known in dags.values()), *copies])
+            pinned = [known.dag for known in dags.values() if known.is_pinned_here]
+            self._store.renew([*private_functions_of(pinned), *copies])
             self._renew_at = now + EXPIRES_S / 4
 
     def samples(self) -> Iterator[Sample]:

@@ -62,7 +62,7 @@ class DrainingDags:
             self._registry.draining.update({known.id: known for known in stored if known.id not in existing})
             self._drains = {id: _Drain() for id in self._registry.draining}
             self._set_update()
-        for known in stored:  # version 0.4 has made no copies
+        for known in stored:
             self.keep_arguments(known, replaces=False)
         return stored
 
@@ -88,7 +88,7 @@ class DrainingDags:
             self._set_update()
         self._catalog.publish()
         try:
-            if known.is_own:
+            if known.is_pinned_here:
                 requests = pin_requests(known.dag, 1, self._catalog.updates.traits)
                 requests = [request for request in requests if request.function in unused]
                 arguments = name, known.id.when_deleted, REQUEST.get(), requests
@@ -97,15 +97,16 @@ class DrainingDags:
             log.warning("dag=%s is deleted, but not completely yet: %s", name, error)
         self._drains[known.id] = _Drain()
 
-    def _end(self, id: DagId) -> None:
+    def forget(self, id: DagId) -> None:
         """End the drain of a DAG, and release its pins."""
         with self._catalog.lock:
-            known = self._registry.draining.pop(id)
+            if (known := self._registry.draining.pop(id, None)) is None:
+                return
             unused = sorted(self._registry.only_in(known))
-            del self._drains[id]
+            self._drains.pop(id, None)
             self._set_update()
         try:
-            if known.is_own:
+            if known.is_pinned_here:
                 self._policy.get(
                     "release_dag", id.when_deleted, REQUEST.get(), unused, timeout_s=self._timeout_s
                 )
@@ -125,13 +126,17 @@ class DrainingDags:
                 except RaySchedError as error:
                     log.warning("DAGs are deleted, but not completely yet: %s", error)
 
+    def store_again(self) -> None:
+        """Let the next `advance` write the draining DAGs to a store that has lost them."""
+        self._stored = []
+
     def _end_drained(self) -> None:
         if not (drains := self._drains.copy()):
             return
         drained = self._catalog.ingress.get("drained_dags", [*drains], timeout_s=self._timeout_s)
         ended = [id for id, results in drained.items() if not self._awaits_results(drains[id], results)]
         for id in ended:
-            self._end(id)
+            self.forget(id)
         if ended:
             self._catalog.publish()
 

@@ -7,6 +7,7 @@ import logging
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 from ray_sched.client.options import by_name
 from ray_sched.code.signatures import traits_in
@@ -17,6 +18,7 @@ from ray_sched.core.catalog.function_settings import (
     NO_TRAITS,
     OUR_FUNCTION,
     FunctionSettings,
+    Traits,
     checked,
 )
 from ray_sched.core.catalog.nameless_releases import FunctionVersions
@@ -33,14 +35,18 @@ from ray_sched.errors import (
 )
 from ray_sched.kvs.client import KvsClient
 from ray_sched.scheduler.catalog import Catalog
+from ray_sched.scheduler.catalog_versions import FUNCTION, Item
 from ray_sched.scheduler.setups import Setups
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
 from ray_sched.wire.answer_forms import stored_key
 from ray_sched.wire.apps_pb2 import DeployedFunction
 from ray_sched.wire.codec import check_names
+from ray_sched.wire.internal_pb2 import FunctionRecord
 
 log = logging.getLogger(__name__)
+
+_NO_RECORD: Final = FunctionRecord()
 
 
 class FunctionCatalog:
@@ -58,8 +64,8 @@ class FunctionCatalog:
         """The kind of executor and the description of each deployed function, from the latest `serve`."""
         self._stored_deployed: dict[str, DeployedFunction] = {}
         self._switch_lock = threading.Lock()
-        self.digests: dict[str, str] = {}
-        """The hash of each function's code, if this process has registered it."""
+        self._records: dict[str, FunctionRecord] = {}
+        """The records of the public functions. Those that older schedulers have registered have none."""
 
     def load(self) -> None:
         """Read the functions from before a restart. Raises KvsError, TimedOutError."""
@@ -79,39 +85,73 @@ class FunctionCatalog:
             self._store.store_program(function.name, function.body)
             return
         self._check_not_deployed(function.name)
+        self._store.check_function_name(function.name)
         if function.kind and function.kind not in self._kinds:
             raise BadMessageError(kinds.unknown(function.kind, self._kinds))
-        settings = checked(function.name, function.batch_size, function.batch_wait_s, function.replicas)
+        checked(function.name, function.batch_size, function.batch_wait_s, function.replicas)
         with self._lock:
             self._registry.check_room_for_function(function.name)
         if key := stored_key(function.body):  # the client has uploaded it, because it is large
             function.body = self._store.take_upload(key)
-        traits, earlier = (
-            traits_in(function.signature.encode()),
-            self._updates.traits.get(function.name, NO_TRAITS),
+        name, traits = function.name, traits_in(function.signature.encode())
+        earlier = self._updates.traits.get(name, NO_TRAITS)
+        record = FunctionRecord(
+            digest=hashlib.sha256(function.body).hexdigest()[:16],
+            kind=function.kind,
+            batch_size=function.batch_size,
+            batch_wait_s=function.batch_wait_s,
+            replicas=function.replicas,
         )
-        self.digests.pop(function.name, None)
-        self._store.store_function(function, had_signature=earlier.is_ours)
-        digest = self.digests[function.name] = hashlib.sha256(function.body).hexdigest()[:16]
-        with self._lock:
-            self._registry.add_function(function.name)
-            self._updates.set_function(function.name, time.time_ns() // 1000)
-            if not is_private(function.name):
-                self._updates.set_traits(function.name, traits)
-        before = self._updates.settings.get(function.name, NO_SETTINGS)
-        if settings.replicas:  # the same code is not loaded again
-            settings = settings._replace(digest=digest)
-        if has_other_kind := function.kind != self._updates.kinds.get(function.name, ""):
-            self._store.set_kind(function.name, function.kind)
-        if settings != before:
-            self._store.set_settings(function.name, settings)
-        if has_other_settings := has_other_kind or settings != before or settings.replicas:
+        settings = _settings_in(record)
+        with self._catalog.versions.changing(Item(FUNCTION, name)):
+            self._store.store_function(function, record, had_signature=earlier.is_ours)
+            self._set_function(name, record, traits)
+            # Clients and older schedulers read these lists.
+            if has_other_kind := function.kind != self._updates.kinds.get(name, ""):
+                self._store.set_kind(name, function.kind)
+            if has_other_settings := settings != self._updates.settings.get(name, NO_SETTINGS):
+                self._store.set_settings(name, settings)
+        if has_other_settings := has_other_kind or has_other_settings or bool(settings.replicas):
             self.read_settings()
         if settings.replicas:
             self.setups.add_owner(function.name, function.owner[:ID_LENGTH])
         if has_other_settings or traits != earlier:
             self._catalog.publish()
         self._catalog.note(function.name, "function {} is registered")
+
+    def _set_function(self, name: str, record: FunctionRecord | None, traits: Traits) -> None:
+        """Note that a function has new code."""
+        with self._lock:
+            self._registry.add_function(name)
+            self._updates.set_function(name, time.time_ns() // 1000)
+            if not is_private(name):
+                self._updates.set_traits(name, traits)
+            self._records.pop(name, None)
+            if record is not None:
+                self._records[name] = record
+
+    def _forget_function(self, name: str) -> None:
+        with self._lock:
+            self._registry.remove_function(name)
+            self._updates.set_function(name, time.time_ns() // 1000)  # executors drop the loaded code
+            self._records.pop(name, None)
+
+    def refresh(self, names: Sequence[str]) -> None:
+        """Read functions that another group may have changed."""
+        stored = self._store.stored_functions(names)
+        records, traits = self._store.function_records(stored), self._store.traits(stored)
+        for name in stored:
+            self._set_function(
+                name, records.get(name), OUR_FUNCTION if name in self.deployed else traits[name]
+            )
+        for name in {*names}.difference(stored, self.deployed):
+            self._forget_function(name)
+        self.read_settings()
+
+    def digests(self, functions: Iterable[str]) -> dict[str, str]:
+        """Return the hashes of those functions' code for which they are known."""
+        records = {name: self._records.get(name) for name in functions}
+        return {name: record.digest for name, record in records.items() if record is not None}
 
     def remove_function(self, name: str) -> None:
         """Remove a registered function. Raises FunctionNotFoundError, BadMessageError."""
@@ -129,19 +169,27 @@ class FunctionCatalog:
 
     def _erase_function(self, name: str) -> None:
         self._stored_deployed.pop(name, None)
-        self.digests.pop(name, None)
-        self._store.erase_function(name)
-        with self._lock:
-            self._registry.remove_function(name)
-            self._updates.set_function(name, time.time_ns() // 1000)  # executors drop the loaded code
+        with self._catalog.versions.changing(Item(FUNCTION, name)):
+            self._store.erase_function(name)
+            self._forget_function(name)
         self._catalog.note(name, "function {} is removed")
 
     # --- settings ---
 
     def read_settings(self) -> None:
-        """Read the kinds and settings of all functions from the store."""
+        """Read the kinds and settings of all functions from the store.
+
+        The store's lists may have lost one of two concurrent changes. So records take precedence.
+        """
         with self._settings_lock:  # so that an older answer does not replace a newer one
             found, updates = (self._store.kinds(), self._store.settings()), self._updates
+            for name, record in self._records.copy().items():
+                found[0].pop(name, None)
+                found[1].pop(name, None)
+                if record.kind:
+                    found[0][name] = record.kind
+                if (settings := _settings_in(record)) != NO_SETTINGS:
+                    found[1][name] = settings
             for name, (kind, function) in self.deployed.items():
                 found[0][name] = kind
                 # Each executor of a release has run the function's `setup`, so it needs no other release.
@@ -178,8 +226,17 @@ class FunctionCatalog:
             self._publish_all()
             for name, (_, function) in deployed.items():
                 if self._stored_deployed.get(name) != function:
-                    self._store.store_deployed(function)
+                    with self._catalog.versions.changing(Item(FUNCTION, name)):
+                        self._store.store_deployed(function)
+                        self._records.pop(name, None)
                     self._stored_deployed[name] = function
+
+    def leave_to_primary(self, deployed: Iterable[str]) -> None:
+        """In a joined group, tell the Ingress which functions belong to the primary's apps."""
+        with self._switch_lock:
+            with self._lock:
+                self._updates.options = dict.fromkeys(deployed, b"")
+            self._publish_all()
 
     def check_deployable(self, name: str) -> None:
         """Raise BadMessageError if a deployed function cannot have this name."""
@@ -196,6 +253,11 @@ class FunctionCatalog:
                     f"function {name!r} is deployed, in release {deployed[0]}: change it with `ray-sched "
                     "deploy`, or remove its app"
                 )
+        if self._records.get(name, _NO_RECORD).deployed_at not in ("", self._catalog.name):
+            raise BadMessageError(
+                f"function {name!r} is deployed at another group with this store: change it there with "
+                "`ray-sched deploy`, or remove its app"
+            )
 
     # --- look up ---
 
@@ -232,3 +294,8 @@ class FunctionCatalog:
         with self._lock:
             for name in found.keys() - known.keys():  # a registration may have come meanwhile
                 self._updates.set_traits(name, found[name])
+
+
+def _settings_in(record: FunctionRecord) -> FunctionSettings:
+    digest = record.digest if record.replicas else ""  # the same code with a `setup` is not loaded again
+    return FunctionSettings(record.batch_size, record.batch_wait_s, record.replicas, digest)

@@ -21,14 +21,13 @@ from typing import Any, Final, TypeVar
 
 from ray_sched.client.calls.declared_options import DeclaredOptions
 from ray_sched.client.client import Client
+from ray_sched.client.connecting import contact_of_actor
 from ray_sched.client.functions import RemoteFunction, with_handler
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import Job
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS
-from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.older import own_peer
 from ray_sched.client.request_builders import DagFunction, by_function
-from ray_sched.client.transport.connection import Connection
 from ray_sched.cluster.actor_client import Threads
 from ray_sched.cluster.handle import OPTIONS, HandleRequest, Upload
 from ray_sched.cluster.turns import Turn, Turns
@@ -48,7 +47,6 @@ from ray_sched.runtime.remote_errors import error_of
 from ray_sched.serialization import values
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import check_name, parse
-from ray_sched.wire.curve import Keys
 
 _THREADS: Final = {"calls": 1, "dags": 32, "others": 32}
 """The threads for each kind of request. DAGs have their own, because they may wait long for executors."""
@@ -112,9 +110,7 @@ class HandleMethods:
     """
 
     def __init__(self, config: Config, kvs: KvsClient) -> None:
-        keys = Keys.of_group(config.security.curve)
-        connection = Connection(config.address, config.host, keys, users=config.security.user_ids)
-        contact = Contact(connection, kvs, own_peer(config))
+        contact = contact_of_actor(config, kvs, own_peer(config))
         self._client = Client(contact, timeout_s=config.constants.request_timeout_s)
         self._declared = DeclaredOptions(kvs, config.kvs_host)
         self._threads = Threads("handle", _THREADS)

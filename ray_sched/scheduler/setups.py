@@ -59,7 +59,7 @@ class Setups:
         self._kvs = kvs
         self._publish = publish
         self._ingress = ActorClient(config.group_name, names.INGRESS)
-        self._key = nameless_releases.table_key(config.kvs.host, config.group_name)
+        self._key = nameless_releases.table_key(config)
         has_executors = bool(config.executors_on_host or config.ray_address or config.executor.kinds)
         self._is_on = has_executors and not local_mode.is_on()
         self._lock = threading.Lock()

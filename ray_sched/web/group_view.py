@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from ray_sched.cluster import names
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.group import Group
+from ray_sched.cluster.remote_group import RemoteGroup
 from ray_sched.core.runs.run_log import FinishedRun
 from ray_sched.errors import NotRunningError
 from ray_sched.ingress.call_reports import CallReport
 from ray_sched.observe.metrics import Sample
+from ray_sched.runtime.current_call import Progress
 
 _ATTACH_S: Final = 5.0
 """Time after which the group's actors are looked up again: executors come and go."""
@@ -23,8 +25,10 @@ _WITH_METRICS: Final = (names.INGRESS, names.SCHEDULER, names.POLICY, names.GOSS
 class GroupView:
     """Asks the group's actors. Each method waits at most 3 s, and leaves out actors that do not answer."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, primary: Callable[[], RemoteGroup] | None = None) -> None:
+        """In a joined group, `primary` returns the member that has the jobs and apps."""
         self.name = name
+        self._primary = primary
         self._lock = threading.Lock()
         self._group: Group | None = None
         self._attached_at = 0.0
@@ -47,7 +51,8 @@ class GroupView:
 
     def unserved_kinds(self) -> dict[str, float]:
         """Return what `IngressActor.unserved_kinds` does. Raises NotRunningError."""
-        found: dict[str, float] = self._ask_ingress("unserved_kinds")
+        ask = self._ask_ingress if self._primary is None else self._primary().ask_ingress
+        found: dict[str, float] = ask("unserved_kinds")
         return found
 
     def recent_calls(self, most: int) -> list[CallReport]:
@@ -63,7 +68,12 @@ class GroupView:
     def one_call(self, name: str) -> CallReport | None:
         """Return the report of one call: see `IngressActor.one_call`. Raises NotRunningError."""
         found: CallReport | None = self._ask_ingress("one_call", name)
-        return found
+        if found is not None or self._primary is None:
+            return found
+        if (fields := self._primary().ask_ingress("one_call", name)) is None:
+            return None
+        report, progress = CallReport(*fields), fields[CallReport._fields.index("progress")]
+        return report._replace(progress=progress and Progress(**progress))
 
     def runs_after(self, numbers: Mapping[str, int], most: int) -> dict[str, list[FinishedRun]]:
         """Return the latest runs of executors by role, after the run of a number."""

@@ -21,10 +21,10 @@ from starlette.types import Receive
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.declared_options import DeclaredOptions
 from ray_sched.client.calls.owner import Calls
+from ray_sched.client.connecting import contact_of_actor
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import JobRequests
 from ray_sched.client.options import DEFAULTS, Options
-from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.older import own_peer
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
@@ -46,7 +46,6 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import message_types, ports
 from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest
 from ray_sched.wire.codec import WANTS_REASON, parse
-from ray_sched.wire.curve import Keys
 
 _REQUEST_S: Final = 60.0
 """Time that the scheduler has to reply."""
@@ -126,29 +125,26 @@ class HttpCalls:
     """Sends calls, and returns their results. Only the thread of the event loop may use it."""
 
     def __init__(self, config: Config) -> None:
-        keys = Keys.of_group(config.security.curve)
-        self._connection = Connection(config.address, config.host, keys, users=config.security.user_ids)
         self._kvs = KvsClient.of_group(config)
         peer = own_peer(config)
         # Original executors cannot read HTTP arguments anyway.
         peer.takes_stored_arguments = config.kvs.host == "embedded"
-        contact = Contact(
-            self._connection,
-            self._kvs,
-            peer,
-            open_ip=config.host if keys is None else "",
-            users=self._connection.users,
-        )
+        contact = contact_of_actor(config, self._kvs, peer, serves_files=True)
+        self._connection = contact.connection
         self._calls = Calls(contact, is_for_server=True)
         self._declared = DeclaredOptions(self._kvs, config.kvs_host)
         self._signatures = WatchedValues(self._kvs, config.kvs_host, signature_in)
         self.apps = AppHealth(self._releases)
-        self.jobs = JobRequests(self._connection, _REQUEST_S)
+        self.jobs = JobRequests(self.to_primary, _REQUEST_S)
         """Requests about jobs. They block, so the thread of the event loop must not make them."""
 
     @property
     def kvs(self) -> KvsClient:
         return self._kvs
+
+    def to_primary(self) -> Connection:
+        """Return the connection for jobs and apps. This may block. Raises NotRunningError, TimedOutError."""
+        return self._calls.primary().connection
 
     async def options_of(self, function: str) -> Options:
         """Return the options that a function was declared with. Raises KvsError, TimedOutError."""
@@ -242,7 +238,7 @@ class HttpCalls:
 
         def find() -> Future[Any] | None:
             with suppress(KeyMissingError):
-                return self._calls.finder.find(name, _REQUEST_S)
+                return self._calls.holder_of(name, _REQUEST_S).finder.find(name, _REQUEST_S)
             return None
 
         return await _in_thread(find)
@@ -271,7 +267,8 @@ class HttpCalls:
 
     async def cancel(self, call_id: str) -> None:
         """Cancel a call, also one that runs. Raises ProblemError."""
-        await _in_thread(self._calls.futures.cancel, call_id, True, _REQUEST_S)
+        holder = await _in_thread(self._calls.holder_of, call_id, _REQUEST_S)
+        await _in_thread(holder.futures.cancel, call_id, True, _REQUEST_S)
 
     async def delete_dag(self, name: str) -> None:
         """Delete a DAG. Raises ProblemError."""
@@ -279,6 +276,7 @@ class HttpCalls:
         def delete() -> None:
             what, parts = f"delete DAG {name!r}", [name.encode(), WANTS_REASON]
             response_in(self._connection.request(ports.DAG_DELETE, parts, what, _REQUEST_S), what)
+            self._calls.on_catalog_changed()
 
         await _in_thread(delete)
 
@@ -292,7 +290,7 @@ class HttpCalls:
             "list apps",
             [AppRequest(action=AppRequest.LIST).SerializeToString(), message_types.APPS],
         )
-        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, _HEALTH_S)
+        reply = self.to_primary().request(ports.FUNCTION_CALL, parts, what, _HEALTH_S)
         if reply[1]:
             response_in(reply, what)
         return [*parse(AppReleases, reply[0]).releases]
@@ -301,7 +299,8 @@ class HttpCalls:
         """Return the result of a call that has ended. This may read the store, or another machine."""
         if future.large is None:
             return parse(cb.Value, future.raw(0))
-        return parse(cb.Value, self._calls.large_results.take_value(future.id, future.large))
+        holder = next(each for each in self._calls.opened()[::-1] if each.connection.host == future.host)
+        return parse(cb.Value, holder.large_results.take_value(future.id, future.large))
 
     async def _send(
         self, call: Call, bodies: Bodies, options: Options, *, items: Items | None = None,
@@ -311,6 +310,8 @@ class HttpCalls:
         token = tokens.current.get()
         if token is not None and options.key is not None:
             options = replace(options, key=token.own_key(options.key))
+        if self._calls.would_wait(call.name, options):
+            await _in_thread(self._calls.primary)
         send = partial(
             self._calls.maker.send, call, _REQUEST_S, options=options, items=items,
             wants_result=wants_result, owner="" if token is None else token.id, bodies=bodies,

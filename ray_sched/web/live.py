@@ -150,6 +150,7 @@ class Live:
         return {
             "time": now,
             "group": self._view.name,
+            "members": status.get(names.GOSSIP, {}).get("members", []),
             "queue": {
                 "calls": ingress.get("waiting_calls", 0),
                 "oldest_s": ingress.get("oldest_waiting_s", 0.0),

@@ -116,7 +116,7 @@ class CallTokens:
     def __init__(self, config: Config, kvs: KvsClient) -> None:
         self._records = WatchedValues(kvs, config.kvs_host, record_in)
         self._apps = WatchedValues(kvs, config.kvs_host, _apps_by_function)
-        self._apps_key = table_key(config.kvs.host, config.group_name)
+        self._apps_key = table_key(config.kvs.host, config.group_of_apps)
 
     async def find(self, token: str) -> CallToken | None:
         """Return the record of a valid token."""

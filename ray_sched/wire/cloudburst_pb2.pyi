@@ -484,7 +484,7 @@ class Continuation(_message.Message):
     def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., result: _Optional[bytes] = ..., call: _Optional[_Union[DagCall, _Mapping]] = ...) -> None: ...
 
 class GenericResponse(_message.Message):
-    __slots__ = ("success", "response_id", "error", "retry_after_ms", "refused", "reasons", "advice", "joined")
+    __slots__ = ("success", "response_id", "error", "retry_after_ms", "refused", "reasons", "advice", "joined", "needs_primary")
     class JoinedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -500,6 +500,7 @@ class GenericResponse(_message.Message):
     REASONS_FIELD_NUMBER: _ClassVar[int]
     ADVICE_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_PRIMARY_FIELD_NUMBER: _ClassVar[int]
     success: bool
     response_id: str
     error: CloudburstError
@@ -508,7 +509,8 @@ class GenericResponse(_message.Message):
     reasons: _containers.RepeatedScalarFieldContainer[str]
     advice: bytes
     joined: _containers.ScalarMap[str, str]
-    def __init__(self, success: bool = ..., response_id: _Optional[str] = ..., error: _Optional[_Union[CloudburstError, str]] = ..., retry_after_ms: _Optional[int] = ..., refused: _Optional[_Iterable[_Union[GenericResponse, _Mapping]]] = ..., reasons: _Optional[_Iterable[str]] = ..., advice: _Optional[bytes] = ..., joined: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    needs_primary: bool
+    def __init__(self, success: bool = ..., response_id: _Optional[str] = ..., error: _Optional[_Union[CloudburstError, str]] = ..., retry_after_ms: _Optional[int] = ..., refused: _Optional[_Iterable[_Union[GenericResponse, _Mapping]]] = ..., reasons: _Optional[_Iterable[str]] = ..., advice: _Optional[bytes] = ..., joined: _Optional[_Mapping[str, str]] = ..., needs_primary: bool = ...) -> None: ...
 
 class DagSchedule(_message.Message):
     __slots__ = ("id", "dag", "target_function", "consistency", "triggers", "locations", "arguments", "response_address", "output_key", "client_id", "start_time", "continuation", "depth")

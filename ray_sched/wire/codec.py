@@ -210,6 +210,7 @@ def refusal(error: Exception) -> Reply:
     retry_after_ms = RETRY_AFTER_MS if isinstance(error, errors.QueueFullError) else 0
     advice = error.advice if isinstance(error, errors.UnknownInputError) else b""
     response = cb.GenericResponse(error=code_of(error), retry_after_ms=retry_after_ms, advice=advice)
+    response.needs_primary = isinstance(error, errors.NotPrimaryError)
     return Reply(response.SerializeToString(), str(error) or type(error).__name__)
 
 

@@ -15,7 +15,7 @@ CPU: ExecutorType
 GPU: ExecutorType
 
 class ThreadStatus(_message.Message):
-    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "kind", "serves_ours", "session", "pid", "state_number", "open", "least_depth", "takes_any", "is_late", "run_times", "busy", "last_run", "last_run_age_us", "reports", "oldest_report", "wants_receipt", "origin", "is_departing", "blobs", "kept", "reads_stored_arguments", "is_ending", "stopping_runs", "stateless")
+    __slots__ = ("ip", "tid", "functions", "utilization", "running", "type", "process", "kind", "serves_ours", "session", "pid", "state_number", "open", "least_depth", "takes_any", "is_late", "run_times", "busy", "last_run", "last_run_age_us", "reports", "oldest_report", "wants_receipt", "origin", "is_departing", "blobs", "kept", "reads_stored_arguments", "is_ending", "stopping_runs", "stateless", "store", "foreign_runs")
     class StatelessEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -54,6 +54,8 @@ class ThreadStatus(_message.Message):
     IS_ENDING_FIELD_NUMBER: _ClassVar[int]
     STOPPING_RUNS_FIELD_NUMBER: _ClassVar[int]
     STATELESS_FIELD_NUMBER: _ClassVar[int]
+    STORE_FIELD_NUMBER: _ClassVar[int]
+    FOREIGN_RUNS_FIELD_NUMBER: _ClassVar[int]
     ip: str
     tid: int
     functions: _containers.RepeatedScalarFieldContainer[str]
@@ -85,7 +87,9 @@ class ThreadStatus(_message.Message):
     is_ending: bool
     stopping_runs: _containers.RepeatedScalarFieldContainer[int]
     stateless: _containers.ScalarMap[str, int]
-    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., pid: _Optional[int] = ..., state_number: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., takes_any: bool = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ..., origin: _Optional[str] = ..., is_departing: bool = ..., blobs: _Optional[_Iterable[str]] = ..., kept: _Optional[_Iterable[_Union[_calls_pb2.KeptBlob, _Mapping]]] = ..., reads_stored_arguments: bool = ..., is_ending: bool = ..., stopping_runs: _Optional[_Iterable[int]] = ..., stateless: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    store: StoreName
+    foreign_runs: int
+    def __init__(self, ip: _Optional[str] = ..., tid: _Optional[int] = ..., functions: _Optional[_Iterable[str]] = ..., utilization: _Optional[float] = ..., running: bool = ..., type: _Optional[_Union[ExecutorType, str]] = ..., process: _Optional[int] = ..., kind: _Optional[str] = ..., serves_ours: bool = ..., session: _Optional[int] = ..., pid: _Optional[int] = ..., state_number: _Optional[int] = ..., open: _Optional[int] = ..., least_depth: _Optional[int] = ..., takes_any: bool = ..., is_late: bool = ..., run_times: _Optional[_Iterable[_Union[RunTime, _Mapping]]] = ..., busy: _Optional[float] = ..., last_run: _Optional[int] = ..., last_run_age_us: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[_calls_pb2.Report, _Mapping]]] = ..., oldest_report: _Optional[int] = ..., wants_receipt: bool = ..., origin: _Optional[str] = ..., is_departing: bool = ..., blobs: _Optional[_Iterable[str]] = ..., kept: _Optional[_Iterable[_Union[_calls_pb2.KeptBlob, _Mapping]]] = ..., reads_stored_arguments: bool = ..., is_ending: bool = ..., stopping_runs: _Optional[_Iterable[int]] = ..., stateless: _Optional[_Mapping[str, int]] = ..., store: _Optional[_Union[StoreName, _Mapping]] = ..., foreign_runs: _Optional[int] = ...) -> None: ...
 
 class RunTime(_message.Message):
     __slots__ = ("function", "microseconds", "is_first")
@@ -98,7 +102,7 @@ class RunTime(_message.Message):
     def __init__(self, function: _Optional[str] = ..., microseconds: _Optional[int] = ..., is_first: bool = ...) -> None: ...
 
 class SchedulerStatus(_message.Message):
-    __slots__ = ("dags", "function_locations", "more_dags", "more_locations")
+    __slots__ = ("dags", "function_locations", "more_dags", "more_locations", "sender")
     class FunctionLocation(_message.Message):
         __slots__ = ("name", "ip", "tid")
         NAME_FIELD_NUMBER: _ClassVar[int]
@@ -112,11 +116,65 @@ class SchedulerStatus(_message.Message):
     FUNCTION_LOCATIONS_FIELD_NUMBER: _ClassVar[int]
     MORE_DAGS_FIELD_NUMBER: _ClassVar[int]
     MORE_LOCATIONS_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
     dags: _containers.RepeatedScalarFieldContainer[str]
     function_locations: _containers.RepeatedCompositeFieldContainer[SchedulerStatus.FunctionLocation]
     more_dags: _containers.RepeatedScalarFieldContainer[str]
     more_locations: _containers.RepeatedCompositeFieldContainer[SchedulerStatus.FunctionLocation]
-    def __init__(self, dags: _Optional[_Iterable[str]] = ..., function_locations: _Optional[_Iterable[_Union[SchedulerStatus.FunctionLocation, _Mapping]]] = ..., more_dags: _Optional[_Iterable[str]] = ..., more_locations: _Optional[_Iterable[_Union[SchedulerStatus.FunctionLocation, _Mapping]]] = ...) -> None: ...
+    sender: Sender
+    def __init__(self, dags: _Optional[_Iterable[str]] = ..., function_locations: _Optional[_Iterable[_Union[SchedulerStatus.FunctionLocation, _Mapping]]] = ..., more_dags: _Optional[_Iterable[str]] = ..., more_locations: _Optional[_Iterable[_Union[SchedulerStatus.FunctionLocation, _Mapping]]] = ..., sender: _Optional[_Union[Sender, _Mapping]] = ...) -> None: ...
+
+class Sender(_message.Message):
+    __slots__ = ("address", "name", "store", "catalog_version", "is_joined", "joins_receiver", "members")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STORE_FIELD_NUMBER: _ClassVar[int]
+    CATALOG_VERSION_FIELD_NUMBER: _ClassVar[int]
+    IS_JOINED_FIELD_NUMBER: _ClassVar[int]
+    JOINS_RECEIVER_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    name: str
+    store: StoreName
+    catalog_version: int
+    is_joined: bool
+    joins_receiver: bool
+    members: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, address: _Optional[str] = ..., name: _Optional[str] = ..., store: _Optional[_Union[StoreName, _Mapping]] = ..., catalog_version: _Optional[int] = ..., is_joined: bool = ..., joins_receiver: bool = ..., members: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class StoreName(_message.Message):
+    __slots__ = ("address", "identity")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    identity: str
+    def __init__(self, address: _Optional[str] = ..., identity: _Optional[str] = ...) -> None: ...
+
+class DagRecord(_message.Message):
+    __slots__ = ("generation", "owner", "replicas")
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    owner: str
+    replicas: int
+    def __init__(self, generation: _Optional[int] = ..., owner: _Optional[str] = ..., replicas: _Optional[int] = ...) -> None: ...
+
+class FunctionRecord(_message.Message):
+    __slots__ = ("digest", "kind", "batch_size", "batch_wait_s", "replicas", "deployed_at")
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
+    BATCH_WAIT_S_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    DEPLOYED_AT_FIELD_NUMBER: _ClassVar[int]
+    digest: str
+    kind: str
+    batch_size: int
+    batch_wait_s: float
+    replicas: int
+    deployed_at: str
+    def __init__(self, digest: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ..., deployed_at: _Optional[str] = ...) -> None: ...
 
 class ExecutorStatistics(_message.Message):
     __slots__ = ("functions", "dags")

@@ -16,13 +16,18 @@ class Membership(NamedTuple):
     """The live members, including this one."""
     store: str = ""
     """The identity of the key-value store; empty while it is not known."""
+    group: str = ""
+    """The name of the primary's group."""
 
     @classmethod
     def parse(cls, about: str) -> Membership:
         """Read the words `NAME=VALUE` of a connect reply."""
         values = {name: value for name, _, value in (word.partition("=") for word in about.split())}
         members = tuple(filter(None, values.get("members", "").split(",")))
-        return cls(values.get("address", ""), values.get("primary", ""), members, values.get("store", ""))
+        address, primary, store, group = (
+            values.get(name, "") for name in ("address", "primary", "store", "group")
+        )
+        return cls(address, primary, members, store, group)
 
     @property
     def others(self) -> list[str]:

@@ -34,6 +34,9 @@ REACH: Final = b"reach "
 """A request to the relay: connect to this address of the client, and send `REACHED` there."""
 REACHED: Final = b"", b"reached"
 
+TO_PRIMARY: Final = b"primary "
+"""Before a port in a destination: the port is that of the group's primary."""
+
 FROM_SCHEDULER: Final = b""
 """The origin of replies and results."""
 FROM_STORE: Final = b"store"

@@ -20,16 +20,23 @@ from tests.wire.fakes import FakeExecutor, PinFunction, Pusher
 
 
 @contextmanager
-def group(config: Config) -> Iterator[dict[str, Any]]:
-    """The actors by role, without executors. They call each other as in Ray's local mode."""
-    actors: dict[str, Any] = {}
+def without_ray() -> Iterator[None]:
+    """Let actors call each other as in Ray's local mode. Put it around groups that end in any order."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(local_mode, "is_on", lambda: True)
         patch.setattr(ray, "is_initialized", lambda: True)
         patch.setattr(names, "find", names.find_for_actor)
+        yield
+
+
+@contextmanager
+def group(config: Config) -> Iterator[dict[str, Any]]:
+    """The actors by role, without executors."""
+    actors: dict[str, Any] = {}
+    with without_ray():
         try:
             for role in (names.KVS, names.STATS, names.POLICY, names.SCHEDULER, names.GOSSIP, names.INGRESS):
-                if role != names.KVS or config.kvs.host == "embedded":
+                if role != names.KVS or config.has_own_store:
                     actors[role] = _start(PARTS[role], config, role)
             for actor in actors.values():
                 actor.ready()

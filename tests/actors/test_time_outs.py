@@ -12,7 +12,7 @@ import pytest
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.core.pins.events import PinRequest
-from ray_sched.scheduler.catalog_store import DAG_INDEX, place_of
+from ray_sched.scheduler.catalog_store import DAG_RECORDS
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from tests.actors import in_process
@@ -100,18 +100,17 @@ def test_calls_and_lists_work_while_the_store_does_not_answer(
     assert client.delete_dag("dag").success
 
 
-def test_a_dag_that_cannot_be_written_to_the_index_leaves_nothing(
-    client: LegacyClient, executor: FakeExecutor, anna: FakeAnna, config: Config
+def test_a_dag_whose_record_cannot_be_written_leaves_nothing(
+    client: LegacyClient, executor: FakeExecutor, anna: FakeAnna
 ) -> None:
     def stored() -> bytes:
-        return bytes(decode(messages.LWWValue, anna.stored["dag"][1]).value)
+        return bytes(decode(messages.LWWValue, anna.stored.get("dag", (0, b""))[1]).value)
 
-    index = f"{DAG_INDEX}{config.group_name}/{place_of('dag')}"
-    anna.failing[index] = messages.TIMEOUT
+    anna.failing[DAG_RECORDS + "dag"] = messages.TIMEOUT
     assert not client.create_dag("dag", [FUNCTION]).success
-    del anna.failing[index]
+    del anna.failing[DAG_RECORDS + "dag"]
     assert [unpin.name for unpin in executor.wait_for("unpin")] == [FUNCTION]
-    eventually(lambda: stored() == b"", "the DAG is erased")
+    assert stored() == b""
     assert client.call_dag("dag").error == messages.NO_SUCH_DAG
 
     assert client.create_dag("dag", [FUNCTION]).success

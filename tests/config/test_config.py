@@ -91,7 +91,6 @@ NOT_ALLOWED = {
     "group: 'a:b'": "it must be made of letters, digits, dots, dashes and underscores",
     "ray_address: 'ray://127.0.0.1:10001'": "it must be HOST:PORT of the cluster's head, or auto",
     "kvs: {path: /no/such/folder/file}": "it must be a file in a folder that exists",
-    "kvs: {path: file, host: 127.0.0.1}": "it must be empty unless kvs.host is embedded (it is 127.0.0.1)",
     "executor: {gpu_count: 4}": "it must be at most executor.count, 3",
     "executor: {kinds: {big: {num_cpu: 2}}}": "did you mean executor.kinds.big.num_cpus?",
     "executor: {kinds: {big: {memory: much}}}": "a size such as 500MB or 16GiB",

@@ -67,7 +67,8 @@ def test_everything_is_there(path: Path, ip: str, stack: ExitStack) -> None:
     catalog = CatalogStore(Config().replace(host=GROUP), kvs)
     assert sorted(catalog.functions()) == ["report", "square"]
     assert kvs.get_bytes("funcs/square") == b"code of square"
-    assert catalog.read_dag_index() == {"pipeline": 2}
+    records = [{name: each.replicas} for name, each in catalog.dag_records(["pipeline"]).items()]
+    assert [*catalog.read_dag_index().values(), *records] == [{"pipeline": 2}]
     (dag,) = catalog.load_dags(["pipeline"]).values()
     assert [function.name for function in dag.functions] == ["square", "report"]
     assert kvs.get_bytes("funcs/module.f~0123456789ab") == b"generated"

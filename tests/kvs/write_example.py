@@ -7,6 +7,8 @@ from contextlib import closing
 
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.config import Config
+from ray_sched.core.catalog.members import OWN_STORE
+from ray_sched.core.catalog.registry import KnownDag
 from ray_sched.kvs import store as store_module
 from ray_sched.kvs import value_parts as parts_module
 from ray_sched.kvs.client import KvsClient
@@ -16,20 +18,20 @@ from ray_sched.kvs.store import Store
 from ray_sched.scheduler.catalog_store import CatalogStore
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.internal_pb2 import FunctionRecord
 
 IP = "127.0.2.150"
 
 
 def write(kvs: KvsClient, other: KvsClient) -> None:
     catalog = CatalogStore(Config().replace(host=IP), kvs)
-    catalog.read_dag_index()
     names = ("square", "report")
     for name in names:
-        catalog.store_function(cb.Function(name=name, body=f"code of {name}".encode(), signature="(x)"))
+        function = cb.Function(name=name, body=f"code of {name}".encode(), signature="(x)")
+        catalog.store_function(function, FunctionRecord())
     catalog.store_expiring("module.f~0123456789ab", b"generated")
     functions = [cb.Dag.FunctionReference(name=name) for name in names]
-    catalog.store_dag(cb.Dag(name="pipeline", functions=functions))
-    catalog.add_to_index("pipeline", 2)
+    catalog.store_dag(KnownDag(cb.Dag(name="pipeline", functions=functions), 0, OWN_STORE, 2))
 
     state = State(kvs, lambda: NotImplemented)
     Counter(state, "hits").add(70_000)

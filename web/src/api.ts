@@ -99,6 +99,7 @@ export interface Live {
   /** Those with the most calls. */
   locks: { name: string; first: string; calls: number }[];
   maps: OpenMap[];
+  members: { address: string; is_primary: boolean; is_live: boolean; silent_s: number }[];
   results: { machine: string; results: number; bytes: number }[];
   rates: Rates;
   executors: Executor[];

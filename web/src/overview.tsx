@@ -73,6 +73,15 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
         rows={live.locks.map(({ name, first, calls }) => [name, first, number(calls)])}
       />
       <Figures
+        title="Members"
+        head={["Address", "Role", "State"]}
+        rows={(live.members.length > 1 ? live.members : []).map(({ address, is_primary, is_live, silent_s }) => [
+          address,
+          is_primary ? "primary" : "joined",
+          is_live ? "live" : `silent for ${number(Math.round(silent_s))} s`,
+        ])}
+      />
+      <Figures
         title="Large results"
         head={["Machine", "Results", "MB"]}
         rows={live.results.map(({ machine, results, bytes }) => [machine, number(results), number(bytes / 1e6)])}

@@ -299,7 +299,11 @@ class CallMaker:
             )
         call.items = items
         call.change_header(stream=True)
-        closed = CallCancelledError(f"{what} was stopped, because its client was closed")
+        self._begin_stream(call, items)
+
+    def _begin_stream(self, call: OpenCall, items: Items) -> None:
+        closed = CallCancelledError(f"{call.future.what} was stopped, because its client was closed")
+        items.move(self._connection)
         items.begin(call.future, partial(self._table.fail, call, closed), self._channel.batches.send)
 
     def _add_outer_locks(self, call: OpenCall) -> None:
@@ -311,6 +315,16 @@ class CallMaker:
         call.future.stays_open = partial(self._futures.stays_open, call.timeout_s)
         if not call.options.detached:
             call.change_header(outer_locks={lock: id for lock, (id, _) in held.items()})
+
+    def adopt(self, call: OpenCall) -> None:
+        """Send a call that another member has refused. It is in the table. Raises NotRunningError."""
+        call.future.move(*self._futures.links)
+        call.change_header(caller=self._channel.caller, reply_to=self._channel.reply_to)
+        if call.items is not None:
+            self._begin_stream(call, call.items)
+        if not self._shutdown.is_planned:
+            self._shutdown.plan()
+        self._send(call, call.arguments)
 
     def follow(self, call: OpenCall, advice: pb.Advice) -> None:
         """Follow the scheduler's advice: send a refused call in the form that it asks for."""
@@ -367,7 +381,7 @@ class CallMaker:
 
     def _name_needs(self, program: str, function: str) -> None:
         if self._peer.has(Feature.JOBS):
-            self._needs.send(program, function)
+            self._needs.send(self._connection, program, function)
 
     def _enqueue(self, call: OpenCall, given: bytes | Given, options: Options) -> Future[Any]:
         """Make a job, wait until it is on disk, and keep nothing of it. Raises the reason for a refusal."""

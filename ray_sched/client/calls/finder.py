@@ -69,7 +69,7 @@ class Finder:
         """
         if not ended_only:
             self._deepen(name)
-        if not ended_only and (own := self._own(name)) is not None:
+        if not ended_only and (own := self.own(name)) is not None:
             return own
         self._channel.confirm()  # results that this client has got are no longer in the table then
         if ended_only and self._futures.is_open(name, timeout_s):
@@ -99,7 +99,8 @@ class Finder:
             function.has_called = True
             self._channel.deepen(name, function.depth + 1)
 
-    def _own(self, name: str) -> Future[Any] | None:
+    def own(self, name: str) -> Future[Any] | None:
+        """Return the future of an unfinished call that this client has made."""
         call_of(name, self._table)
         for future, call in self._table.unfinished.copy().items():
             if name in (future.id, future.id.partition(".")[0], call.options.key):

@@ -32,14 +32,13 @@ MAX_KEYS: Final = 1000
 class JobNeeds:
     """Sends the store keys that a client's jobs may need: see `Uses` in jobs.proto. Thread-safe."""
 
-    def __init__(self, connection: Connection, all_keys: Callable[[], Iterable[str]]) -> None:
+    def __init__(self, all_keys: Callable[[], Iterable[str]]) -> None:
         """`all_keys` returns the store keys that the client uses now, also those that it has given to
         `add`.
         """
         self._all_keys = all_keys
         self.last_job = -1
         """A `Future.number` from when the latest job or schedule was made."""
-        self._connection = connection
         self._keys: list[str] = []
         self._known: set[str] = set()
         self._sent: dict[str, int] = {}
@@ -53,7 +52,7 @@ class JobNeeds:
                 self._known.add(key)
                 self._keys.append(key)
 
-    def send(self, program: str, function: str) -> None:
+    def send(self, connection: Connection, program: str, function: str) -> None:
         """Send the new store keys before a job or schedule of this function. Raises NotRunningError."""
         self.last_job = next(Future.numbers)
         with self._lock:
@@ -66,22 +65,22 @@ class JobNeeds:
                     self.add(FUNCTIONS + PROGRAM + sources.given.digest)
             for start in range(self._sent.get(program, 0), len(self._keys), MAX_KEYS):
                 uses = jobs_pb2.Uses(program=program, keys=self._keys[start : start + MAX_KEYS])
-                self._request([uses.SerializeToString(), USES])
+                self._request(connection, [uses.SerializeToString(), USES])
             self._sent[program] = len(self._keys)
 
     def repeat(self) -> None:
         """Let the next job name all store keys again, because a request may have been lost."""
         self._repeat_at = 0.0
 
-    def _request(self, parts: list[bytes]) -> None:
+    def _request(self, connection: Connection, parts: list[bytes]) -> None:
         def on_reply(reply: list[bytes] | RaySchedError) -> None:
             if isinstance(reply, RaySchedError) or any(reply[1:]):
                 self.repeat()
             if isinstance(reply, MovedError):  # the job is sent again, too
                 with contextlib.suppress(NotRunningError):
-                    self._request(parts)
+                    self._request(connection, parts)
 
-        self._connection.send_request(ports.FUNCTION_CALL, parts, "keep store keys", REPLY_S, on_reply)
+        connection.send_request(ports.FUNCTION_CALL, parts, "keep store keys", REPLY_S, on_reply)
 
 
 class JobFuture(Future[R]):

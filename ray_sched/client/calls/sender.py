@@ -30,6 +30,7 @@ from ray_sched.core.calls.call import header_of
 from ray_sched.errors import (
     NoSuchDagError,
     NoSuchLimitError,
+    NotPrimaryError,
     NotRunningError,
     QueueFullError,
     RaySchedError,
@@ -51,7 +52,7 @@ After that, the call waits in the program, because the input may be in another g
 class Sender:
     """Sends calls, and handles their refusals. Thread-safe.
 
-    `on_advice` gets a refused call, and has to send it in another form.
+    `on_advice` gets a refused call, and has to send it in another form. `to_primary` has to send it there.
     """
 
     def __init__(
@@ -62,7 +63,9 @@ class Sender:
         renewals: Renewals,
         large_arguments: LargeArguments,
         on_advice: Callable[[OpenCall, pb.Advice], None],
+        to_primary: Callable[[OpenCall], None],
     ) -> None:
+        self._to_primary = to_primary
         self._on_advice = on_advice
         self._connection = connection
         self._table = table
@@ -215,6 +218,9 @@ class Sender:
         """Send a refused call again with the limit or the inputs that the scheduler lacks, if possible."""
         if isinstance(error, NoSuchLimitError):
             return self._renew_limit(call)
+        if isinstance(error, NotPrimaryError):
+            self._to_primary(call)
+            return True
         if not isinstance(error, UnknownInputError):
             return False
         if not error.advice:

@@ -29,6 +29,23 @@ class Contact:
     """None on an executor or in an actor: they end with their group."""
     users: Users = ALL_USERS
     """The Unix users who may fetch large arguments from `open_ip`."""
+    joined: str = ""
+    """Without a follower: the primary, if the group has joined one."""
+    follows_sender: bool = False
+    """True on a shared executor: a function's calls then go to the scheduler that has sent its own call."""
+    open_other: Callable[[Contact, str], Contact] | None = None
+    """Returns a contact with such a scheduler, or with the primary for "". Raises NotRunningError."""
+
+    @property
+    def primary(self) -> str:
+        """The primary's address, if the client needs a second connection for it; else "".
+
+        A program needs one even at the primary, if there are other members: its first connection may move.
+        """
+        if self.follower is None:
+            return self.joined
+        member = self.follower.greeting.membership
+        return member.primary or (member.address if member.others else "")
 
     def reopen(self, timeout_s: float) -> Contact:
         """Return another contact with the same group. Raises NotRunningError."""

@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from ray_sched.client.peers.greeting import Greeting, greet
+from ray_sched.client.peers.greeting import Greeting, catch_up, greet
 from ray_sched.client.peers.older import peer_of
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.transport.connection import Connection
@@ -44,6 +44,7 @@ PATIENCE_S: Final = 15.0
 """How long a client stays with a scheduler that restarts or is suspended. Its calls would survive that."""
 GREET_S: Final = 2.0
 """The time-out of a greeting."""
+CATCH_UP_S: Final = 1.0
 GREET_PERIOD_S: Final = 30.0
 
 
@@ -52,11 +53,12 @@ class Follower:
 
     Args:
         hosts: The hosts as the user has given them, with commas.
+        kvs: None for a connection to the primary: the client's other connection moves the store.
         greeting: The one that the scheduler has sent over `connection`.
     """
 
     def __init__(
-        self, hosts: str, connection: Connection, kvs: KvsClient, peer: Peer, greeting: Greeting
+        self, hosts: str, connection: Connection, kvs: KvsClient | None, peer: Peer, greeting: Greeting
     ) -> None:
         self._hosts = hosts_in(hosts)
         self._connection = connection
@@ -101,7 +103,8 @@ class Follower:
         if has_heard:
             self._stalled_since = math.inf
         is_unanswered = 0 < waiting == self._waiting or timeouts != self._timeouts
-        return (is_unanswered and not has_heard) or self._kvs.take_silence(STORE_SILENT_S)
+        is_store_silent = self._kvs is not None and self._kvs.take_silence(STORE_SILENT_S)
+        return (is_unanswered and not has_heard) or is_store_silent
 
     def _greet_again(self) -> None:
         def on_reply(reply: list[bytes] | RaySchedError) -> None:
@@ -116,7 +119,8 @@ class Follower:
     def _adopt(self, greeting: Greeting) -> None:
         self._peer.update(peer_of(greeting.about))
         self.greeting = greeting
-        self._kvs.move(greeting.kvs_address)
+        if self._kvs is not None:
+            self._kvs.move(greeting.kvs_address)
         self.on_greeting()
 
     # --- searching, in a thread of its own ---
@@ -192,6 +196,11 @@ class Follower:
             return False
         if not is_given and not (store and membership.store == store):  # another group has the address now
             return False
+        if self._connection.to_primary and membership.primary:
+            return False
+        if membership.primary or membership.others:
+            with contextlib.suppress(RaySchedError):  # if the store is down, plain calls still work
+                catch_up(trial, CATCH_UP_S)
         route = trial.route
         if membership.others and not route.relay_port:  # a load balancer would part the connections
             route = GroupRoute(membership.address)

@@ -8,11 +8,12 @@ from typing import NamedTuple
 
 from ray_sched.client.transport import refusals
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
+from ray_sched.client.transport.replies import response_in
 from ray_sched.wire import ports
 from ray_sched.wire.authentication import ALL_USERS, Users
 from ray_sched.wire.codec import WANTS_REASON, parse_text
 from ray_sched.wire.membership import Membership
-from ray_sched.wire.message_types import USERS
+from ray_sched.wire.message_types import CATCH_UP, USERS
 
 
 class Greeting(NamedTuple):
@@ -37,6 +38,14 @@ class Greeting(NamedTuple):
             if word.startswith(USERS) and sys.platform == "linux":
                 return frozenset((os.geteuid(), *map(int, word.removeprefix(USERS).split(","))))
         return ALL_USERS
+
+
+def catch_up(connection: Connection, timeout_s: float) -> None:
+    """Return when a member knows all changes of functions and DAGs so far. Raises RaySchedError."""
+    what = "wait for the latest functions and DAGs"
+    reply = connection.request(ports.LIST, [CATCH_UP, WANTS_REASON], what, timeout_s, attempts=READ_ATTEMPTS)
+    if any(reply[1:]):
+        response_in(reply, what)
 
 
 def greet(connection: Connection, timeout_s: float) -> Greeting:

@@ -74,6 +74,13 @@ _NO_WAIT: Final = (False,)
 _on_reply_of: Final = attrgetter("on_reply")
 
 
+def primary_is_down(host: str) -> str:
+    return (
+        f"The primary, {host}, does not answer, and only it has jobs, idempotency keys, locks, limits, "
+        "schedules and apps"
+    )
+
+
 class MovedError(TimedOutError):
     """The connection has moved to another scheduler before a request had its reply."""
 
@@ -115,6 +122,7 @@ class Connection:
         *,
         name: str = "",
         users: Users = ALL_USERS,
+        to_primary: bool = False,
     ) -> None:
         """Receive results at `local_ip`, or through the relay at `relay_port`.
 
@@ -125,6 +133,8 @@ class Connection:
         """Where the connection leads now."""
         self.host = name or str(self.route)
         """The group's host, as `connect` takes it. It stays the same if the connection moves."""
+        self.to_primary = to_primary
+        """Whether it is a client's second connection, for the primary. A relay passes its requests on."""
         self.timeouts = 0
         """How many requests have timed out."""
         self.local_ip = local_ip
@@ -583,11 +593,12 @@ class Connection:
                     return
                 del port.unsent[number]
             self.timeouts += 1
+        hint = f" {primary_is_down(self.host)}" if self.to_primary else ""
         request.on_reply(
             TimedOutError(
                 f"{request.what}: no reply from {self.address_of(request.port)} within "
                 f"{request.timeout_s:g} s: is the scheduler running (`ray-sched up`), and reachable from "
-                "here?"
+                f"here?{hint}"
             )
         )
 
@@ -603,10 +614,16 @@ class Connection:
 
     # --- moving ---
 
-    def other(self, route: GroupRoute) -> Connection:
-        """Return a new connection with this one's local address and keys. Raises as the constructor does."""
+    def other(self, route: GroupRoute, primary: str = "") -> Connection:
+        """Return a new connection like this one, or one to the `primary`. Raises as the constructor does."""
         return Connection(
-            route.host, self.local_ip, self.keys, route.relay_port, name=self.host, users=self.users
+            route.host,
+            self.local_ip,
+            self.keys,
+            route.relay_port,
+            name=primary or self.host,
+            users=self.users,
+            to_primary=self.to_primary or bool(primary),
         )
 
     def move(self, route: GroupRoute) -> None:
@@ -677,7 +694,9 @@ class Connection:
 
     def _connect(self, port: int) -> PortSocket:
         if self._link is not None:
-            relayed = self._ports[port] = RelayedPortSocket(self._link, port, self._readiness)
+            relayed = self._ports[port] = RelayedPortSocket(
+                self._link, port, self._readiness, to_primary=self.to_primary
+            )
             return relayed
         if port == FUNCTION_CALL and self.keys is None:
             local = LocalPortSocket(self.address_of(port), self._address, self._readiness)

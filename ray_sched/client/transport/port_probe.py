@@ -81,19 +81,20 @@ def liveness_of(route: GroupRoute) -> Liveness:
 
 
 @contextmanager
-def unless_down(host: str, others: Sequence[str] = ()) -> Iterator[None]:
+def unless_down(host: str, others: Sequence[str] = (), title: str = "scheduler") -> Iterator[None]:
     """Raise NotRunningError at once if an earlier block got no answer, and the host still does not greet.
 
     `host` may be a list with commas. `others` are further hosts at which its group may be found.
+    `title` names the scheduler in the error.
     """
     if host in _down:
         if (began := time.monotonic()) < _down.get(host, 0.0):
-            raise _still_down(host)
+            raise _still_down(host, title)
         if not any(map(greeting_address, resolve([*hosts_in(host), *others]))):
             ended = time.monotonic()
             if ended - began >= PROBE_S:
                 _down[host] = ended + PROBE_PAUSE_S
-            raise _still_down(host)
+            raise _still_down(host, title)
         _down.pop(host, None)
     try:
         yield
@@ -104,9 +105,9 @@ def unless_down(host: str, others: Sequence[str] = ()) -> Iterator[None]:
         raise
 
 
-def _still_down(host: str) -> NotRunningError:
+def _still_down(host: str, title: str) -> NotRunningError:
     return NotRunningError(
-        f"the scheduler on {host} did not answer before, and is still down, so nothing was sent: start it "
+        f"the {title} on {host} did not answer before, and is still down, so nothing was sent: start it "
         "with `ray-sched up`"
     )
 

@@ -19,6 +19,7 @@ from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_EXECUTORS, tcp
 from ray_sched.wire.readiness import Readiness, Socket, has_message
+from ray_sched.wire.relay_protocol import TO_PRIMARY
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import DONTWAIT, DONTWAIT_SNDMORE, receive, refuses, send_part
 
@@ -88,10 +89,10 @@ class ZeroMqPortSocket(PortSocket):
 class RelayedPortSocket(ZeroMqPortSocket):
     """A port of the scheduler that is reached through the relay."""
 
-    def __init__(self, link: Link, port: int, readiness: Readiness) -> None:
+    def __init__(self, link: Link, port: int, readiness: Readiness, *, to_primary: bool) -> None:
         super().__init__(link.socket, readiness)
         self._link = link
-        self._port = b"%d" % port
+        self._port = (TO_PRIMARY if to_primary else b"") + b"%d" % port
 
     def send(self, frames: list[bytes]) -> bool:
         return self._link.has_room and self._link.send(self._port, frames)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ray_sched.errors import QueueFullError, RaySchedError, RefusedError
+from ray_sched.errors import NotPrimaryError, QueueFullError, RaySchedError, RefusedError
 from ray_sched.runtime.remote_errors import without_hashes
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import ERRORS, advised, parse
@@ -35,6 +35,8 @@ def response_in(
     text = without_hashes(b"".join(reason).decode(errors="replace"))
     if response.retry_after_ms:
         raise QueueFullError(f"{what}: {text}")
+    if response.needs_primary:
+        raise NotPrimaryError(f"{what}: {text}")
     if response.advice:
         raise advised(f"{what}: {text}", response.advice)
     raise refusal(response.error, text, what, invalid)

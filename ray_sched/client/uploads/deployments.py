@@ -182,6 +182,7 @@ class Deployments(Jobs):
         request = AppRequest(action=AppRequest.REMOVE, name=check_name("an app or a function", name))
         before = self._ask_for_apps(AppRequest(name=name), self._timeout_s)
         self._ask_for_apps(request, self._timeout_s)
+        self.calls.on_apps_changed()
         self.calls.renewals.by_name.pop(name, None)
         self._warn_of_schedules(_functions_of(name, before) or {name})
 
@@ -241,6 +242,7 @@ class Deployments(Jobs):
             if release.state == releases.FAILED:
                 raise DeployError(f"release {release.number} of {release.app} has failed:\n{release.error}")
             if release.state != releases.STARTING:
+                self.calls.on_apps_changed()
                 self._warn_of_schedules(before - {function.name for function in release.functions})
                 return release_in(release)
             if release.note not in ("", note):
@@ -281,7 +283,7 @@ class Deployments(Jobs):
         self.peer.require(Feature.APPS)
         what = f"{AppRequest.Action.Name(request.action).lower()} {request.name or 'apps'}"
         parts = [request.SerializeToString(), message_types.APPS]
-        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
+        reply = self.calls.primary().connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
         if reply[1]:
             response_in(reply, what)
         return parse(AppReleases, reply[0])

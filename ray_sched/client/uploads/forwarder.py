@@ -25,7 +25,7 @@ class Forwarder:
         self.name = name
 
     def __call__(self, library: object, /, *args: Any, **keywords: Any) -> Any:
-        if nesting.home is not None and nesting.home.host == self.host:
+        if nesting.home is not None and (nesting.foreign_sender() or nesting.home.host) == self.host:
             return RemoteFunction[..., Any](reconnect(self.host, CONNECT_S), self.name)(
                 *args, **keywords
             ).result()

@@ -19,7 +19,7 @@ _LISTEN = "0A"
 def group_ports(config: Config) -> dict[int, str]:
     """Return the ports that a group binds on `config.host`, each with its purpose."""
     bound = {port.number: port.purpose for port in ports.SCHEDULER} | {ports.RELAY: "relay"}
-    if config.kvs.host == "embedded":
+    if config.has_own_store:
         routing = range(ports.KVS_ROUTING, ports.KVS_ROUTING + ports.KVS_ROUTING_THREADS)
         bound |= {**dict.fromkeys(routing, "KVS routing"), ports.KVS_STORAGE: "KVS storage"}
     bound = {ports.endpoint(config.address, port)[1]: purpose for port, purpose in bound.items()}

@@ -126,10 +126,10 @@ def _fields(tree: type[Any], prefix: str) -> Iterator[Field]:
     types = typing.get_type_hints(tree)
     for field in dataclasses.fields(tree):
         kind = types[field.name]
-        if not dataclasses.is_dataclass(kind):
+        if field.metadata:
             default = {} if field.default is dataclasses.MISSING else field.default
             yield Field(prefix + field.name, kind, default, **field.metadata)
-        elif kind is not Constants:
+        elif dataclasses.is_dataclass(kind) and kind is not Constants:
             yield from _fields(types[field.name], f"{prefix}{field.name}.")
 
 
@@ -407,8 +407,6 @@ def _check_together(config: Config, given: _Given) -> None:
     if (config.security.private or config.security.users) and not config.host.startswith("127."):
         allowed = "an address like 127.0.0.1 in a private group; for other machines, use security.curve"
         refuse("host", config.host, allowed)
-    if kvs.path and kvs.host != "embedded":
-        refuse("kvs.path", kvs.path, f"empty unless kvs.host is embedded (it is {kvs.host})")
 
 
 def read_yaml(file: Path) -> Any:

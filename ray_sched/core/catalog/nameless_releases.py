@@ -22,6 +22,7 @@ import re
 from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Final, NamedTuple
 
+from ray_sched.config import Config
 from ray_sched.core.catalog.function_settings import settings_in
 from ray_sched.core.catalog.registry import FUNCTIONS, GENERATED_MARK, RUN, is_private
 from ray_sched.errors import BadMessageError
@@ -67,9 +68,9 @@ class NamelessRelease(NamedTuple):
     """All functions that it has had."""
 
 
-def table_key(store: str, group: str) -> str:
-    """Return the store key of a group's table. `store` is the setting `kvs.host`."""
-    return "ray_sched/setups" if store == "embedded" else f"ray_sched/setups/{group}"
+def table_key(config: Config) -> str:
+    """Return the store key of a group's table."""
+    return "ray_sched/setups" if config.has_own_store else f"ray_sched/setups/{config.group_name}"
 
 
 def key_of_code(table: str, release: str, function: str) -> str:

@@ -70,6 +70,11 @@ def dag_of_arguments(function: str) -> str:
     return dag if function == arguments_of(dag) else ""
 
 
+def is_named_by_content(function: str) -> bool:
+    """Return whether a function's name has a hash of its code, so that the code never changes."""
+    return is_private(function) and not dag_of_arguments(function)
+
+
 def check_new_name(what: str, name: str) -> None:
     """Raise BadMessageError for control characters and line ends, which break tables, logs and URLs."""
     if bad := [character for character in name if unicodedata.category(character) in ("Cc", "Zl", "Zp")]:
@@ -79,16 +84,15 @@ def check_new_name(what: str, name: str) -> None:
 
 
 class KnownDag(NamedTuple):
-    """A DAG that this scheduler has created, or has learned from another one."""
+    """A DAG, with the fields of its `DagRecord`. A DAG of an older scheduler has no owner."""
 
     dag: cb.Dag
     generation: int = 0
-    replicas: int | None = None
-    """None for a learned DAG, which its creator pins. 0 for an unnamed DAG whose programs have ended."""
-
-    @property
-    def is_own(self) -> bool:
-        return self.replicas is not None
+    owner: str = ""
+    replicas: int = 0
+    """0 for a DAG with a generated name whose programs have ended."""
+    is_pinned_here: bool = False
+    """True if this group pins the functions. Otherwise it uses the pins of another group."""
 
     @property
     def id(self) -> DagId:
@@ -97,7 +101,7 @@ class KnownDag(NamedTuple):
     @property
     def pins(self) -> int:
         """How often this group pins each function."""
-        return self.replicas or 0
+        return self.replicas if self.is_pinned_here else 0
 
     @property
     def functions(self) -> set[str]:
@@ -157,9 +161,7 @@ class Registry:
 
     # --- DAGs ---
 
-    def begin_create(
-        self, dag: cb.Dag, is_registered: Callable[[str], bool] | None = None, *, replace: bool = False
-    ) -> None:
+    def begin_create(self, dag: cb.Dag, *, replace: bool = False) -> None:
         """Reserve the name of a new DAG until `commit` or `abort`.
 
         A DAG of that name may exist only with `replace`. It then stays until `commit`.
@@ -168,12 +170,30 @@ class Registry:
             raise DagExistsError(f"DAG {dag.name!r} exists already: delete it first, or choose another name")
         if dag.name in self._deleting:
             raise DagExistsError(f"DAG {dag.name!r} is being deleted: try again")
-        validate_dag(dag, is_registered or self.has_function, self._limits)
-        if dag.name not in self._dags and len(self._dags) + len(self._creating) >= self._limits.dags:
+        self.check(dag, self.has_function)
+        self._creating.add(dag.name)
+
+    def check(self, dag: cb.Dag, is_registered: Callable[[str], bool]) -> None:
+        """Raise as `validate_dag` does, or NoResourcesError if the limit of DAGs is reached."""
+        validate_dag(dag, is_registered, self._limits)
+        if (
+            dag.name not in self._dags
+            and len(self._dags) + len(self._creating - {dag.name}) >= self._limits.dags
+        ):
             raise NoResourcesError(
                 f"{self._limits.dags} DAGs exist, which is the limit: delete one (scheduler.max_dags)"
             )
-        self._creating.add(dag.name)
+
+    def reserve(self, name: str) -> bool:
+        """Reserve a name until `commit` or `abort`. Return False if it is reserved already."""
+        is_free = name not in self._creating and name not in self._deleting
+        if is_free:
+            self._creating.add(name)
+        return is_free
+
+    def update(self, known: KnownDag) -> None:
+        """Change the fields of a DAG that exists. A reservation of its name stays."""
+        self._dags[known.dag.name] = known
 
     def commit(self, known: KnownDag) -> None:
         """Add or replace a DAG."""
@@ -201,17 +221,13 @@ class Registry:
         self._deleting.discard(name)
 
     def next_generation(self, name: str, stored: int) -> int:
-        """Return the generation of a DAG that is created now. `stored` is what the store says."""
+        """Return the generation of a DAG that is created now. `stored` is that in its `DagRecord`."""
         if name in self._dags:
-            return self._dags[name].generation
+            return max(stored, self._dags[name].generation)
         return max([stored, *(id.generation + 1 for id in self.draining if id.name == name)])
 
     def _in_use(self) -> list[KnownDag]:
         return [*self._dags.values(), *self.draining.values()]
-
-    def own_dags(self) -> dict[str, KnownDag]:
-        """Return the own DAGs, except those that are being deleted."""
-        return {name: each for name, each in self._dags.items() if each.is_own and name not in self._deleting}
 
     def changing_dags(self) -> list[str]:
         """Return the DAGs whose creation or deletion has not ended."""
@@ -227,7 +243,7 @@ class Registry:
         """Return the functions of a DAG that no other DAG needs pinned."""
         functions = known.functions
         for other in self._in_use():
-            if other.id != known.id and other.replicas != 0:
+            if other.id != known.id and (other.replicas or not other.owner):
                 functions -= other.functions
         return functions
 

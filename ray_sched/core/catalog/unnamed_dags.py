@@ -38,6 +38,9 @@ class UnnamedDags:
         else:
             self._unknown_until[dag] = now + UNKNOWN_PROGRAM_S
 
+    def __contains__(self, dag: str) -> bool:
+        return dag in self._used_at
+
     def keep(self, dags: Iterable[str], now: float) -> None:
         """Restart the time to live of these DAGs."""
         self._used_at.update({dag: now for dag in dags if dag in self._used_at})

@@ -1,8 +1,6 @@
 """How the Scheduler sends the Ingress the DAGs that exist and the times at which functions were registered.
 
-The times are only in snapshots: usually, the Ingress learns from the reply to a registration that it has
-succeeded.
-The Policy gets a list of all DAGs from time to time, and other schedulers get their names from Gossip.
+For a registration in its own group, the Ingress also learns the time from the reply. So that needs no update.
 
 A `Publisher` numbers its updates. A `Subscriber` applies them in order, and asks for a snapshot if one is
 missing. Each Scheduler process has a random `epoch`, which reveals a restart.
@@ -13,6 +11,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.catalog.function_settings import FunctionSettings, Traits
@@ -30,7 +29,7 @@ class Update:
     dags: dict[str, bytes | None] = field(default_factory=dict)
     """Serialized `Dag`s with their generations, by name; None for a deleted one."""
     functions: dict[str, int] = field(default_factory=dict)
-    """Only in a snapshot: when each function was last registered, in Unix microseconds."""
+    """When each function was last registered, in Unix microseconds."""
     pins: tuple[Pin, ...] = ()
     """The functions of a new DAG, whose executors may not have reported them yet."""
     kinds: dict[str, str] = field(default_factory=dict)
@@ -45,6 +44,8 @@ class Update:
     """The nameless releases of functions with `setup`; None if the group runs these on any executor."""
     draining: Mapping[DagId, bytes] = field(default_factory=dict)
     """All deleted DAGs that may still have calls, serialized."""
+    store_id: str = ""
+    """The identity of the store; empty while it is not known."""
 
 
 class Publisher:
@@ -64,6 +65,8 @@ class Publisher:
         """The value for `Update.versions`. The dict is replaced, and never changed in place."""
         self.draining: Mapping[DagId, bytes] = {}
         """The value for `Update.draining`. The dict is replaced, and never changed in place."""
+        self.store_id = ""
+        self._changed_functions: dict[str, int] = {}
         self.traits: dict[str, Traits] = {}
         """Read-only: see `set_traits`."""
         self._changed_traits: dict[str, Traits] = {}
@@ -79,6 +82,7 @@ class Publisher:
     def set_function(self, name: str, registered_us: int) -> None:
         """Set when a function was registered. The time always increases, even if the clock was set back."""
         self._functions[name] = max(registered_us, self._functions.get(name, 0) + 1)
+        self._changed_functions[name] = self._functions[name]
 
     def set_traits(self, name: str, traits: Traits) -> None:
         if self.traits.get(name) != traits:
@@ -88,38 +92,25 @@ class Publisher:
         self._number += 1
         changes, self._changes = self._changes, {}
         traits, self._changed_traits = self._changed_traits, {}
-        return Update(
-            self._epoch,
-            self._number,
-            False,
-            changes,
-            {},
-            pins,
-            self.kinds,
-            self.settings,
-            traits,
-            self.options,
-            self.versions,
-            self.draining,
-        )
+        functions, self._changed_functions = self._changed_functions, {}
+        return self._update(dags=changes, functions=functions, traits=traits, pins=pins)
 
     def snapshot(self) -> Update:
         """Return an update with the whole state. The next update continues from it."""
-        dags, functions = dict[str, bytes | None](self._dags), {**self._functions}
-        traits = {**self.traits}
+        dags, functions, traits = {**self._dags}, {**self._functions}, {**self.traits}
+        return self._update(is_snapshot=True, dags=dags, functions=functions, traits=traits)
+
+    def _update(self, **changes: Any) -> Update:
         return Update(
             self._epoch,
             self._number,
-            True,
-            dags,
-            functions,
-            (),
-            self.kinds,
-            self.settings,
-            traits,
-            self.options,
-            self.versions,
-            self.draining,
+            kinds=self.kinds,
+            settings=self.settings,
+            options=self.options,
+            versions=self.versions,
+            draining=self.draining,
+            store_id=self.store_id,
+            **changes,
         )
 
 

@@ -121,6 +121,7 @@ class Availability:
             executor.reports = True
         executor.least_depth, executor.takes_any = status.least_depth, status.takes_any
         executor.is_late, executor.utilization = status.is_late, status.busy
+        executor.foreign_runs = status.foreign_runs
         self.on_runs(executor, status, in_flight, now)
         self._update_room(executor)
 
@@ -214,7 +215,7 @@ class Availability:
         self.reporting[executor.kind].discard(executor)
         executor.reports = executor.is_ahead = executor.is_late = executor.was_idle = False
         executor.left_us = executor.others = executor.least_depth = executor.batch_runs = 0
-        executor.takes_any = False
+        executor.takes_any, executor.foreign_runs = False, 0
         executor.runs.clear()
         self._update_room(executor)
 

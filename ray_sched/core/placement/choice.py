@@ -11,6 +11,7 @@ Original executors get one-shot calls one at a time. For their DAGs see
 from __future__ import annotations
 
 from collections.abc import Iterable
+from operator import attrgetter
 from typing import Final
 
 from ray_sched.core.calls.call import Header
@@ -28,6 +29,9 @@ WAKING_US: Final = 500
 """Calls of a batch stay together up to this run time, because waking another executor costs as much."""
 BLOCK_US: Final = 20_000
 """The run time to aim at for a block of a map. A block costs the Ingress as much as a single call."""
+_load_of: Final = attrgetter("foreign_runs", "left_us")
+"""How long the runs of other schedulers take is not known, so they count most."""
+_IDLE: Final = (0, 0)
 
 
 class Choice:
@@ -43,7 +47,8 @@ class Choice:
         """Return the executor for a call; None if it has to wait."""
         has_places = request.references or (takes_originals and header.has_locations)
         last = self._last_executors.get(header.name)
-        if not (last and last.has_room and last.kind == kind and not last.left_us and self._prefers_code):
+        is_idle = last and last.has_room and not (last.left_us or last.foreign_runs)
+        if not (last and is_idle and last.kind == kind and self._prefers_code):
             last = None
         elif not has_places:
             return last
@@ -90,7 +95,7 @@ class Choice:
     def least_busy(self, name: str, candidates: Iterable[Executor]) -> Executor | None:
         """Return the executor for a function with batches or state."""
         last = self._last_executors.get(name)
-        return min(candidates, key=lambda each: (each.left_us, each is not last), default=None)
+        return min(candidates, key=lambda each: (_load_of(each), each is not last), default=None)
 
     def by_policy(self, request: Request, candidates: Iterable[Executor]) -> Executor | None:
         """Return the executor that the policy picks among a few."""
@@ -122,18 +127,15 @@ class Choice:
             holders = self._table.functions.get(request.function)
             if holders is not None:
                 for executor in holders.available.items[:SAMPLE_SIZE]:
-                    if executor.has_room and not executor.left_us and executor in room:
+                    if executor.has_room and _load_of(executor) == _IDLE and executor in room:
                         return executor
         picked = self._policy.pick(room, request, self._table, self._rng) or room.at(0)
         if last is not None and last.ip == picked.ip:  # it has the code, and the data is as near
             return last
-        if not picked.left_us:
+        if _load_of(picked) == _IDLE:
             return picked
         others = room.by_ip[picked.ip].items if request.references else room.available.items  # with the data
         if len(others) > SAMPLE_SIZE:
             start = int(self._rng.random() * (len(others) - SAMPLE_SIZE + 1))
             others = others[start : start + SAMPLE_SIZE]
-        for executor in others:
-            if executor.left_us < picked.left_us:
-                picked = executor
-        return picked
+        return min([picked, *others], key=_load_of)

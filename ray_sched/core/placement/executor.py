@@ -118,7 +118,9 @@ class Executor:
     batch_runs: int = 0
     """How many of `runs` have to end until the executor has no batch any more."""
     others: int = 0
-    """The number of unfinished runs from other schedulers."""
+    """The number of unfinished runs that `runs` lacks, such as those from before a restart."""
+    foreign_runs: int = 0
+    """The number of unfinished runs from other schedulers. They leave room: see `core/runs/sharing.py`."""
     least_depth: int = 0
     """The executor runs only calls of this depth or deeper, because a function there waits for a call."""
     takes_any: bool = False

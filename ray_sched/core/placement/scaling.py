@@ -64,7 +64,7 @@ def needed_by_calls(
     for kind in {*parts, *table.reporting}:
         executors = table.reporting[kind].items
         running = math.fsum(_running(executor, now) for executor in executors)
-        busy = sum(bool(e.runs or e.others or e.least_depth) for e in executors)
+        busy = sum(bool(e.runs or e.others or e.foreign_runs or e.least_depth) for e in executors)
         is_used = any(now - executor.sent_at < USED_S for executor in executors)
         by_load = needed_by_load(executors) if is_used and is_release(kind) else 0
         # Rounded, because sums of parts are a little wrong.
@@ -84,7 +84,7 @@ def _part(run_us: float) -> float:
 
 def _running(executor: Executor, now: float) -> float:
     """Return which part of an executor its present calls need."""
-    if executor.others or executor.least_depth or executor.is_reserved:
+    if executor.others or executor.foreign_runs or executor.least_depth or executor.is_reserved:
         return 1.0
     return _part(max(executor.left_us, (now - executor.sent_at) * 1e6)) if executor.runs else 0.0
 

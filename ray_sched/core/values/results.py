@@ -102,7 +102,7 @@ class Results:
         self._blobs = blobs
         self._effects = effects
         self._keeps_copies = config.kvs.host == "embedded"  # an Anna would keep them for ever
-        self._rows_keep_results = config.kvs.host == "embedded" and config.kvs.result_ttl_s > 0
+        self._rows_keep_results = config.has_own_store and config.kvs.result_ttl_s > 0
         """An Anna cannot read rows. Results that never expire cannot stay in rows, because all rows expire.
         """
         self.callers = Callers(effects, holds, config.scheduler.max_waiting_bytes, first_stream)

@@ -15,7 +15,7 @@ import gc
 import sys
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from types import FunctionType
@@ -27,7 +27,7 @@ from ray_sched.code.served import Served
 from ray_sched.code.source_lines import with_lines
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.registry import RUN, is_private
-from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
+from ray_sched.errors import BadMessageError, FunctionNotFoundError, KvsError, RaySchedError, TimedOutError
 from ray_sched.executor.cloudburst.stateless import is_stateless
 from ray_sched.executor.code.fresh_functions import fresh
 from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms
@@ -56,6 +56,8 @@ IDLE_RUN_S: Final = 10.0
 """When a program runs again, the functions of earlier runs are removed if they were idle for this time."""
 LAST_CODE: Final = 2**64
 """A time of registration that is later than that of any call."""
+UNCHECKED: Final = -1
+"""A time of registration that is earlier than that of any call, so the next call reads the function."""
 OTHER_VERSION: Final = (
     "; it was pickled by another version of Python or cloudpickle: add an original executor, or register it "
     "again with Python {}.{} and cloudpickle 2 or later".format(*sys.version_info)
@@ -98,6 +100,8 @@ class _Loaded:
     """The pickled variables that the function's annotations name, as in its `Value`."""
     types: dict[bool, FunctionTypes | None] = field(default_factory=dict)
     """The function's types, by whether a DAG gives it batches. The first HTTP call makes them."""
+    checked_code: int = 0
+    """What `code` was before it became `UNCHECKED`."""
 
 
 class Functions:
@@ -282,7 +286,8 @@ class Functions:
 
     def _set_pinned(self, name: str, loaded: _Loaded) -> None:
         self._pinned[name] = loaded
-        self.on_stateless({name: each.code for name, each in self._pinned.items() if each.is_stateless})
+        stateless = {name: each for name, each in self._pinned.items() if each.is_stateless}
+        self.on_stateless({name: max(each.code, each.checked_code) for name, each in stateless.items()})
 
     def _load_pinned(self, name: str, is_busy: bool) -> _Loaded:
         body = self._stored(name)
@@ -308,9 +313,27 @@ class Functions:
 
     def _renewed(self, name: str, loaded: _Loaded | None, code: int) -> _Loaded:
         """Load a function that was registered again. If its body is the same, keep it with its state."""
+        if loaded is not None and loaded.call is not None and loaded.code == UNCHECKED:
+            loaded = replace(loaded, code=loaded.checked_code)
+            if code <= loaded.code:
+                return self._checked(name, loaded)
         if loaded is None or loaded.call is None or not self._is_current(name, loaded):
             loaded = self._load(name, is_busy=False)
         return replace(loaded, code=code)
+
+    def _checked(self, name: str, loaded: _Loaded) -> _Loaded:
+        """Return the stored version of a function. The loaded one stays if the store is down or lacks it."""
+        with suppress(KvsError, TimedOutError, FunctionNotFoundError):
+            if (body := self._stored(name)) != loaded.body:
+                return replace(self._load(name, False, body), code=loaded.code)
+        return loaded
+
+    def check_at_next_call(self, names: Iterable[str]) -> None:
+        """Have each of these functions compared with the store before it runs again."""
+        for name in names:
+            functions = self._pinned if name in self._pinned else self._others
+            if (loaded := functions.get(name)) is not None and loaded.code not in (UNCHECKED, LAST_CODE):
+                functions[name] = replace(loaded, code=UNCHECKED, checked_code=loaded.code)
 
     def _is_current(self, name: str, loaded: _Loaded) -> bool:
         lattice = self._read(PREFIX + name)

@@ -14,12 +14,14 @@ from concurrent.futures import Future
 from typing import Any, Final
 
 from ray_sched.blobs.shared_files import LARGE_BYTES, remove_spare
+from ray_sched.core.catalog.registry import is_named_by_content
 from ray_sched.core.placement.cached_keys import CACHED_KEYS
 from ray_sched.core.placement.choice import BLOCK_US
 from ray_sched.executor.code.loaded_functions import PREFIX
-from ray_sched.executor.parts import LINGER_MS, Components, FunctionsChanged
+from ray_sched.executor.parts import LINGER_MS, Components, FunctionsChanged, FunctionsUnchecked
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.time_limits import TimeLimits
+from ray_sched.kvs.identity import IDENTITY, identity_in
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.objects import payload_of
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -66,6 +68,7 @@ class IoThread:
         constants, load_timeout_s = parts.config.constants, parts.config.executor.load_timeout_s
         now = time.monotonic()
         next_report, next_reload = now + constants.status_period_s, now + constants.reload_period_s
+        next_identity = now
         while not parts.stopping.is_set():
             try:
                 busy_since = run_thread.busy_since
@@ -92,7 +95,10 @@ class IoThread:
                     remove_spare()
                 if now >= next_reload:
                     next_reload = now + constants.reload_period_s
-                    self._find_changed_functions()
+                    self._find_changed_functions(now)
+                if now >= next_identity and (sharing := parts.reports.sharing) is not None:
+                    next_identity = now + (constants.reload_period_s if sharing.store.identity else 0.0)
+                    self._read_store_identity()
                 loading_since = parts.functions.loading_since
                 if loading_since is not None and now - loading_since > load_timeout_s:
                     self._give_up_loading()
@@ -128,9 +134,23 @@ class IoThread:
             names = shared_pb2.StringSet(keys=keys).SerializeToString()
             self._parts.kvs.put_bytes_future(CACHED_KEYS + self._ip, names)
 
-    def _find_changed_functions(self) -> None:
+    def _read_store_identity(self) -> None:
+        def on_read(read: Future[Any]) -> None:
+            if read.exception() is None:
+                self._parts.reports.set_store_identity(identity_in(read.result()))
+
+        self._parts.kvs.get_future(IDENTITY).add_done_callback(on_read)
+
+    def _find_changed_functions(self, now: float) -> None:
+        """Look for code that an original scheduler has replaced. Our schedulers say so in each run."""
         parts = self._parts
-        names = {PREFIX + name: name for name in parts.functions.names()}
+        names = {PREFIX + name: name for name in parts.functions.names() if not is_named_by_content(name)}
+        is_idle = now - self._run_thread.last_work >= parts.config.constants.reload_period_s
+        if names and is_idle and parts.config.kvs.host != "embedded":
+            # An Anna can only send whole functions, so the next call of each one does the check.
+            parts.events.queued.append(FunctionsUnchecked(tuple(names.values())))
+            parts.receiver.wake()
+            return
         known = {key: timestamp for key, timestamp in self._timestamps.items() if key in names}
 
         def on_read(read: Future[Any]) -> None:

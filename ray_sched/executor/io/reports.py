@@ -26,6 +26,7 @@ from ray_sched.core.runs.load import ExecutorLoad, Utilization
 from ray_sched.core.runs.outcomes import MAX_SAVED_BYTES, Outcomes
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_block import RunBlock
+from ray_sched.core.runs.sharing import SchedulerTurns
 from ray_sched.core.values.blobs import blob_prefix
 from ray_sched.errors import BadMessageError
 from ray_sched.journal.journal_file import Journal
@@ -88,6 +89,8 @@ class Reports:
         self._load = load
         self.open_runs: Callable[[], int] = lambda: 0
         """Returns how many calls run here or are ready to run."""
+        self.sharing: SchedulerTurns | None = None
+        """None if the executor reports only to its own group."""
         self.functions: tuple[str, ...] = ()
         """The pinned functions."""
         self._stateless: dict[str, int] = {}
@@ -199,6 +202,8 @@ class Reports:
             if message_type == message_types.RUN:
                 run = parse(pb.Run, body)
                 emit(self.outcomes.on_run(run, time.monotonic()))
+                if self.sharing is not None and run.ids and self.sharing.on_run(run.session):
+                    self.outcomes.has_news = True
                 if self.outcomes.has_news and not run.ids:
                     self._send_status(0.0)
             elif message_type == message_types.CANCELLATION:
@@ -271,6 +276,15 @@ class Reports:
         """Return runs that have not started to their scheduler: see `Outcomes.give_back`."""
         with self._lock:
             self.outcomes.give_back(requests)
+            if self.sharing is not None:
+                self.sharing.on_returned(request.owner for request in requests)
+
+    def set_store_identity(self, identity: str) -> None:
+        """Name the store in the statuses of a shared executor."""
+        with self._lock:
+            if self.sharing is not None and self.sharing.store.identity != identity:
+                self.sharing.store.identity = identity
+                self._send_status(0.0)
 
     def progress(self, request: RunRequest, progress: cb.Progress) -> None:
         """Send an item or printed lines at once."""
@@ -301,6 +315,8 @@ class Reports:
                     request, work = self._work.popitem()
                     self.outcomes.progress(request, cb.Progress(work=work))
             self.outcomes.tick(now)
+            if self.sharing is not None and self.sharing.tick(now, is_late=self._load.is_late):
+                self.outcomes.has_news = True
             if self._connect() or self.outcomes.has_news:
                 self._send_status(0.0)
 
@@ -399,7 +415,11 @@ class Reports:
         now, self._unsent_bytes = time.monotonic(), 0
         message = self._serialized_state + self._load.take_runs(self.open_runs(), now)
         for address, of_session in self.outcomes.take(now):
-            status = message + of_session
+            if self.sharing is None:
+                status = message + of_session
+            else:
+                session = next(each for each in self.outcomes.schedulers if each.address == address)
+                status = self.sharing.status_for(session, message) + of_session
             if blobs or kept:
                 status += _of_blobs(blob_prefix(address), blobs, kept)
             if channel := self._channels.get(address):

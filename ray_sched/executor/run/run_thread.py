@@ -33,13 +33,15 @@ from ray_sched.core.runs.events import (
     Tick,
     Work,
 )
+from ray_sched.core.runs.outcomes import IngressSession
 from ray_sched.core.runs.requests import RunRequest
+from ray_sched.core.runs.sharing import SchedulerTurns
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
 from ray_sched.executor.code.loaded_functions import LoadError
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.release import LoadedRelease
-from ray_sched.executor.parts import DIED, Components, FunctionsChanged
+from ray_sched.executor.parts import DIED, Components, FunctionsChanged, FunctionsUnchecked
 from ray_sched.executor.run import saved_runs
 from ray_sched.executor.run.block_runner import BlockRunner
 from ray_sched.executor.run.call_stack import RunningFunctions
@@ -102,6 +104,9 @@ class RunThread:
         self._reports = parts.reports
         self._outcomes = parts.reports.outcomes
         self._reports.open_runs = self._open_runs
+        if parts.config.shares_executors:
+            store = internal.StoreName(address=parts.config.kvs_host)
+            self._reports.sharing = SchedulerTurns(store, self._foreign_runs)
         parts.async_calls.is_busy = lambda: self.running.is_busy
         parts.async_calls.on_end = self.running.update_alarm
         self._blocks = BlockRunner(parts)
@@ -264,6 +269,8 @@ class RunThread:
                 self._queue.add(event)
             elif isinstance(event, FunctionsChanged):
                 self._reload(event.names)
+            elif isinstance(event, FunctionsUnchecked):
+                self._parts.functions.check_at_next_call(event.names)
             else:
                 self._history.arrived(event)
                 if isinstance(event, DepartArrived) and event.is_message:
@@ -333,6 +340,14 @@ class RunThread:
         if self._ready:
             queued += self._queue.queued_from(self._load.least_depth)
         return len(self._events) + queued + (self.running.open_runs if self.running.all else 0)
+
+    def _foreign_runs(self, session: IngressSession) -> int:
+        """Return how many of the `_open_runs` are not those of a session. Any thread may call this."""
+        arrived = [event for event in self._events.copy() if isinstance(event, RunRequest)]
+        ready = [each for each in self._ready.copy() if each.header.depth >= self._load.least_depth]
+        functions = [function for function in self.running.all.copy() if not function.waiting_threads]
+        running = [request for function in functions for request in function.requests]
+        return sum(request.owner is not session for request in (*arrived, *ready, *running))
 
     # --- work ---
 

@@ -3,9 +3,9 @@
 An executor that has read a large value leaves it in the `MachineCache`, under its store key. Later calls,
 also on other executors, map that file instead of reading the value again.
 
-How old may a cached value be? Values of the embedded store are never outdated: each read checks whether the
-value has changed, on the store's machine without a message (see `change_counters`). The original Anna can
-only answer with the whole value, so it is asked only once in `kvs.cache_age_s` seconds, by default 1.
+Each read checks whether the value has changed, on the embedded store's machine without a message (see
+`change_counters`). The original Anna can only answer with the whole value. So shared values, which never
+change, are not checked there, and with `kvs.cache_age_s` other values are checked only once in that time.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.machine_cache import MachineCache
+from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice
@@ -56,7 +57,7 @@ class ValueCache:
     """Reads stored values for functions. Thread-safe.
 
     Args:
-        max_age_s: How old a value may be; 0 if the store can say whether a value has changed.
+        max_age_s: How old a value may be.
         changes: That store's counters of changes.
     """
 
@@ -178,8 +179,10 @@ class ValueCache:
 
     def _is_fresh(self, key: str, timestamp: int) -> bool:
         """Return whether the cached value with this timestamp may be used without asking the store."""
+        count = self._changes.count(key)
+        if count is None and key.startswith(SHARED_VALUES):
+            return True
         if not self._max_age_s:
-            count = self._changes.count(key)
             return count is not None and self._current.get(key) == (count, timestamp)
         path = self._files.path_of(key)
         try:

@@ -63,9 +63,9 @@ class AnnaClient:
 class FakeAnna:
     """A node of Anna: four routing threads from port 6450 on, and a storage server on port 6200.
 
-    It keeps what was written last, except that it unites sets. As the original, it refuses a value of another
-    type with an answer without a type, and answers `KEY_DNE` beside an empty value. Tests may read and change
-    the attributes:
+    It keeps what was written last, except that it merges sets and causal values. As the original, it refuses
+    a value of another type with an answer without a type, and answers `KEY_DNE` beside an empty value. Tests
+    may read and change the attributes:
 
     Attributes:
         stored: Lattice type and payload by key.
@@ -125,5 +125,17 @@ class FakeAnna:
         if pair.lattice_type == m.SET and pair.key in self.stored:
             both = (m.SetValue.FromString(each).values for each in (self.stored[pair.key][1], payload))
             payload = m.SetValue(values=sorted({*itertools.chain(*both)})).SerializeToString()
+        elif pair.lattice_type == m.SINGLE_CAUSAL and pair.key in self.stored:
+            payload = _merge_causal(self.stored[pair.key][1], payload)
         self.stored[pair.key] = (pair.lattice_type, payload)
         return m.KeyTuple(key=pair.key, lattice_type=pair.lattice_type)
+
+
+def _merge_causal(stored: bytes, written: bytes) -> bytes:
+    old, new = map(m.SingleKeyCausalValue.FromString, (stored, written))
+    clocks = dict(old.vector_clock), dict(new.vector_clock)
+    merged = {name: max(clock.get(name, 0) for clock in clocks) for name in {*clocks[0], *clocks[1]}}
+    if merged in clocks:
+        return written if merged == clocks[1] else stored
+    values = sorted({*old.values, *new.values})
+    return m.SingleKeyCausalValue(vector_clock=merged, values=values).SerializeToString()

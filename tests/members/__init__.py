@@ -1,0 +1,1 @@
+"""Several groups that form one system."""

@@ -1,0 +1,189 @@
+"""Jobs, idempotency keys, locks, limits, schedules and apps mean the same through every member."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+import ray_sched
+from ray_sched.client.client import Client
+from ray_sched.client.transport.replies import response_in
+from ray_sched.errors import NotPrimaryError, NotRunningError, TimedOutError
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import ports
+from ray_sched.wire.codec import WANTS_REASON
+from tests.commands import Up, run
+from tests.waiting import WAIT_S, eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
+
+PRIMARY, MEMBER = "127.0.16.1", "127.0.16.2"
+APP = """
+import ray_sched
+
+@ray_sched.function(name="shop_price")
+def price(x):
+    return 2 * x
+
+@ray_sched.function(name="shop_words")
+def words(number):
+    yield from range(number)
+"""
+
+
+@pytest.fixture(scope="module")
+def http(tmp_path_factory: pytest.TempPathFactory) -> Iterator[httpx.Client]:
+    """Starts both groups, and returns a client of the member's web server."""
+    folder = tmp_path_factory.mktemp("members")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAY_SCHED_STATE_DIR", str(folder))
+        patch.setenv("RAY_SCHED_WEB_TOKEN", "secret")
+        try:
+            for host, *options in (PRIMARY, "--kvs-path", f"{folder}/store.db"), (MEMBER, "--join", PRIMARY):
+                up = Up("--host", host, "--executors", "2", "--detach", *options)
+                assert up.wait() == 0, up.lines
+            url = re.findall(r"http://[\d.]+:\d+", "".join(up.lines))[0]
+            with httpx.Client(
+                base_url=url, headers={"Authorization": "Bearer secret"}, timeout=WAIT_S
+            ) as http:
+                yield http
+        finally:
+            for host in MEMBER, PRIMARY:
+                run("down", "--now", "--host", host)
+
+
+@pytest.fixture(params=[MEMBER, f"{MEMBER}:{ports.RELAY}"], ids=["direct", "relay"])
+def member(http: httpx.Client, request: pytest.FixtureRequest) -> Iterator[Client]:
+    with closing(ray_sched.connect(request.param, timeout_s=WAIT_S)) as client:
+        yield client
+
+
+@pytest.fixture
+def primary(http: httpx.Client) -> Iterator[Client]:
+    with closing(ray_sched.connect(PRIMARY, timeout_s=WAIT_S)) as client:
+        yield client
+
+
+def count(file: str, seconds: float = 0.0) -> str:
+    """Count a run, and return the host of the executor's group."""
+    from ray_sched.runtime import nesting
+
+    with open(file, "a") as runs:
+        print("begin", file=runs, flush=True)
+        time.sleep(seconds)
+        print("end", file=runs)
+    return nesting.home.host  # type: ignore[union-attr]
+
+
+def test_plain_calls_stay_and_jobs_go_to_the_primary(member: Client, primary: Client, tmp_path: Path) -> None:
+    counted, file = member.function(count), str(tmp_path / "runs")
+    assert {*member.map(count, [file] * 5)} == {counted(file).result(WAIT_S)} == {MEMBER}
+    job = counted.enqueue(file)
+    assert job.result(WAIT_S) == primary.future(job.id).result(WAIT_S) == PRIMARY
+    assert job.id in [each.id for each in member.jobs()]
+    assert member.submit(str.split, counted.enqueue(file), ".").result(WAIT_S) == PRIMARY.split(".")
+    assert member.function(len).enqueue(counted(file)).result(WAIT_S) == len(MEMBER)
+
+    later = primary.function(count).options(delay_s=3600).enqueue(file)
+    assert not member.future(later.id).done() and member.cancel(later.id)
+
+    def nested() -> Any:
+        return ray_sched.connect().function(count).enqueue(file).result()
+
+    assert member.submit(nested).result(WAIT_S) == PRIMARY
+
+
+def test_a_key_a_lock_and_a_limit_apply_once(member: Client, primary: Client, tmp_path: Path) -> None:
+    member.function(count, name="count")
+    member.limit("one", concurrency=1)
+    options: Any
+    for options, runs in ({"key": tmp_path.name}, 1), ({"lock": "one"}, 4), ({"limit": "one"}, 4):
+        file = tmp_path / next(iter(options))
+        calls = [each.function("count").options(**options)(str(file), 0.05) for each in (member, primary) * 2]
+        assert {call.result(WAIT_S) for call in calls} == {PRIMARY}
+        assert file.read_text().split() == ["begin", "end"] * runs
+
+
+def test_a_job_runs_the_code_that_its_client_has_just_registered(member: Client) -> None:
+    for version in range(5):
+        assert member.function(lambda v=version: v, name="version").enqueue().result(WAIT_S) == version
+
+
+def test_schedules_are_the_primary_s(member: Client, primary: Client) -> None:
+    member.schedule("yearly", member.function(lambda: None, name="nothing"), "@yearly")
+    assert [each.name for each in primary.schedules()] == ["yearly"]
+    assert "yearly" in run("schedules", "--host", MEMBER).stdout
+    assert member.unschedule("yearly") and not primary.schedules()
+
+
+def test_an_app_serves_through_the_member(
+    http: httpx.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "shop.py").write_text(APP)
+    deployed = run("deploy", "shop", "--host", MEMBER)
+    assert deployed.returncode == 0, deployed.stderr
+    for host in MEMBER, f"{MEMBER}:{ports.RELAY}":
+        with closing(ray_sched.connect(host, timeout_s=WAIT_S)) as member:
+            assert [*member.map(member.function("shop_price"), range(50))] == [*range(0, 100, 2)]
+            assert member.function("shop_price")(4).result(WAIT_S) == 8
+            assert [*member.function("shop_words").stream(500)] == [*range(500)]
+    assert http.post("/functions/shop_price", json=[21]).json() == 42
+    assert http.get("/healthz?app=shop").status_code == 200
+    assert "shop" in run("apps", "--host", MEMBER).stdout
+
+
+def test_http_at_the_member_has_the_primary_s_jobs(
+    http: httpx.Client, primary: Client, tmp_path: Path
+) -> None:
+    primary.function(count, name="count")
+    file, key = tmp_path / "runs", {"Idempotency-Key": "order-17"}
+    assert [http.post("/functions/count", json=[str(file)], headers=key).json() for _ in "12"] == [
+        PRIMARY
+    ] * 2
+    assert file.read_text().split() == ["begin", "end"]
+    id = http.post("/functions/count?wait=false&delay_s=3600", json=[str(file)]).json()["id"]
+    assert id in [job.id for job in primary.jobs(state="waiting")]
+    assert http.get(f"/calls/{id}").json()["state"] == "waiting"
+    assert http.delete(f"/calls/{id}").json()["state"] == "cancelled"
+
+
+def test_a_member_names_the_primary_to_an_older_client(member: Client) -> None:
+    call = cb.FunctionCall(name="shop_price").SerializeToString()
+    reply = member._connection.request(ports.FUNCTION_CALL, [b"", b"ray_sched:list-jobs"], "list", WAIT_S)
+    with pytest.raises(NotPrimaryError, match=PRIMARY):
+        response_in(reply, "list")
+    reply = member._connection.request(ports.FUNCTION_CALL, [call, WANTS_REASON], "call", WAIT_S)
+    assert not cb.GenericResponse.FromString(reply[0]).success
+
+
+def test_status_lists_the_members(http: httpx.Client) -> None:
+    def members() -> set[tuple[str, bool]]:
+        state = json.loads(run("status", "--json", "--host", f"{PRIMARY}:{ports.RELAY}").stdout)
+        return {(each["address"], each["is_primary"]) for each in state["members"] if each["is_live"]}
+
+    eventually(lambda: members() == {(PRIMARY, True), (MEMBER, False)})
+    assert re.search(rf"{MEMBER} +joined +live", run("status", "--host", f"{MEMBER}:{ports.RELAY}").stdout)
+
+
+def test_without_the_primary_its_client_continues_and_errors_name_it(http: httpx.Client) -> None:
+    """This comes last."""
+    with closing(ray_sched.connect(MEMBER)) as member, closing(ray_sched.connect(PRIMARY)) as client:
+        one = client.function(lambda: 1, name="one")
+        eventually(lambda: member.function("one")().exception(WAIT_S) is None)
+        for call in [member.function("one")() for _ in range(200)]:  # both executors have its code then
+            call.result(WAIT_S)
+        one.enqueue().result(WAIT_S)
+        assert run("down", "--now", "--host", PRIMARY).returncode == 0
+        eventually(lambda: one().exception(WAIT_S) is None)
+        with pytest.raises((NotRunningError, TimedOutError), match=f"primary.* {PRIMARY}"):
+            one.enqueue()
+        assert http.get("/healthz").json()["reason"] == "the key-value store does not answer"
