@@ -19,7 +19,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 RELEASES = yaml.safe_load((HERE / "releases.yaml").read_text())
 TAKEN = ("tests", "docs", "examples", "benchmarks", "README.md", "pyproject.toml")
-"""All that the tests read. The release's own package is not among it."""
+"""All that the tests read. The present package takes the place of the release's own."""
 BLACK_BOX = ("tests/system", "tests/programs", "tests/apps", "tests/wire")
 """These use a real group through the API, the commands, HTTP and the wire protocol."""
 
@@ -34,6 +34,7 @@ def extract(commit: str, folder: Path) -> None:
     (folder / "build").mkdir(parents=True)
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     (folder / "build/packages").symlink_to(ROOT / "build/packages")
+    (folder / "ray_sched").symlink_to(ROOT / "ray_sched")  # some tests read the package's files
     shutil.copy(HERE / "plugin.py", folder / "tests/released_plugin.py")
 
 

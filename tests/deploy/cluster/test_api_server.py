@@ -82,6 +82,8 @@ def test_it_accepts_the_services_the_claim_and_each_pod(api: httpx.Client) -> No
         create(
             api, f"{CORE}/pods", {"metadata": {"name": group.get("groupName", "head")}, **group["template"]}
         )
+    pods = {pod["metadata"]["name"] for pod in api.get(f"{CORE}/pods").json()["items"]}
+    assert pods == {"head", "executor", "gpu-executor"}
 
 
 def test_it_accepts_the_ray_cluster(api: httpx.Client) -> None:

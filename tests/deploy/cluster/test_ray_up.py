@@ -157,10 +157,15 @@ def test_the_head_loses_its_power(cluster: LocalCluster, producer: Producer) -> 
 
 @pytest.mark.nightly
 def test_the_head_comes_back_at_a_new_address(cluster: LocalCluster, producer: Producer) -> None:
+    create = "double = client.function(lambda x: 2 * x); client.dag(lambda x: double(double(x)), name='four')"
+    cluster.laptop.run(f'python -c "{USE}{create}"')
+    producer.await_new_job()  # its commit also puts the DAG on the disk
     cluster.head.cut_power()
     cluster.head.number += 10
     cluster.head.boot()
     producer.await_new_job()
+    call = "print(client.call_dag('four', [3]).result(120))"
+    assert cluster.laptop.run(f'python -c "{USE}{call}"').split()[-1] == "12"
 
 
 def test_every_job_is_accounted_for(producer: Producer, before_failures: set[str]) -> None:
