@@ -31,7 +31,7 @@ def attached(config: Config) -> Iterator[Group]:
             f"the scheduler group on {config.host} is still starting; try again in some seconds"
             if entry
             else f"no scheduler group of this user runs on {config.host}; "
-            f"start one with: ray-sched up --host {config.host}"
+            + running_groups.advice_for(config.host)
         )
     from ray_sched.cluster.launch.ray_cluster import connect, disconnect
 

@@ -87,6 +87,4 @@ def first_answer(
 def _check_listens(loopback: str) -> None:
     """Raise NotRunningError at once, and not after a time-out: this is the usual mistake."""
     if not greeting_address(loopback):
-        raise NotRunningError(
-            f"no scheduler group runs on {loopback}; start one with: ray-sched up --host {loopback}"
-        )
+        raise NotRunningError(f"no scheduler group runs on {loopback}; {running_groups.advice_for(loopback)}")

@@ -158,7 +158,11 @@ class Access:
         if "x-forwarded-for" in headers or "x-forwarded-host" in headers:
             host = headers.get("x-forwarded-host", host).partition(",")[0].strip()
         elif self._is_loopback and not _is_local(host):
-            raise ProblemError(403, f"the host {host[:100]!r} is not an address of this machine")
+            raise ProblemError(
+                403,
+                f"the host {host[:100]!r} is not an address of this machine: this server listens on "
+                "loopback, so use localhost or its IP address, or set web.host",
+            )
         origin = headers.get("origin")
         if origin is not None and origin not in (f"http://{host}", f"https://{host}"):
             raise ProblemError(

@@ -13,15 +13,12 @@ from typing import Final
 
 import click
 
-from ray_sched.cli import stopping
-from ray_sched.cli.node import systemd
+from ray_sched.cli.node import leftovers, systemd
 from ray_sched.cli.node.definition import Node, node_file
 from ray_sched.cli.node.progress import MessageTail
-from ray_sched.cli.node.ray_command import PORTS, ray_program
-from ray_sched.cli.node.running import running_pid
-from ray_sched.cluster import ray_environment
-from ray_sched.cluster.launch import processes, running_groups
-from ray_sched.config import Config
+from ray_sched.cli.node.ray_command import PORTS
+from ray_sched.cli.node.running import has_crashed, running_pid
+from ray_sched.cluster.launch import processes
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
 from ray_sched.wire.sockets import refuses
 
@@ -112,19 +109,6 @@ def _stop_unsupervised(tail: MessageTail) -> None:
             os.kill(pid, signal.SIGTERM)
         tail.show_until(lambda: not processes.start_time(pid))
     # Ray listens on all addresses.
-    if not refuses(f"tcp://127.0.0.1:{PORTS['node-manager-port']}"):
-        _stop_plain_ray()
-
-
-def _stop_plain_ray() -> None:
-    """Stop a Ray node that has our ports but no `node run`. The cluster files of 0.4 started such nodes."""
-    with ray_environment.variables(ray_environment.TOKEN):
-        for group in running_groups.find_all():
-            if not group.folder:  # a group with a Ray cluster of its own is no part of this node
-                try:
-                    stopping.stop(Config(host=group.host))
-                except RaySchedError as error:  # Ray may have another version by now
-                    click.echo(
-                        f"ray-sched: warning: the group on {group.host} is not drained: {error}", err=True
-                    )
-    subprocess.run([ray_program(), "stop"], check=False)
+    port = PORTS["node-manager-port"]
+    if not refuses(f"tcp://127.0.0.1:{port}"):
+        leftovers.stop_node(port, has_crashed=has_crashed())

@@ -68,6 +68,11 @@ def running_pid() -> int:
     return 0
 
 
+def has_crashed() -> bool:
+    """Return whether the latest `run` was killed. Otherwise it has emptied its lock file."""
+    return not running_pid() and bool(node_file(_LOCK).read_text())
+
+
 @contextlib.contextmanager
 def _only_node() -> Iterator[None]:
     if pid := running_pid():
@@ -78,6 +83,7 @@ def _only_node() -> Iterator[None]:
         file.write(str(os.getpid()))
         file.flush()
         yield
+        file.truncate(0)
 
 
 def _allow_open_files() -> None:

@@ -178,6 +178,13 @@ def find_all() -> list[RunningGroup]:
     return [entry for host in hosts if (entry := find(host)) is not None]
 
 
+def advice_for(host: str) -> str:
+    """Return what a user can do if no group runs on a host."""
+    if others := [entry.host for entry in find_all()]:
+        return f"give --host with one of yours: {', '.join(others)}"
+    return f"start one with: ray-sched up --host {host}"
+
+
 def only(group: str | None = None) -> RunningGroup:
     """Return the group of that name, or the only one that runs. Raises NotRunningError."""
     entries = [entry for entry in find_all() if group in (None, entry.group)]
