@@ -59,7 +59,7 @@ class GossipActor:
         self._members = PeerTable(config, time.monotonic())
         self._store = internal_pb2.StoreName(address=config.kvs_host)
         self._version = 0
-        self._reported: tuple[Roster, list[str]] = Roster(), []
+        self._reported = Roster()
         self._said: set[str] = set()
         self._has_news = threading.Event()
         self._stopping = threading.Event()
@@ -267,11 +267,11 @@ class GossipActor:
         """Send the other actors who is live. They may have restarted, so each period repeats that."""
         now = time.monotonic()
         with self._lock:
-            roster, members = self._members.roster(now), self._members.members(now)
-        if repeats or (roster, members) != self._reported:
-            self._reported = roster, members
+            roster = self._members.roster(now)
+        if repeats or roster != self._reported:
+            self._reported = roster
             self._scheduler.notify("set_roster", roster)
-            self._ingress.notify("set_members", tuple(sorted([self._config.address, *members])))
+            self._ingress.notify("set_members", tuple(sorted([self._config.address, *roster.members])))
 
 
 def _ask_management(context: zmq.Context[zmq.Socket[bytes]], address: str) -> list[str]:

@@ -39,10 +39,12 @@ from ray_sched.core.catalog.updates import Update
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
 from ray_sched.observe.metrics import Sample
+from ray_sched.scheduler.other_members import await_catch_up
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.apps_pb2 import AppRequest
 from ray_sched.wire.codec import OK, Reply, check_texts, parse, parse_text, refusal
+from ray_sched.wire.curve import Keys
 from ray_sched.wire.message_types import CATCH_UP
 
 log = logging.getLogger(__name__)
@@ -185,6 +187,8 @@ class SchedulerActor:
                 self._sync.catch_up()
                 self._dags.draining.wait_until_replaceable(function.name)
             self._functions.create_function(function)
+            if not function.expires:
+                self._await_members()
             return OK._replace(registered="" if function.expires else function.name)
         elif port == ports.LIST and body == CATCH_UP:
             self._sync.catch_up()
@@ -201,17 +205,25 @@ class SchedulerActor:
             dag.ClearField("replace")
             self._sync.catch_up()
             self._dags.create_dag(dag, replicas, replace)
+            self._await_members()
         elif port == ports.DAG_DELETE:
             self._sync.catch_up()
             self._dags.delete_dag(parse_text("DAG name", body))
+            self._await_members()
         elif port == ports.FUNCTION_CALL:
             request = parse(AppRequest, body)
             if request.action == AppRequest.REMOVE:  # it may name a function that another group's DAG needs
                 self._sync.catch_up()
-            return Reply(self._apps.carry_out(request).SerializeToString())
+            releases = self._apps.carry_out(request)
+            if request.action == AppRequest.REMOVE:
+                self._await_members()
+            return Reply(releases.SerializeToString())
         else:
             raise BadMessageError(f"port {port} takes no requests")
         return OK
+
+    def _await_members(self) -> None:
+        await_catch_up(self._catalog.roster.members, Keys.of_group(self._config.security.curve))
 
     # --- for Python programs that have the actor handle ---
 

@@ -290,7 +290,10 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         if has_filters(id, filters):
             return self._cancel_jobs(Selection(**filters), force)
         name, timeout_s = check_name("a call", id), self.timeout_or_default(timeout_s)
-        return self.calls.holder_of(name, timeout_s).futures.cancel(name, force, timeout_s)
+        answers = [
+            each.futures.cancel(name, force, timeout_s) for each in self.calls.holders_of(name, timeout_s)
+        ]
+        return any(answers)
 
     def future(self, id_or_key: str, *, timeout_s: float | None = None) -> Future[Any]:
         """Return the future of an earlier call, also of one that another program made.

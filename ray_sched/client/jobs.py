@@ -250,16 +250,18 @@ class Jobs(StoredValues):
         """Not for users: cancel a call by its name. Raises RefusedError if nothing waits or runs."""
         if not self.peer.has(Feature.JOBS):  # such a scheduler does not report it
             return self.calls.futures.cancel(check_name("a call", name), True, self._timeout_s)
-        holder = self.calls.holder_of(check_name("a call", name), self._timeout_s)
-        reply = JobRequests(lambda: holder.connection, self._timeout_s).cancel([name], is_forced=True)
-        if holder is not self.calls and reply.response_id == message_types.NONE_OPEN:  # it may name a program
-            reply = JobRequests(lambda: self._connection, self._timeout_s).cancel([name], is_forced=True)
-        if reply.response_id == message_types.NONE_OPEN:
+
+        def cancel_at(connection: Connection) -> cb.GenericResponse:
+            return JobRequests(lambda: connection, self._timeout_s).cancel([name], is_forced=True)
+
+        holders = self.calls.holders_of(check_name("a call", name), self._timeout_s)
+        replies = [cancel_at(holder.connection) for holder in holders]
+        if all(reply.response_id == message_types.NONE_OPEN for reply in replies):
             raise RefusedError(
                 f"no call that waits or runs has the id, idempotency key or program {name!r}: for the jobs "
                 "of a function, use --function NAME"
             )
-        return reply.success
+        return any(reply.success for reply in replies)
 
     def _ids_of(self, selection: Selection, *states: str) -> builtins.list[str]:
         """Return the selected jobs that are in these states, the oldest first. Raises BadMessageError."""

@@ -101,6 +101,7 @@ class FunctionCatalog:
             batch_size=function.batch_size,
             batch_wait_s=function.batch_wait_s,
             replicas=function.replicas,
+            owner=function.owner[:ID_LENGTH] if function.replicas else "",
         )
         settings = _settings_in(record)
         with self._catalog.versions.changing(Item(FUNCTION, name)):
@@ -114,7 +115,7 @@ class FunctionCatalog:
         if has_other_settings := has_other_kind or has_other_settings or bool(settings.replicas):
             self.read_settings()
         if settings.replicas:
-            self.setups.add_owner(function.name, function.owner[:ID_LENGTH])
+            self.setups.add_owner(name, record.owner)
         if has_other_settings or traits != earlier:
             self._catalog.publish()
         self._catalog.note(function.name, "function {} is registered")
@@ -147,6 +148,9 @@ class FunctionCatalog:
         for name in {*names}.difference(stored, self.deployed):
             self._forget_function(name)
         self.read_settings()
+        for name, record in records.items():
+            if record.replicas:
+                self.setups.add_owner(name, record.owner)
 
     def digests(self, functions: Iterable[str]) -> dict[str, str]:
         """Return the hashes of those functions' code for which they are known."""

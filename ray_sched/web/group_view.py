@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from ray_sched.cluster import names
@@ -12,7 +13,7 @@ from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.group import Group
 from ray_sched.cluster.remote_group import RemoteGroup
 from ray_sched.core.runs.run_log import FinishedRun
-from ray_sched.errors import NotRunningError
+from ray_sched.errors import NotRunningError, RaySchedError
 from ray_sched.ingress.call_reports import CallReport
 from ray_sched.observe.metrics import Sample
 from ray_sched.runtime.current_call import Progress
@@ -81,13 +82,18 @@ class GroupView:
 
     def why(self, name: str) -> dict[str, ActorTrace]:
         """Return what the actors remember of a call, by role."""
-        return {
-            role: found for role, found in self._attached().why(name).items() if isinstance(found, ActorTrace)
-        }
+        traces = _traces_in(self._attached().why(name))
+        if self._primary is None or any(trace.events or trace.current for trace in traces.values()):
+            return traces
+        return _traces_in(self._primary().why(name))
 
     def prints(self, call_id: str) -> list[str]:
         """Return what the executors remember of a call's prints."""
-        return self._attached().prints(call_id)
+        lines = self._attached().prints(call_id)
+        if not lines and self._primary is not None:
+            with suppress(RaySchedError):  # the page of a plain call does not need the primary
+                return self._primary().prints(call_id)
+        return lines
 
     def samples(self) -> dict[str, list[Sample]]:
         """Return the metrics of the actors, by role."""
@@ -120,6 +126,10 @@ class GroupView:
                     raise
                 self._attached_at = now
             return self._group
+
+
+def _traces_in(answers: Mapping[str, Any]) -> dict[str, ActorTrace]:
+    return {role: found for role, found in answers.items() if isinstance(found, ActorTrace)}
 
 
 def _is_error(answer: Any) -> bool:

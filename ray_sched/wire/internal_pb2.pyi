@@ -161,20 +161,22 @@ class DagRecord(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., owner: _Optional[str] = ..., replicas: _Optional[int] = ...) -> None: ...
 
 class FunctionRecord(_message.Message):
-    __slots__ = ("digest", "kind", "batch_size", "batch_wait_s", "replicas", "deployed_at")
+    __slots__ = ("digest", "kind", "batch_size", "batch_wait_s", "replicas", "deployed_at", "owner")
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
     BATCH_WAIT_S_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     DEPLOYED_AT_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     digest: str
     kind: str
     batch_size: int
     batch_wait_s: float
     replicas: int
     deployed_at: str
-    def __init__(self, digest: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ..., deployed_at: _Optional[str] = ...) -> None: ...
+    owner: str
+    def __init__(self, digest: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ..., deployed_at: _Optional[str] = ..., owner: _Optional[str] = ...) -> None: ...
 
 class ExecutorStatistics(_message.Message):
     __slots__ = ("functions", "dags")

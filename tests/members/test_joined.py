@@ -117,6 +117,56 @@ def test_a_job_runs_the_code_that_its_client_has_just_registered(member: Client)
         assert member.function(lambda v=version: v, name="version").enqueue().result(WAIT_S) == version
 
 
+def test_other_clients_see_a_change_at_once(http: httpx.Client, member: Client, primary: Client) -> None:
+    for version in range(5):
+        primary.function(lambda v=version: v, name="shared")
+        assert http.post("/functions/shared", json=[]).json() == version
+        member.register_dag("of_shared", ["shared"])
+        assert primary.call_dag("of_shared").result(WAIT_S) == version
+        member.delete_dag("of_shared")
+
+
+def test_why_and_logs_find_a_job_through_the_member(http: httpx.Client, primary: Client) -> None:
+    job = primary.function(lambda: print("at the primary")).enqueue()
+    job.result(WAIT_S)
+    assert "last event" in run("why", job.id, "--host", f"{MEMBER}:{ports.RELAY}").stdout
+    assert "at the primary" in run("logs", job.id, "--host", f"{MEMBER}:{ports.RELAY}").stdout
+    details = http.get(f"/api/calls/{job.id}").json()
+    assert details["events"] and "at the primary" in "".join(details["prints"])
+
+
+def test_a_call_with_an_input_at_the_member_keeps_its_place(member: Client, tmp_path: Path) -> None:
+    def note(text: str) -> None:
+        with (tmp_path / "order").open("a") as file:
+            file.write(text)
+
+    slow, locked = (
+        member.function(lambda: time.sleep(0.5) or "1"),
+        member.function(note).options(lock="order"),
+    )
+    for call in [locked(slow()), locked("2"), locked("3")]:
+        call.result(WAIT_S)
+    assert (tmp_path / "order").read_text() == "123"
+
+
+def test_a_cancel_of_a_program_reaches_its_calls_at_both(primary: Client) -> None:
+    with closing(ray_sched.connect(MEMBER, timeout_s=WAIT_S)) as member:
+        sleep = member.function(time.sleep)
+        calls = [sleep(600), sleep.options(lock="long")(600), sleep.options(lock="long")(600)]
+        eventually(lambda: calls[0].running() and calls[1].running())
+        assert len({call.id for call in calls}) == 3
+        assert run("cancel", calls[0].id.partition("-")[0], "--host", PRIMARY).returncode == 0
+        eventually(lambda: all(call.done() for call in calls))
+
+
+def test_a_job_waits_for_the_setup_that_its_client_has_just_registered(primary: Client) -> None:
+    with closing(ray_sched.connect(MEMBER, timeout_s=WAIT_S)) as member:
+        for version in range(2):
+            function = member.function(lambda v=version: v, name="with_setup", setup=lambda: None)
+            assert function.enqueue().result(WAIT_S) == version
+        member.remove("with_setup")
+
+
 def test_schedules_are_the_primary_s(member: Client, primary: Client) -> None:
     member.schedule("yearly", member.function(lambda: None, name="nothing"), "@yearly")
     assert [each.name for each in primary.schedules()] == ["yearly"]

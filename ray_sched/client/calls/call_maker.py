@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextvars
-import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -52,13 +51,17 @@ MAX_ITEM_BYTES: Final = 1 << 14
 
 
 class CallMaker:
-    """Makes the calls of one client. Thread-safe. For `program` see `Calls`."""
+    """Makes the calls of one client. Thread-safe.
+
+    For `program`, `numbers` and `await_inputs` see `Calls`.
+    """
 
     def __init__(
         self, program: str, peer: Peer, connection: Connection, table: OpenCalls, channel: Channel,
         headers: Headers, sender: Sender, futures: Futures, finder: Finder, shutdown: ClientShutdown,
         needs: JobNeeds,
-        files: ArgumentFiles, keyed: KeyedCalls,
+        files: ArgumentFiles, keyed: KeyedCalls, numbers: Iterator[int],
+        await_inputs: Callable[[OpenCall], None],
     ) -> None:  # fmt: skip
         self._program = program
         self._peer = peer
@@ -73,7 +76,8 @@ class CallMaker:
         self._needs = needs
         self._files = files
         self._keyed = keyed
-        self._numbers = itertools.count(1)
+        self._numbers = numbers
+        self._await_inputs = await_inputs
 
     def call_function(
         self,
@@ -282,6 +286,7 @@ class CallMaker:
             self._shutdown.plan()
         try:
             if call.dependencies.futures and not isinstance(given, bytes):
+                self._await_inputs(call)
                 self._peer.send_with_futures(call, given, self._table, self._send)
             else:
                 self._send(call, given)

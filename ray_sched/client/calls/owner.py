@@ -24,10 +24,11 @@ With several members, a second `Calls` has the connection to the primary. It is 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import threading
 import uuid
-from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final, cast
 
@@ -51,12 +52,13 @@ from ray_sched.client.peers.greeting import catch_up
 from ray_sched.client.peers.in_program import retry
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.port_probe import unless_down
+from ray_sched.client.transport.routes import resolve
 from ray_sched.client.values.argument_files import ArgumentFiles
 from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.client.values.large_results import LargeResults
 from ray_sched.client.values.stored_results import StoredResults
 from ray_sched.core.calls.call import header_of
-from ray_sched.core.calls.programs import DETACHED, ID_LENGTH, program_of
+from ray_sched.core.calls.programs import DETACHED, ID_LENGTH, is_program, program_of
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError
 from ray_sched.runtime import nesting
 from ray_sched.wire import calls_pb2 as pb
@@ -98,6 +100,9 @@ class Calls:
     ) -> None:
         self.program = program or uuid.uuid4().hex[:ID_LENGTH]
         """The program's id, unless a function makes the call: see `core/calls/programs.py`."""
+        self._numbers: Iterator[int] = beside._numbers if beside else itertools.count(1)
+        """The numbers in the ids of calls. Ids are store keys, too, so all members' calls share them."""
+        self._beside = beside
         self._contact = contact
         self.connection = connection = contact.connection
         self.peer = contact.peer
@@ -120,7 +125,7 @@ class Calls:
         )
         self._router: RoutingMaker | None = None
         self._others: dict[str, Calls] = {}
-        """The `Calls` for the primary, at "", and for the schedulers that share this executor, by host."""
+        """The `Calls` for the primary, at "", and for other schedulers, by host."""
         self._opening = threading.Lock()
         self._changes = object()
         """A token of this client's latest change of a function or DAG."""
@@ -196,6 +201,8 @@ class Calls:
         )
         self.maker = self._own_maker = CallMaker(
             program=self.program,
+            numbers=self._numbers,
+            await_inputs=self._await_inputs,
             peer=peer,
             connection=connection,
             table=self.table,
@@ -284,8 +291,24 @@ class Calls:
                 if self.connection.is_closed or self._contact.open_other is None:
                     raise NotRunningError("the client is closed: connect again")
                 contact = self._contact.open_other(self._contact, sender)
-                self._others[sender] = self._another(contact, beside=self)
+                self._others[sender] = self._another(contact, program=self.program, beside=self)
             return self._others[sender]
+
+    def _await_inputs(self, call: OpenCall) -> None:
+        """Wait in this thread for the inputs that a call of the primary has at the client's own member.
+
+        The primary cannot accept the call before. If it waited in the background, later calls would take
+        its idempotency key or its lock first, and a job would be lost with the program.
+        """
+        member, options = self._beside, call.options
+        if member is None or not member._contact.is_joined or member.connection.is_in_callback():
+            return
+        is_ordered = options.detached or options.key is not None or options.lock
+        if is_ordered and not self.connection.is_in_callback():
+            for future in call.dependencies.futures.values():
+                if future in member.table.unfinished:
+                    with contextlib.suppress(CancelledError):
+                        future.exception()
 
     def would_wait(self, name: str, options: Options) -> bool:
         """Return whether making a call would wait for `primary`."""
@@ -336,6 +359,20 @@ class Calls:
         may_be_plain = not program_of(name).endswith(DETACHED)
         is_here = may_be_plain and (self.finder.own(name) or self.channel.state_of(name, timeout_s))
         return self if is_here else self.primary()
+
+    def holders_of(self, name: str, timeout_s: float) -> list[Calls]:
+        """Return `holder_of` for a call. A program may have calls at each member. Raises as `primary`."""
+        if self._router is None or not is_program(name):
+            return [self.holder_of(name, timeout_s)]
+        holders, follower = [self], self._contact.follower
+        if self._contact.is_joined or self._contact.follows_sender:
+            holders.append(self.primary())
+        if follower is not None and not self.connection.route.relay_port:
+            member = follower.greeting.membership
+            for address in {*member.others} - {*resolve([member.primary] if member.primary else [])}:
+                with contextlib.suppress(NotRunningError):  # its calls have ended with it
+                    holders.append(self._other(address))
+        return holders
 
     def opened(self) -> list[Calls]:
         """Return this object, and those for other schedulers that are open."""

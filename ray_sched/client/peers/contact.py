@@ -37,6 +37,11 @@ class Contact:
     """Returns a contact with such a scheduler, or with the primary for "". Raises NotRunningError."""
 
     @property
+    def is_joined(self) -> bool:
+        """Whether the connection leads to a member that is not the primary."""
+        return bool(self.joined if self.follower is None else self.follower.greeting.membership.primary)
+
+    @property
     def primary(self) -> str:
         """The primary's address, if the client needs a second connection for it; else "".
 

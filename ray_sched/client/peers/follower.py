@@ -148,7 +148,8 @@ class Follower:
             except AccessDeniedError as error:
                 self._was_refused = True
                 self._connection.fail_requests(RequestDeniedError(*error.args))
-                self._kvs.fail_requests(RequestDeniedError(*error.args))
+                if self._kvs is not None:
+                    self._kvs.fail_requests(RequestDeniedError(*error.args))
                 return
             # ZeroMQ does not connect again after a refusal.
             if self._was_refused or _identity(greeting) != _identity(self.greeting):

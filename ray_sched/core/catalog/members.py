@@ -43,6 +43,8 @@ class Roster(NamedTuple):
     """True if this group has joined another one, or a live one has joined it."""
     succeeds: bool = False
     """True if this group takes over from dead ones. Of all live groups, the lowest address does."""
+    members: tuple[str, ...] = ()
+    """The addresses of the other live members."""
 
     def takes_over_from(self, owner: str) -> bool:
         return self.succeeds and owner not in self.live
@@ -113,6 +115,7 @@ class PeerTable:
             frozenset(peer.name for peer in live),
             is_member=bool(self._primary) or any(peer.is_member for peer in live),
             succeeds=has_heard_all and all(self._address < peer.address for peer in live),
+            members=tuple(self.members(now)),
         )
 
     def sender(self, receiver: str, store: internal.StoreName, version: int, now: float) -> internal.Sender:
