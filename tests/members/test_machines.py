@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster, pytest
 HOSTS = [f"10.77.0.{number}" for number in (1, 2, 3)]
 CLIENTS = "10.77.0.9"
 LOAD = """
-import itertools, json, os, sys, threading, time
+import concurrent.futures, itertools, json, os, sys, time
 import ray_sched
 
 folder, *hosts = sys.argv[1:]
@@ -37,8 +37,8 @@ def load(host):
             print(json.dumps([time.time(), number, error and type(error).__name__]), file=log)
             time.sleep(0.01)
 
-for thread in [threading.Thread(target=load, args=(host,)) for host in hosts]:
-    thread.start()
+with concurrent.futures.ThreadPoolExecutor() as threads:
+    list(threads.map(load, hosts))
 """
 
 
