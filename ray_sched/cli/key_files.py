@@ -13,8 +13,8 @@ from ray_sched.errors import ConfigError
 from ray_sched.wire.curve import EXECUTOR, GROUP
 from ray_sched.wire.ports import CLIENTS
 
-IGNORED: Final = "*.key\n*.key_secret\n"
-"""The `.gitignore` of a folder of keys. The folder may have other files, too."""
+IGNORED: Final = ("*.key", "*.key_secret")
+"""The patterns for the `.gitignore` of a folder of keys. The folder may have other files, too."""
 
 
 def new(name: str, folder: Path) -> Path:
@@ -30,8 +30,7 @@ def new(name: str, folder: Path) -> Path:
     try:
         clients = folder / CLIENTS
         clients.mkdir(parents=True, exist_ok=True)
-        if not (folder / ".gitignore").exists():
-            (folder / ".gitignore").write_text(IGNORED)
+        _ignore_keys(folder)
         if (clients / f"{name}.key").exists():
             raise ConfigError(f"{clients}/{name}.key exists; choose another name, or remove it first")
         for pair in (GROUP, EXECUTOR):
@@ -39,7 +38,7 @@ def new(name: str, folder: Path) -> Path:
                 zmq.auth.create_certificates(folder, pair)
         client = clients / name
         client.mkdir(exist_ok=True)
-        (client / ".gitignore").write_text(IGNORED)
+        _ignore_keys(client)
         _, secret = zmq.auth.create_certificates(clients, name)
         shutil.move(secret, client / f"{name}.key_secret")
         for pair in (GROUP, EXECUTOR):
@@ -49,3 +48,13 @@ def new(name: str, folder: Path) -> Path:
     finally:
         os.umask(before)
     return client
+
+
+def _ignore_keys(folder: Path) -> None:
+    """Add the patterns that a folder's `.gitignore` lacks. Raises OSError."""
+    with (folder / ".gitignore").open("a+", errors="replace") as file:
+        file.seek(0)
+        text = file.read()
+        if missing := [pattern for pattern in IGNORED if pattern not in text.splitlines()]:
+            line_end = "\n" if text and not text.endswith("\n") else ""
+            file.write(line_end + "\n".join(missing) + "\n")

@@ -89,7 +89,13 @@ class Keys:
     @classmethod
     def of_client(cls, folder: str | os.PathLike[str]) -> Keys:
         """Read the keys in a client's folder. Raises ConfigError."""
-        own = [file.stem for file in Path(folder).glob("*.key_secret")]
+        try:
+            own = [file.stem for file in Path(folder).iterdir() if file.suffix == ".key_secret"]
+        except OSError as error:
+            raise ConfigError(
+                f"{folder}: cannot read this folder of keys ({error.strerror}): check the path, and "
+                "that this Unix user owns the folder"
+            ) from None
         if len(own) != 1:
             raise ConfigError(
                 f"{folder}: a client's folder of keys has one file *.key_secret, not {len(own)}: "

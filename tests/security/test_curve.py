@@ -142,7 +142,16 @@ def test_keys_are_made_by_a_command(tmp_path: Path) -> None:
         key_files.new("../alice", tmp_path)
 
 
+def test_keys_are_added_to_an_existing_gitignore(tmp_path: Path) -> None:
+    (tmp_path / ".gitignore").write_text("build")
+    for name in "alice", "bob":
+        key_files.new(name, tmp_path)
+    assert (tmp_path / ".gitignore").read_text() == "build\n*.key\n*.key_secret\n"
+
+
 def test_bad_folders_of_keys_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"cannot read this folder of keys \(No such file"):
+        Keys.of_client(tmp_path / "misspelt")
     carol = key_files.new("carol", tmp_path)
     (carol / "carol.key_secret").chmod(0o640)
     with pytest.raises(ConfigError, match="can be read by others: chmod 600"):

@@ -99,7 +99,8 @@ export interface Live {
   /** Those with the most calls. */
   locks: { name: string; first: string; calls: number }[];
   maps: OpenMap[];
-  members: { address: string; is_primary: boolean; is_live: boolean; silent_s: number }[];
+  /** Only a group of several members has more than one. */
+  members?: { address: string; is_primary: boolean; is_live: boolean; silent_s: number }[];
   results: { machine: string; results: number; bytes: number }[];
   rates: Rates;
   executors: Executor[];

@@ -75,7 +75,7 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
       <Figures
         title="Members"
         head={["Address", "Role", "State"]}
-        rows={(live.members.length > 1 ? live.members : []).map(({ address, is_primary, is_live, silent_s }) => [
+        rows={(live.members?.[1] ? live.members : []).map(({ address, is_primary, is_live, silent_s }) => [
           address,
           is_primary ? "primary" : "joined",
           is_live ? "live" : `silent for ${number(Math.round(silent_s))} s`,

@@ -189,10 +189,11 @@ def test_one_line_turns_access_keys_on(cluster: LocalCluster) -> None:
     nested = "client.submit(lambda: ray_sched.connect().submit(abs, -1).result()).result()"
     program = f'python -c "{USE}print({nested})"'
     assert "AccessDeniedError" in cluster.laptop.run(program, fails=True)
+    keys = f"{HOME}/ray_sched/keys"
     for worker in cluster.workers:
-        eventually(worker.path(f"{PROJECT}/keys/executor.key_secret").exists, "it has the keys", START_S)
+        eventually(worker.path(f"{keys}/executor.key_secret").exists, "it has the keys", START_S)
     assert cluster.laptop.run(f"RAY_SCHED_KEYS={PROJECT}/keys/clients/alice {program}").split()[-1] == "1"
-    assert not cluster.head.path(f"{PROJECT}/keys/clients/alice").exists()
+    assert not cluster.head.path(f"{keys}/clients/alice").exists()
     cluster.head.run(f"{HOME}/venv/bin/ray-sched jobs --host head")
 
 
