@@ -72,7 +72,8 @@ def main() -> None:
     options = parser.parse_args()
     seconds, ratios = options.seconds, []
     with ExitStack() as stack:
-        lone, members = start(stack, LONE), []
+        lone = start(stack, LONE)
+        members: list[ray_sched.Client] = []
         for host in HOSTS:
             members.append(start(stack, host, *(["--join", HOSTS[0]] if members else [])))
             if len(members) != 3:
