@@ -86,6 +86,7 @@ def test_a_stop_lets_running_calls_finish_and_keeps_waiting_jobs(
     assert {file.name for file in tmp_path.glob("backup*")} == {"backup", "backup-reserve"}
 
 
+@pytest.mark.nightly
 def test_jobs_that_outlast_the_stop_are_repeated_or_listed_as_failed(
     start: Callable[[str], Up], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,7 +27,7 @@ from ray_sched.code.served import Served
 from ray_sched.code.source_lines import with_lines
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.registry import RUN, is_private
-from ray_sched.errors import BadMessageError, FunctionNotFoundError, KvsError, RaySchedError, TimedOutError
+from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.cloudburst.stateless import is_stateless
 from ray_sched.executor.code.fresh_functions import fresh
 from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms
@@ -322,8 +322,8 @@ class Functions:
         return replace(loaded, code=code)
 
     def _checked(self, name: str, loaded: _Loaded) -> _Loaded:
-        """Return the stored version of a function. The loaded one stays if the store is down or lacks it."""
-        with suppress(KvsError, TimedOutError, FunctionNotFoundError):
+        """Return the stored version of a function. The loaded one stays if that fails, as in `reload`."""
+        with suppress(RaySchedError):
             if (body := self._stored(name)) != loaded.body:
                 return replace(self._load(name, False, body), code=loaded.code)
         return loaded
