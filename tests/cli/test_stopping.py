@@ -42,6 +42,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[
     assert_nothing_left(tmp_path / "state", HOST)
 
 
+@pytest.mark.nightly
 def test_a_stop_lets_running_calls_finish_and_keeps_waiting_jobs(
     start: Callable[[str], Up], tmp_path: Path
 ) -> None:

@@ -59,6 +59,7 @@ class Shop:
                 self.confirmed[function.options(**options).enqueue(self.path, number).id] = number
 
 
+@pytest.mark.nightly
 def test_confirmed_jobs_run_whenever_everything_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
