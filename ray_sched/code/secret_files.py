@@ -1,7 +1,7 @@
 """Finds the files of a project that should not reach the store, where every client can read them.
 
-Our own secrets are known by their content, and never enter a release. For other files there is only a guess.
-An app may need them, so they are sent, and `deploy` names them.
+Our own secrets are recognized at the start of a file, which is then left out unless it is code. For other
+secrets there is only a guess. An app may need these files, so they are sent, and `deploy` names them.
 """
 
 from __future__ import annotations
