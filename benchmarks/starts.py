@@ -1,4 +1,4 @@
-"""What a group of `start()` costs: the time until its first result, and its memory when it is idle.
+"""What a group of `start()` costs: the README's program, the time until a first result, and idle memory.
 
 Each contender is a new program. They run in turns, and no other group runs meanwhile. Processor time and
 memory are those of the program and of all processes below it. Memory is the proportional set size: a page
@@ -12,22 +12,28 @@ import os
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from functools import partial
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import psutil
 
 from benchmarks.bench import Check, Result, is_chosen
+from benchmarks.users import Contenders, compare, total_ms
 from ray_sched.cluster.ray_environment import OWN_CLUSTER
 
 TIME_ROW: Final = "start and first call"
 MEMORY_ROW: Final = "start, memory when idle"
+README_ROW: Final = "README's program"
 ROUNDS: Final = 5
 SETTLE_S: Final = 3.0
 """Time for the last executors to start."""
 MOST_TIMES_RAY: Final = 1.3
-MOST_MB: Final = 800
+MOST_TIMES_RAY_TASKS: Final = 0.8
+MOST_MB: Final = 750
 
 _PROGRAM: Final = """
 import sys, time
@@ -53,6 +59,17 @@ PROGRAMS: Final = {
         rest_of_start="",
     ),
 }
+_README: Final = (Path(__file__).parents[1] / "README.md").read_text()
+README_PROGRAM: Final = _README.partition("```python\n")[2].partition("```")[0]
+_ON_RAY: Final = {
+    "import ray_sched": "import ray",
+    "with ray_sched.start() as client:": "with ray.init('local'):",
+    "client.map(imports, files)": "ray.get([*map(ray.remote(imports).remote, files)])",
+}
+_ON_POOL: Final = {
+    "import ray_sched": "import concurrent.futures, multiprocessing",
+    "ray_sched.start()": "concurrent.futures.ProcessPoolExecutor(None, multiprocessing.get_context('fork'))",
+}
 _ON_LOOPBACK: Final = ("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "RAY_USAGE_STATS_ENABLED")
 """The only variables of our Ray cluster that the rival gets, too. With them, it contacts no other machine."""
 
@@ -68,6 +85,10 @@ class Cost(NamedTuple):
 
 def measure(only: str, rounds: int | None = None) -> Iterator[Result]:
     """Yield the rows whose names contain `only`."""
+    if is_chosen(README_ROW, only):
+        programs = {"ours": {}, "Ray tasks": _ON_RAY, "pool": _ON_POOL}
+        contenders: Contenders = {name: partial(readme_ms, changes) for name, changes in programs.items()}
+        yield compare(README_ROW, contenders, {"Ray tasks": MOST_TIMES_RAY_TASKS}, rounds or ROUNDS)
     rows = [row for row in (TIME_ROW, MEMORY_ROW) if is_chosen(row, only)]
     if not rows:
         return
@@ -91,11 +112,38 @@ def measure(only: str, rounds: int | None = None) -> Iterator[Result]:
         yield Result(MEMORY_ROW, 1, checks=(check,), notes=(note,))
 
 
-def cost_of(code: str) -> Cost:
+@contextlib.contextmanager
+def environment() -> Iterator[dict[str, str]]:
+    """Yield the environment of a contender.
+
+    Its home folder has a cluster file. Without one, Ray would send requests to the clouds' metadata services.
+    """
     variables = {name: value for name, value in os.environ.items() if name not in OWN_CLUSTER}
     variables |= {name: OWN_CLUSTER[name] for name in _ON_LOOPBACK}
-    pipe = subprocess.PIPE
-    with subprocess.Popen([sys.executable, "-c", code], stdin=pipe, stdout=pipe, env=variables) as program:
+    with tempfile.TemporaryDirectory() as home:
+        Path(home, "ray_bootstrap_config.yaml").write_text("{}")
+        yield variables | {"HOME": home}
+
+
+def readme_ms(changes: Mapping[str, str]) -> float:
+    """Return the time of the README's program with these replacements, from its start to its exit."""
+    code = README_PROGRAM
+    for old, new in changes.items():
+        assert old in code, old
+        code = code.replace(old, new)
+    with environment() as variables:
+        script = Path(variables["HOME"], "program.py")
+        script.write_text(code)
+        command = [sys.executable, script]
+        return total_ms(partial(subprocess.run, command, env=variables, capture_output=True, check=True))
+
+
+def cost_of(code: str) -> Cost:
+    command, pipe = [sys.executable, "-c", code], subprocess.PIPE
+    with (
+        environment() as variables,
+        subprocess.Popen(command, stdin=pipe, stdout=pipe, env=variables) as program,
+    ):
         assert program.stdout is not None
         first_s = float(program.stdout.readline())
         first_cpu_s = cpu_s(program.pid)

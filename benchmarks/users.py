@@ -25,6 +25,7 @@ from benchmarks.bench import Check, Result, is_chosen
 from benchmarks.scheduler import Scheduler, status_of
 from ray_sched.client.client import Client
 from ray_sched.cluster.ray_environment import OWN_CLUSTER
+from ray_sched.cluster.ray_internals import without_helpers
 
 IP: Final = "127.0.6.13"
 EXECUTORS: Final = 3
@@ -86,7 +87,7 @@ def compare(row: str, contenders: Contenders, limits: Limits | None = None, roun
         )
         for rival, limit in (limits or {}).items()
     ]
-    note = ", ".join(f"{name} {value:.3g} ms" for name, value in medians.items())
+    note = ", ".join(f"{name} {value:,.{0 if value >= 100 else 2}f} ms" for name, value in medians.items())
     return Result(row, 1, checks=tuple(checks), notes=(note,))
 
 
@@ -109,7 +110,8 @@ def start_ray() -> Any:
     os.environ.update(OWN_CLUSTER)
     import ray
 
-    ray.init(num_cpus=4, include_dashboard=False, log_to_driver=False, configure_logging=False)
+    with without_helpers([]):  # one of them would send requests to the clouds' metadata services
+        ray.init(num_cpus=4, include_dashboard=False, log_to_driver=False, configure_logging=False)
     return ray
 
 

@@ -21,7 +21,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import ray
 
@@ -47,6 +47,9 @@ from ray_sched.wire.codec import OK, Reply, check_texts, parse, parse_text, refu
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.message_types import CATCH_UP
 
+if TYPE_CHECKING:
+    from ray_sched.scheduler.handle_methods import HandleMethods
+
 log = logging.getLogger(__name__)
 
 LOAD_RETRY_S: Final = 1.0
@@ -62,7 +65,7 @@ def _direct(method: str) -> Any:
     async def call(self: SchedulerActor, *args: Any, **keywords: Any) -> Any:
         from ray_sched.cluster.handle import HandleRequest
 
-        return await self._handle.carry_out(HandleRequest(method, args, keywords, {}))
+        return await self._handle_methods().carry_out(HandleRequest(method, args, keywords, {}))
 
     call.__name__ = method
     return ray.method(concurrency_group="api")(call)
@@ -78,7 +81,6 @@ class SchedulerActor:
         from ray_sched.scheduler.catalog_sync import CatalogSync
         from ray_sched.scheduler.dag_catalog import DagCatalog
         from ray_sched.scheduler.function_catalog import FunctionCatalog
-        from ray_sched.scheduler.handle_methods import HandleMethods
 
         prepare_process(config, "scheduler")
         self._config = config
@@ -91,7 +93,7 @@ class SchedulerActor:
         self._catalog.versions.on_changed = self._announce
         self._apps = Apps(config, self._kvs, self._catalog, self._functions)
         self._ingress = ActorClient(config.group_name, names.INGRESS)
-        self._handle = HandleMethods(config, self._kvs)
+        self._handle: HandleMethods | None = None
         self._requests = Threads("scheduler", _THREADS)
         self._worker = Worker("scheduler-clean-up", waiting=1)
         self._follower = Worker("scheduler-sync", waiting=1)
@@ -143,7 +145,9 @@ class SchedulerActor:
         self._drainer.close()
         self._follower.close()
         self._requests.close()
-        self._handle.close()
+        if self._handle is not None:
+            self._handle.close()
+        self._kvs.close()
 
     # --- requests from clients, forwarded by the Ingress ---
 
@@ -227,9 +231,17 @@ class SchedulerActor:
 
     # --- for Python programs that have the actor handle ---
 
+    def _handle_methods(self) -> HandleMethods:
+        """Create the methods at their first use. They need a client, and most groups never use them."""
+        if self._handle is None:
+            from ray_sched.scheduler.handle_methods import HandleMethods
+
+            self._handle = HandleMethods(self._config, self._kvs)
+        return self._handle
+
     @ray.method(concurrency_group="api")
     async def serve(self, turn: Turn, body: bytes, *resolved: Any) -> Any:
-        return await self._handle.serve(turn, body, resolved)
+        return await self._handle_methods().serve(turn, body, resolved)
 
     register = _direct("register")
     register_dag = _direct("register_dag")

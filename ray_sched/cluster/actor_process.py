@@ -21,6 +21,7 @@ from typing import Final
 import ray
 
 from ray_sched.cluster import local_mode, names, node_logs, ray_internals
+from ray_sched.cluster.launch.import_hook.sitecustomize import remove_proxies
 from ray_sched.cluster.launch.processes import MARK
 from ray_sched.config import Config
 from ray_sched.observe.logs import configure
@@ -177,14 +178,15 @@ def exit_for_restart() -> None:
     os._exit(1)
 
 
-def _is_control_actor() -> bool:
-    """Return whether this process is an actor of a group, but no executor."""
+def _is_actor_of_group() -> bool:
+    """Return whether this process is an actor of a group."""
     if not ray_internals.is_in_mode(ray.WORKER_MODE):
         return False
-    group, role = names.group_and_role(ray.get_runtime_context().get_actor_name() or "")
-    return bool(group) and not names.is_executor(role)
+    group, _ = names.group_and_role(ray.get_runtime_context().get_actor_name() or "")
+    return bool(group)
 
 
 # Each actor's class imports this module. Its constructor would be too late: Ray has read the arguments then.
-if _is_control_actor():
-    ray_internals.skip_optional_serializers()
+if _is_actor_of_group():
+    remove_proxies()
+    ray_internals.postpone_optional_serializers()

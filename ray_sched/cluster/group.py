@@ -16,7 +16,7 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -31,6 +31,7 @@ from ray_sched.cluster.launch.bound_ports import group_ports
 from ray_sched.cluster.ray_environment import HASH_SEED, new_hash_seed
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
+from ray_sched.config.cores import idle_core_s, usable_cores
 from ray_sched.errors import AlreadyRunningError, NotRunningError, TimedOutError
 from ray_sched.observe.log_files import Offsets
 from ray_sched.wire.kinds import GPU
@@ -79,6 +80,7 @@ _LAST_ANSWER_S: Final = 10.0
 """Time that the Policy has to name the missing executors after the time for the start is over."""
 _DRAIN_ANSWER_S: Final = 0.5
 _POLL_S: Final = 0.05
+_IDLE_POLL_S: Final = 0.25
 
 
 class Group:
@@ -97,11 +99,13 @@ class Group:
         parts: Mapping[str, str] = PARTS,
         on_usable: Callable[[], None] | None = None,
         on_interrupt: Callable[[Group], None] | None = None,
+        calls_first_s: float = 0.0,
     ) -> Group:
         """Start a group, and wait until all of its actors are ready. Stops them if that fails.
 
         `on_usable` is called as soon as calls can run, and `on_interrupt` before a KeyboardInterrupt stops a
-        group that runs calls already.
+        group that runs calls already. After `on_usable`, each core gets an executor. The remaining actors
+        wait for up to `calls_first_s` while calls keep all cores busy.
 
         Raises AlreadyRunningError, TimedOutError, or the error of an actor that could not start.
         """
@@ -117,6 +121,15 @@ class Group:
                 f"({', '.join(roles)}); stop it with: ray-sched down, or choose another --host"
             )
         group = cls(config.group_name, {}, [(config.host, port) for port in group_ports(config)])
+
+        def create(roles: Iterable[str]) -> None:
+            for role in roles:
+                group.handles[role] = actors[role]()
+
+        def report(role: str, facts: dict[str, Any]) -> None:
+            if on_ready:
+                on_ready(role, facts, time.monotonic() - began)
+
         runs_calls = False
         try:
             actors = dict(_actors(config, parts))
@@ -125,19 +138,22 @@ class Group:
             }
             needed = (*_FOR_CALLS, *(names.executor_role(config.host, tid) for tid in first_of_kind.values()))
             first = [role for role in actors if on_usable is None or role in needed]
-            for stage in (first, [role for role in actors if role not in first]):
-                for role in stage:
-                    group.handles[role] = actors[role]()
-                await_stage = group._await_ready if stage is first else group._await_others
-                for role, facts in await_stage(stage, deadline, config.start_timeout_s):
-                    runs_calls |= names.is_executor(role)
-                    if on_ready:
-                        on_ready(role, facts, time.monotonic() - began)
-                if stage is first and config.address in config.scheduler_ips:
-                    for kind in first_of_kind:
-                        group._await_report(config, kind, deadline)
-                if stage is first and on_usable:
-                    on_usable()
+            later = [role for role in actors if role not in first]
+            create(first)
+            for role, facts in group._await_ready(first, deadline, config.start_timeout_s):
+                runs_calls |= names.is_executor(role)
+                report(role, facts)
+            if config.address in config.scheduler_ips:
+                for kind in first_of_kind:
+                    group._await_report(config, kind, deadline)
+            if on_usable:
+                on_usable()
+            for_other_cores = [*filter(names.is_executor, later)][: usable_cores() - 1]
+            create(for_other_cores)
+            group._await_free_core(calls_first_s)
+            create(role for role in later if role not in for_other_cores)
+            for role, facts in group._await_others(later, deadline, config.start_timeout_s):
+                report(role, facts)
         except BaseException as error:
             if on_interrupt and runs_calls and isinstance(error, KeyboardInterrupt):
                 on_interrupt(group)
@@ -263,11 +279,22 @@ class Group:
         """
         answers = {role: self.handles[role].ready.remote() for role in roles if not names.is_executor(role)}
         for role, answer in answers.items():
-            if ray.wait([answer], timeout=max(0.0, deadline - time.monotonic()))[0]:
+            if _has_answer(answer, deadline):
                 yield role, _get(role, answer, deadline, timeout_s)
             else:
                 log.warning("%s still starts after start_timeout_s = %g s", role, timeout_s)
                 yield role, {LATE: True}
+
+    def _await_free_core(self, timeout_s: float) -> None:
+        """Return when half a core is idle, when no call runs, or after this time."""
+        deadline = time.monotonic() + timeout_s
+        while time.monotonic() < deadline:
+            before_s = idle_core_s()
+            time.sleep(_IDLE_POLL_S)
+            if idle_core_s() - before_s > _IDLE_POLL_S / 2:
+                return
+            if self.ask("status", {names.INGRESS: ()}, _IDLE_POLL_S)[names.INGRESS].get("sent_calls") == 0:
+                return
 
     def _await_report(self, config: Config, kind: str, deadline: float) -> None:
         """Wait until the Policy knows an executor of this kind. An earlier call would be refused."""
@@ -384,6 +411,14 @@ def _get(role: str, ref: Any, deadline: float, timeout_s: float) -> Any:
         raise TimedOutError(f"{role} did not become ready within start_timeout_s = {timeout_s:g} s") from None
     except RayError as error:
         raise unwrap_error(role, error) from error
+
+
+def _has_answer(ref: Any, deadline: float) -> bool:
+    """Wait for an answer in short steps, because Ray delays the handlers of signals for up to a second."""
+    while not ray.wait([ref], timeout=_POLL_S)[0]:
+        if time.monotonic() > deadline:
+            return False
+    return True
 
 
 def _find_all(group: str) -> dict[str, Any]:

@@ -76,6 +76,8 @@ OWN_CLUSTER: Final = {
     # By default Ray starts a worker for each core, and `ray.init` waits for them. See `for_own_cluster`.
     _IN_ADVANCE: "0",
     "RAY_USAGE_STATS_ENABLED": "0",
+    # With a limit, Ray's control store allocates all these requests in advance.
+    "RAY_gcs_max_active_rpcs_per_handler": "-1",
 }
 """The variables for a process that starts a Ray cluster for a group."""
 
@@ -97,8 +99,8 @@ _ALL_DEVICES: Final = "RAY_EXPERIMENTAL_NOSET_"
 def for_own_cluster(inherited: Mapping[str, str], executors: int = 0) -> dict[str, str]:
     """Return the whole environment of a process that starts a Ray cluster for a group.
 
-    Ray starts a worker for each core in advance only if that helps. With fewer cores, the first actors would
-    start in two waves. With more cores than actors, the other workers would stay for ever.
+    Ray starts a worker for each core in advance if all of them become actors: others would stay for ever.
+    They start while `ray.init` waits for the node, for which it looks only once a second.
     """
     kept = {
         name: value
@@ -108,7 +110,7 @@ def for_own_cluster(inherited: Mapping[str, str], executors: int = 0) -> dict[st
     cores = usable_cores()
     starts = {
         _STARTS_AT_ONCE: str(max(_ACTORS_FOR_CALLS, cores)),
-        _IN_ADVANCE: "1" if _ACTORS_FOR_CALLS <= cores <= _CONTROL_ACTORS + executors else "0",
+        _IN_ADVANCE: "1" if cores <= _CONTROL_ACTORS + executors else "0",
     }
     seed = inherited.get(HASH_SEED) or new_hash_seed()
     return {**kept, **OWN_CLUSTER, **starts, HASH_SEED: seed}

@@ -2,7 +2,7 @@
 
 Rules of this file:
 1. Each function has a fallback for a version of Ray in which its part has changed.
-2. No change to Ray outlives the block that needs it.
+2. No change to Ray outlives the block that needs it, unless the process belongs to a group.
 3. Ray is imported only when it is needed: it reads environment variables at that moment.
 """
 
@@ -96,22 +96,39 @@ def without_helpers(later: list[Callable[[], None]]) -> Iterator[None]:
         yield
 
 
-def skip_optional_serializers() -> None:
-    """Let Ray set up its serializers now, as it does where pyarrow, pydantic and Starlette are not installed.
+def postpone_optional_serializers() -> None:
+    """Let Ray set up its serializers for pyarrow, pydantic and Starlette only when it needs one of them.
 
-    Importing them takes a third of an actor's start, and a quarter of its memory. Call this only in a process
-    that runs no code of users, and before it gives an object to Ray. Fallback: Ray imports them.
+    Importing these takes a third of an actor's start, and a quarter of its memory. Call this before the
+    process gives an object to Ray. Fallback: Ray imports them.
     """
     hidden = [name for name in _OPTIONAL_PACKAGES if name not in sys.modules]
     with contextlib.ExitStack() as undo, _guarded("set up its serializers"):
-        import ray
+        import ray.cloudpickle
 
+        ray.cloudpickle.Pickler.dispatch_table.maps.append(_OptionalReducers())  # type: ignore[attr-defined]
         if _KNOWS_PYDANTIC not in sys.modules:
             undo.callback(_forget_module, _KNOWS_PYDANTIC)
         for name in hidden:
             sys.modules[name] = None  # type: ignore[assignment]
             undo.callback(sys.modules.pop, name)
         ray.get_runtime_context().worker.get_serialization_context()
+
+
+class _OptionalReducers(dict[type, Any]):
+    """The last table of Ray's pickler. The first class of an optional package fills the other tables."""
+
+    _is_used = False
+
+    def __missing__(self, cls: type) -> Any:
+        if self._is_used or str(cls.__module__).partition(".")[0] not in _OPTIONAL_PACKAGES:
+            raise KeyError(cls)
+        from ray.cloudpickle import Pickler
+        from ray.util import serialization, serialization_addons
+
+        serialization_addons.apply(serialization.StandaloneSerializationContext())
+        self._is_used = True
+        return Pickler.dispatch_table.maps[0][cls]
 
 
 def _forget_module(name: str) -> None:

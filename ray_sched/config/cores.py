@@ -38,3 +38,11 @@ def _quota(folder: Path) -> Iterator[float]:
             yield int(quota) / int(period)
     except (OSError, ValueError):  # this group has no limit
         return
+
+
+def idle_core_s() -> float:
+    """Return how long the machine's cores have been idle, in sum (proc(5)); 0 if that is not known."""
+    try:
+        return int(Path("/proc/stat").read_text().split()[4]) / os.sysconf("SC_CLK_TCK")
+    except OSError:
+        return 0.0

@@ -6,13 +6,12 @@ the document stays valid for all functions.
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
-
-from jsonschema import Draft202012Validator, ValidationError, validators
 
 OWN: Final = "#/$defs/"
 """The start of a reference within a signature."""
@@ -27,12 +26,16 @@ _LEFT_OUT: Final = ("definitions", "dependencies", "externalDocs", "xml")
 """Like the keywords with a dollar sign, these have rules of their own."""
 
 
-def _no_format(*given: Any) -> Iterator[ValidationError]:
-    yield ValidationError("tools do not agree on what fits a format")
+@functools.cache
+def _validators() -> tuple[Any, Any]:
+    """Return the validator of schemas, and the class of validators for default values."""
+    from jsonschema import Draft202012Validator, ValidationError, validators  # takes 0.1 s and 4 MB
 
+    def no_format(*given: Any) -> Iterator[ValidationError]:
+        yield ValidationError("tools do not agree on what fits a format")
 
-_FOR_DEFAULTS: Final = validators.extend(Draft202012Validator, {"format": _no_format})
-_OF_SCHEMAS: Final = Draft202012Validator(Draft202012Validator.META_SCHEMA)
+    for_defaults = validators.extend(Draft202012Validator, {"format": no_format})
+    return Draft202012Validator(Draft202012Validator.META_SCHEMA), for_defaults
 
 
 def changed(schema: Any, change: Callable[[dict[str, Any]], dict[str, Any]]) -> Any:
@@ -68,6 +71,7 @@ class Cleaner:
     """Cleans the schemas that share these definitions. All methods may raise RecursionError."""
 
     def __init__(self, definitions: Mapping[str, Any]) -> None:
+        self._of_schemas, self._for_defaults = _validators()
         named = {
             name: each
             for name, each in definitions.items()
@@ -86,7 +90,7 @@ class Cleaner:
         kept = {key: part for key, part in schema.items() if self._is_allowed(key, part)}
         # The inner schemas are valid already.
         outer = {key: _without_inner(key, part) for key, part in kept.items()}
-        wrong = {error.path[0] for error in _OF_SCHEMAS.iter_errors(outer)}
+        wrong = {error.path[0] for error in self._of_schemas.iter_errors(outer)}
         if "patternProperties" in schema.keys() - (kept.keys() - wrong):
             wrong.add("additionalProperties")
         return {key: part for key, part in kept.items() if key not in wrong}
@@ -110,7 +114,7 @@ class Cleaner:
 
     def _with_true_default(self, schema: dict[str, Any]) -> dict[str, Any]:
         """Drop a default that does not fit its schema, as in `limit: int = None`."""
-        if "default" in schema and not _FOR_DEFAULTS(schema | {"$defs": self._valid}).is_valid(
+        if "default" in schema and not self._for_defaults(schema | {"$defs": self._valid}).is_valid(
             schema["default"]
         ):
             del schema["default"]

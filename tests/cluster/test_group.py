@@ -154,6 +154,20 @@ def test_a_group_that_runs_calls_outlasts_the_slow_start_of_another_actor(
         started.stop(timeout_s=10)
 
 
+@pytest.mark.parametrize(
+    ("idle_cores", "running", "waited_s"), [(1, 5, 0.25), (0, 0, 0.25), (0.4, 5, 3), (0, None, 3)]
+)
+def test_the_last_actors_wait_only_while_calls_keep_all_cores_busy(
+    idle_cores: float, running: int | None, waited_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses: list[float] = []
+    monkeypatch.setattr(group, "time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append))
+    monkeypatch.setattr(group, "idle_core_s", lambda: idle_cores * sum(pauses))
+    monkeypatch.setattr(Group, "ask", lambda *_: {names.INGRESS: {"sent_calls": running}})
+    Group("group", {})._await_free_core(3)
+    assert sum(pauses) == waited_s
+
+
 def node(id: str, address: str, *, is_head: bool = False) -> dict[str, object]:
     resources = {"node:__internal_head__": 1.0} if is_head else {}
     return {"NodeID": id, "NodeManagerAddress": address, "Resources": resources}

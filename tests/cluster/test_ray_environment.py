@@ -43,8 +43,8 @@ def test_an_own_cluster_inherits_nothing_of_another_one(monkeypatch: pytest.Monk
     assert ray_environment.for_own_cluster(inherited | {HASH_SEED: "0"}) == OWN_CLUSTER | more
 
 
-@pytest.mark.parametrize(("cores", "executors", "starts"), [(2, 3, "0"), (16, 16, "1"), (64, 3, "0")])
-def test_ray_starts_workers_in_advance_only_if_they_help_and_all_become_actors(
+@pytest.mark.parametrize(("cores", "executors", "starts"), [(2, 3, "1"), (16, 16, "1"), (64, 3, "0")])
+def test_ray_starts_workers_in_advance_only_if_all_become_actors(
     cores: int, executors: int, starts: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ray_environment, "usable_cores", lambda: cores)

@@ -85,7 +85,7 @@ def test_each_function_has_a_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
     ray_internals.after_shutdown(lambda: pytest.fail("too early"))
     with ray_internals.without_helpers(later):
         assert later == []
-    ray_internals.skip_optional_serializers()
+    ray_internals.postpone_optional_serializers()
     assert all(sys.modules.get(name, True) for name in ("pyarrow", "pydantic", "starlette"))
     assert ray_internals.draining_nodes() == set()
     assert ray_internals.may_add_nodes({"GPU": 1})
@@ -103,17 +103,21 @@ def test_helpers_start_later_and_ray_is_as_before(caplog: pytest.LogCaptureFixtu
     assert "Ray did not start a helper process" in caplog.text
 
 
-def test_ray_skips_its_optional_serializers_and_finds_the_packages_afterwards() -> None:
+def test_ray_sets_up_its_optional_serializers_when_it_needs_them() -> None:
     code = """
 import sys, ray
 from ray_sched.cluster import ray_internals
 
 worker = ray._private.worker.global_worker
 ray.get_runtime_context = lambda: ray.runtime_context.RuntimeContext(worker)  # starts no cluster
-ray_internals.skip_optional_serializers()
+ray_internals.postpone_optional_serializers()
 assert worker.serialization_context_map
 assert not {"pyarrow", "pydantic", "starlette"} & sys.modules.keys()
 from ray._common import pydantic_compat
 assert pydantic_compat.PYDANTIC_INSTALLED
+import pyarrow
+row = pyarrow.table({"x": range(100_000)}).slice(0, 1)
+assert ray.cloudpickle.loads(ray.cloudpickle.dumps(row)) == row
+assert pyarrow.Table in ray.cloudpickle.Pickler.dispatch_table
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import pickle
 from typing import Any
 
-from ray_sched.client.connecting import CONNECT_S, connect, reconnect
-from ray_sched.client.functions import RemoteFunction
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -25,6 +23,10 @@ class Forwarder:
         self.name = name
 
     def __call__(self, library: object, /, *args: Any, **keywords: Any) -> Any:
+        # The Scheduler only stores this object, and need not import the client.
+        from ray_sched.client.connecting import CONNECT_S, connect, reconnect
+        from ray_sched.client.functions import RemoteFunction
+
         if nesting.home is not None and (nesting.foreign_sender() or nesting.home.host) == self.host:
             return RemoteFunction[..., Any](reconnect(self.host, CONNECT_S), self.name)(
                 *args, **keywords

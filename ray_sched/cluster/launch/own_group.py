@@ -117,18 +117,19 @@ class _Group:
                 self._known |= event | event.get("facts", {})
 
     def stop(self) -> None:
+        from ray_sched.cluster.launch.supervisor import KILL
+
         process = self._supervisor
         if os.getpid() != self._pid or self._events.closed:
             return
-        # The second signal kills everything at once.
         config = self._config
-        for timeout_s in (
-            0.1 if self._is_last and not config.kvs.path else config.stop_timeout_s,
-            config.stop_timeout_s,
-        ):
+        if config.kvs.path or not self._is_last:
             process.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(timeout_s)
+                process.wait(config.stop_timeout_s)
+        process.send_signal(KILL)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(config.stop_timeout_s)
         assert process.stdin is not None
         process.stdin.close()
         self._events.close()

@@ -21,7 +21,7 @@ MARK: Final = "RAY_SCHED_SUPERVISOR"
 """The environment variable that contains the mark."""
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _PF_EXITING: Final = 0x4
-_POLL_S: Final = 0.05
+_POLL_S: Final = 0.02
 _EXIT_S: Final = 5.0
 """Time that the kernel gets to remove exiting processes."""
 

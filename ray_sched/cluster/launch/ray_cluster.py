@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from ray_sched.cluster import ray_environment, ray_internals
 from ray_sched.cluster.launch import running_groups
+from ray_sched.cluster.launch.import_hook.sitecustomize import hook_variables
 from ray_sched.cluster.launch.running_groups import RAY_TIMEOUT_S
 from ray_sched.config.cores import usable_cores
 from ray_sched.errors import NotRunningError
@@ -51,7 +52,7 @@ def start_local_cluster(folder: str, show_logs: bool = False, *, helpers_later: 
     _helpers.clear()
     try:
         with (
-            ray_environment.variables(_files_in(folder)),
+            ray_environment.variables(_files_in(folder) | hook_variables()),
             ray_internals.without_helpers(_helpers) if helpers_later else contextlib.nullcontext(),
         ):
             context = ray.init(log_to_driver=show_logs, **_local_options())

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import gc
+import importlib
 import json
 import logging
 import os
@@ -34,6 +35,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 from ray_sched.cluster import ray_environment, ray_internals
 from ray_sched.cluster.launch import processes, running_groups
 from ray_sched.cluster.launch.bound_ports import check_free
+from ray_sched.cluster.launch.import_hook.sitecustomize import import_ray
 from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
@@ -58,6 +60,8 @@ OnEvent = Callable[[Mapping[str, Any]], None]
 INTERRUPTED: Final = 130
 FIRST_CALL_S: Final = 0.2
 """Time for a program to connect before further processes start, and take all cores."""
+CALLS_FIRST_S: Final = 3.0
+"""Time in which the first calls of `start()` may keep all cores, before the remaining actors start."""
 MAX_LOG_BYTES: Final = 50_000_000
 """A larger log becomes `HOST.log.1`, and replaces the one before it."""
 DETACH: Final = b"."
@@ -66,10 +70,14 @@ FORWARDED: Final = signal.SIGUSR1
 """The signal with which the process that started the supervisor passes on a signal of its own."""
 STOP_NOW: Final = signal.SIGUSR2
 """Stops the group cleanly, but does not wait for running calls."""
+KILL: Final = signal.SIGHUP
+"""Kills everything at once. Two SIGTERMs in quick succession may arrive as one."""
 SAME_SIGNAL_S: Final = 1.0
 """Within this time, a signal and a forwarded one count as one: it was sent to all processes."""
 PROGRESS_S: Final = 10.0
 """Time between two events of a drain."""
+_NODE_SPAWNED_S: Final = 0.5
+"""The usual time in which `ray.init` starts its processes. Other work would delay that."""
 _SHOWN_CALLS: Final = 5
 _SEARCHED_CALLS: Final = 200
 
@@ -105,7 +113,7 @@ def spawn(
     """Start a supervisor. Return its process, and its events as lines of JSON.
 
     At its stop, running calls have `drain_s` to finish. Without helpers, a Ray cluster of its own gives no
-    `ray status`, and the lines of the actors are not copied to the supervisor's log.
+    `ray status`, the lines of the actors are not copied to the supervisor's log, and `CALLS_FIRST_S` applies.
     """
     own_cluster = ray_environment.for_own_cluster(os.environ, config.executors_on_host)
     file = running_groups.log_file(config.host)
@@ -152,6 +160,7 @@ def start_group(
         lambda role, facts, _: on_event({"part": role, "facts": facts}),
         on_usable=on_usable,
         on_interrupt=on_interrupt,
+        calls_first_s=0.0 if with_helpers else CALLS_FIRST_S,
     )
 
 
@@ -269,7 +278,7 @@ def _run(
         with signals.deferred():
             address = _start_ray(config, entry, undo, signals)
         try:
-            ray_internals.skip_optional_serializers()
+            ray_internals.postpone_optional_serializers()
             needed = _ray_servers(address if entry.folder else "")
             on_event({"part": "ray", "facts": {"address": address}})
             group = start_group(config, on_event, drain, with_helpers=with_helpers)
@@ -314,8 +323,9 @@ def _start_ray(config: Config, entry: RunningGroup, undo: contextlib.ExitStack, 
         connect(address)
         undo.callback(disconnect)
     else:
+        import_ray()
         # `clean_up` ends these processes: `disconnect` would wait for them to obey SIGTERM.
-        with processes.sigterm_blocked():
+        with processes.sigterm_blocked(), _importing_actors():
             try:
                 address = start_local_cluster(entry.folder, show_logs=True)
             except NotRunningError as error:
@@ -326,6 +336,24 @@ def _start_ray(config: Config, entry: RunningGroup, undo: contextlib.ExitStack, 
                 address = start_local_cluster(entry.folder, show_logs=True, helpers_later=False)
     running_groups.set_ray_address(entry, address)
     return address
+
+
+@contextlib.contextmanager
+def _importing_actors() -> Iterator[None]:
+    """Import the actors' classes in a thread, while Ray's start waits a second or more for the node."""
+
+    def import_all() -> None:
+        from ray_sched.cluster.group import PARTS
+
+        for cls in PARTS.values():
+            importlib.import_module(cls.partition(":")[0])
+
+    thread = threading.Timer(_NODE_SPAWNED_S, import_all)
+    thread.start()
+    try:
+        yield
+    finally:
+        thread.join()
 
 
 class _Signals:
@@ -342,7 +370,7 @@ class _Signals:
         """The first signal and its time, until its duplicate (direct or forwarded) has come."""
 
     def install(self) -> None:
-        for number in (signal.SIGTERM, signal.SIGINT, FORWARDED, STOP_NOW):
+        for number in (signal.SIGTERM, signal.SIGINT, FORWARDED, STOP_NOW, KILL):
             signal.signal(number, self._on_signal)
 
     @contextlib.contextmanager
@@ -360,6 +388,8 @@ class _Signals:
             raise KeyboardInterrupt
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        if number == KILL:
+            self._kill_everything()
         self.is_urgent |= number == STOP_NOW
         if not self.received:
             self.received, self._first = True, (number, time.monotonic())

@@ -146,10 +146,11 @@ def test_a_function_has_an_unchanged_ray_with_the_usable_cores(client):
 
         return ray.cluster_resources()["CPU"], serialization_addons.apply.__module__
 
+    assert "import_hook" not in client.submit(lambda: os.environ["PYTHONPATH"]).result(60)
     assert look().result(60) == (usable_cores(), "ray.util.serialization_addons")
 
 
-def test_only_executors_have_rays_serializers_for_other_packages(client, http):
+def test_ray_has_its_serializers_for_other_packages_only_where_it_needs_them(client, http):
     @client.function
     def bytes_of_a_row():
         import pyarrow as pa

@@ -1,0 +1,105 @@
+"""Imports Ray without the packages that it needs only for TPUs, usage statistics and tables.
+
+A group has a dozen processes that import Ray. These packages and the garbage collector take a third of that
+time, and 6 MB in each process.
+
+Python runs a module of this name at its start (see the module `site`). So this one also reaches the processes
+that Ray starts. They may have another Python environment, so it imports only the standard library and Ray.
+Afterwards the process has its usual search path and `PYTHONPATH`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import importlib
+import importlib.util
+import os
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any, Final
+
+POSTPONED: Final = ("requests", "wcwidth", "yaml")
+_FOLDER: Final = os.path.dirname(__file__)
+_SEARCH_PATH: Final = "PYTHONPATH"
+
+
+def hook_variables() -> dict[str, str]:
+    """Return the environment variables with which a new Python process runs this module."""
+    own = os.environ.get(_SEARCH_PATH)
+    return {_SEARCH_PATH: _FOLDER + os.pathsep + own if own else _FOLDER}
+
+
+def import_ray() -> None:
+    """Import Ray. Each package of `POSTPONED` is a proxy until one of its attributes is used."""
+    for name in POSTPONED:
+        if name not in sys.modules and (spec := importlib.util.find_spec(name)) is not None:
+            sys.modules[name] = _PackageProxy(spec)
+    was_collecting = gc.isenabled()
+    gc.disable()
+    try:
+        importlib.import_module("ray")
+    finally:
+        gc.freeze()
+        if was_collecting:
+            gc.enable()
+
+
+def remove_proxies() -> None:
+    """Let further imports get the real packages. Ray imports some of its modules only when it connects."""
+    for name in POSTPONED:
+        if type(sys.modules.get(name)).__name__ == _PackageProxy.__name__:  # this module has two names
+            sys.modules.pop(name, None)
+
+
+class _PackageProxy(ModuleType):
+    def __init__(self, spec: ModuleSpec) -> None:
+        super().__init__(spec.name)
+        super().__setattr__("__spec__", spec)
+
+    def _package(self) -> ModuleType:
+        if sys.modules.get(self.__name__) is self:
+            sys.modules.pop(self.__name__, None)
+        return importlib.import_module(self.__name__)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "__file__":  # `inspect` asks all modules for it
+            return self.__spec__ and self.__spec__.origin
+        return getattr(self._package(), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._package(), name, value)
+
+    def __delattr__(self, name: str) -> None:
+        delattr(self._package(), name)
+
+    def __dir__(self) -> list[str]:
+        return dir(self._package())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return importlib.import_module, (self.__name__,)
+
+
+def _restore_search_path() -> None:
+    sys.path.remove(_FOLDER)
+    others = [each for each in os.environ.pop(_SEARCH_PATH).split(os.pathsep) if each != _FOLDER]
+    if others:
+        os.environ[_SEARCH_PATH] = os.pathsep.join(others)
+
+
+def _run_hidden_module() -> None:
+    """Run the `sitecustomize` of the user or the distribution, if there is one."""
+    this = sys.modules.pop(__name__)
+    try:
+        if importlib.util.find_spec(__name__) is not None:
+            importlib.import_module(__name__)
+    finally:
+        sys.modules.setdefault(__name__, this)
+
+
+if __name__ == "sitecustomize":
+    _restore_search_path()
+    _run_hidden_module()
+    with contextlib.suppress(ImportError):  # Ray also runs the tools of GPUs, with the system's Python
+        import_ray()

@@ -1,0 +1,41 @@
+"""Processes that start with the hook import Ray without its rarely used packages, and notice nothing else."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from ray_sched.cluster.launch.import_hook.sitecustomize import hook_variables
+from tests.waiting import WAIT_S
+
+PROGRAM = """
+import gc, os, pickle, sys
+
+assert "ray" in sys.modules and "urllib3" not in sys.modules and gc.isenabled()
+assert sys.modules["sitecustomize"].IS_USERS
+assert os.environ["PYTHONPATH"] == sys.argv[1] and not any("import_hook" in each for each in sys.path)
+
+import requests as proxy
+proxy.mark = 1
+import requests
+assert type(requests) is type(sys) and requests.mark == 1 and proxy.get is requests.get
+assert pickle.loads(pickle.dumps(proxy)) is requests
+
+from ray_sched.cluster.launch.import_hook.sitecustomize import remove_proxies
+remove_proxies()
+import yaml
+assert type(yaml) is type(sys) and sys.modules["requests"] is requests
+"""
+
+
+def test_a_process_has_its_own_path_and_packages_afterwards(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text("IS_USERS = True")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    command = [sys.executable, "-c", PROGRAM, str(tmp_path)]
+    subprocess.run(command, env=os.environ | hook_variables(), check=True, timeout=WAIT_S)
