@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 from itertools import chain
 from typing import Any, Final
 
-from benchmarks import graphs, grid_search, maps, pipeline, report, starts, two_machines, users
+from benchmarks import graphs, grid_search, maps, pipeline, report, starts, sweeps, two_machines, users
 from benchmarks.bench import Bench, Result, Settings, is_chosen
 from benchmarks.load import StalledError
 from benchmarks.rows import ROWS
@@ -46,6 +46,7 @@ def main() -> int:
                 pipeline.measure(settings, options.only),
                 starts.measure(options.only, options.rounds),
                 maps.measure(options.only),
+                sweeps.measure(options.only),
                 grid_search.measure(options.only),
                 users.measure(options.only),
                 graphs.measure(options.only),

@@ -28,6 +28,8 @@ from typing import Any, Final, NamedTuple
 
 from ray_sched import pickling
 from ray_sched.code.byte_code import Path, uses_of
+from ray_sched.code.plain_data import CONSTANTS as CONSTANTS
+from ray_sched.code.plain_data import CONTAINERS, PlainData
 from ray_sched.code.served import Served
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization import own_modules
@@ -35,9 +37,9 @@ from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.pickler import Pickler
 
 MISSING: Final = object()
-CONSTANTS: Final = frozenset((int, float, complex, bool, str, bytes, type(None), type(...), range))
 CACHED: Final[Any] = type(functools.cache(len))
-_CONTAINERS: Final = frozenset((tuple, frozenset, list, dict, set))
+LARGE_ITEMS: Final = 100_000
+LARGE_PICKLE_BYTES: Final = 500_000
 _WHOLE: Final[Collection[Path]] = ((),)
 _OF_PYTHON: Final = ("_abc_impl", "__annotate_func__")
 """Attributes that Python adds to classes. The second refers to the whole class, even its line number."""
@@ -95,6 +97,10 @@ class Captured:
         """The modules that the functions import when they run."""
         self.is_constant = True
         """Whether no object can change in place. Then `is_same` notices every change."""
+        self.data: PlainData | None = PlainData()
+        """The objects that can change in place; None unless all of them are plain data."""
+        self.large: list[Any] = []
+        """The objects that can change in place, and take long to pickle."""
         self.may_keep_state = False
         """Whether a call may leave something in a variable, a class or a cache."""
         self._look_ups: list[Callable[[], Any]] = []
@@ -105,17 +111,15 @@ class Captured:
         self._seen: dict[Any, Any] = {}
         self._left = [*roots]
         own_modules.find()
-        walker = None
+        self._walker: _Walker | None = None
         while self._left:
             value = self._left.pop()
             if type(value) in CONSTANTS or id(value) in self._seen:
                 continue
             self._seen[id(value)] = value  # so that no other object gets its id
             if not self._visit(value):
-                self.is_constant, self.may_keep_state = False, True
-                walker = walker or _Walker(self._left)
-                with suppress(Exception):  # sending the value reports the error
-                    walker.dump(value)
+                self._visit_mutable(value)
+        self._walker = None
 
     def is_same(self) -> bool:
         """Return whether all variables still refer to the same objects. Each call runs this."""
@@ -155,6 +159,18 @@ class Captured:
         else:
             return kind is object
         return True
+
+    def _visit_mutable(self, value: Any) -> None:
+        self.is_constant, self.may_keep_state = False, True
+        items_before = len(self.data or ())
+        if self.data is not None and self.data.add(value):
+            is_large = len(self.data) - items_before >= LARGE_ITEMS
+        else:
+            self.data = None
+            self._walker = self._walker or _Walker(self._left)
+            is_large = self._walker.walk(value) >= LARGE_PICKLE_BYTES
+        if is_large:
+            self.large.append(value)
 
     def _visit_function(self, function: FunctionType) -> None:
         self.functions.append(function)
@@ -270,8 +286,16 @@ class _Walker(Pickler):
     """Walks through objects as pickling does, and adds the code in them to a list. It writes nothing."""
 
     def __init__(self, found: list[Any]) -> None:
-        super().__init__(_Nowhere(), 5, buffer_callback=lambda buffer: False)
+        self._file = _Nowhere()
+        super().__init__(self._file, 5, buffer_callback=lambda buffer: False)
         self._found = found
+
+    def walk(self, value: Any) -> int:
+        """Walk through an object, and return the size of its pickle without arrays."""
+        self._file.size = 0
+        with suppress(Exception):  # sending the value reports the error
+            self.dump(value)
+        return self._file.size
 
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
@@ -291,8 +315,10 @@ class _Walker(Pickler):
 
 
 class _Nowhere:
+    size = 0
+
     def write(self, content: Any) -> None:
-        pass
+        self.size += len(content)
 
 
 def parts_of(function: FunctionType) -> dict[str, Any]:
@@ -313,7 +339,7 @@ def is_code(value: Any) -> bool:
 
 def is_imported(value: Any) -> bool:
     """Return whether a value is a function or class of an installed package: only its name is sent."""
-    if type(value) in _CONTAINERS:
+    if type(value) in CONTAINERS:
         return False
     if type(value) is FunctionType and is_own(value.__globals__.get("__name__") or "builtins"):
         return False  # `functools.wraps` may have given it the name of an installed function
@@ -342,7 +368,7 @@ def is_defined_at(place: Place, value: Any) -> bool:
 
 def _is_setting(cls: type, name: str, member: Any) -> bool:
     """Return False for what a framework's metaclass keeps in a class, such as the table of a model."""
-    is_builtin = type(member) in CONSTANTS or type(member) in _CONTAINERS
+    is_builtin = type(member) in CONSTANTS or type(member) in CONTAINERS
     metaclass = type(cls)
     return metaclass in (type, abc.ABCMeta) or is_own(metaclass.__module__) or (is_builtin and name[0] != "_")
 

@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 import uuid
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -25,7 +25,7 @@ from ray_sched.client.peers.peer import Feature
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.client.uploads.fingerprints import fingerprint_of
 from ray_sched.code import sources
-from ray_sched.code.captured import Captured, is_code
+from ray_sched.code.captured import Captured, Place, is_code
 from ray_sched.code.function_code import build_function, check_callable
 from ray_sched.code.large_variables import Piece
 from ray_sched.code.served import Served
@@ -43,6 +43,11 @@ CALLS_WITH_BODY: Final = 10
 MAX_LATEST: Final = 1000
 MAX_LATEST_BYTES: Final = 1 << 28
 """The limit for the data that the kept functions refer to. The latest function is always kept."""
+CHECKS_BEFORE_HINT: Final = 10
+SLOW_CHECKS: Final = (
+    "Function %s refers to %s, which is large, and each submit checks all of it for changes. If it does not "
+    "change in place, call remote = client.function(f) once and then remote(x), or use one client.map."
+)
 
 
 class Snapshot:
@@ -229,7 +234,7 @@ def _warn_once(first_file: str, count: int) -> None:
 class LatestFunctions:
     """Keeps the remote functions that `submit` and `map` have made most recently.
 
-    A function that refers to mutable objects is not kept: it is pickled for each call.
+    A function that refers to other mutable objects than plain data is not kept: it is pickled for each call.
     """
 
     def __init__(self, make: Callable[[Any, Captured], Any]) -> None:
@@ -238,6 +243,7 @@ class LatestFunctions:
         self._latest: OrderedDict[Any, tuple[Any, Captured, int]] = OrderedDict()
         """Each remote function, what it refers to, and how many bytes its data takes."""
         self._bytes = 0
+        self._large_checks = Counter[str]()
         self._lock = threading.Lock()
 
     def of(self, function: Any) -> Any:
@@ -245,15 +251,21 @@ class LatestFunctions:
             found = self._latest.get(function)
         except TypeError:  # the object has no hash
             return self._make(function, Captured(function))
-        if found is not None and found[1].is_same():
+        if (
+            found is not None
+            and found[1].is_same()
+            and (found[1].is_constant or self._has_same_data(found[1]))
+        ):
             return found[0]
         captured = Captured(function)
+        self._count_large(captured)
         remote = self._make(function, captured)
         with self._lock:
             if (outdated := self._latest.pop(function, None)) is not None:
                 self._bytes -= outdated[2]
-            if captured.is_constant:
+            if captured.data is not None:
                 size = sum(sys.getsizeof(value) for _, value in captured.values if not is_code(value))
+                size += captured.data.estimated_bytes()
                 self._latest[function] = remote, captured, size
                 self._bytes += size
             while len(self._latest) > MAX_LATEST or (
@@ -261,6 +273,26 @@ class LatestFunctions:
             ):
                 self._bytes -= self._latest.popitem(last=False)[1][2]
         return remote
+
+    def _has_same_data(self, captured: Captured) -> bool:
+        try:
+            is_same = captured.data is not None and captured.data.is_same()
+        except RuntimeError:  # another thread is changing a container
+            return False
+        if is_same:
+            self._count_large(captured)
+        return is_same
+
+    def _count_large(self, captured: Captured) -> None:
+        """Give one hint for each large object that many calls have had to check."""
+        for value in captured.large:
+            places = [Place.parse(place).name for place, each in captured.values if each is value]
+            what = (
+                f"the variable {places[0].removeprefix('cell ')!r}" if places else f"a {type(value).__name__}"
+            )
+            self._large_checks[what] += 1
+            if self._large_checks[what] == CHECKS_BEFORE_HINT:
+                log.warning(SLOW_CHECKS, qualified_name(captured.roots[0]), what)
 
 
 def qualified_name(function: Callable[..., Any]) -> str:

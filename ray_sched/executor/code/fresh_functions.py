@@ -8,8 +8,9 @@ What exists once in a process stays from call to call: modules, classes, global 
 `functools.cache` keeps. So do default values that are global variables, sentinels, and memmaps
 that write to their files. A function with `setup` keeps everything.
 
-Objects of more than `MAX_BYTES` besides arrays, such as a model, may take long to load. So the next call uses
-the same copy again, if its pickle shows that it has not changed.
+All copies share the large containers that the code only reads (`read_only.py`). If the other objects have
+more than `MAX_BYTES` besides arrays, they may take long to load. So the next call uses the same copy again,
+if its pickle shows that it has not changed.
 """
 
 from __future__ import annotations
@@ -21,9 +22,11 @@ import io
 import mmap
 import os
 import pickle
+import sys
 import tempfile
+import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from types import (
     AsyncGeneratorType,
@@ -42,12 +45,14 @@ from typing import Any, Final
 from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of
 from ray_sched.code.captured import CACHED, CONSTANTS, is_code, is_imported
 from ray_sched.code.served import Served
+from ray_sched.executor.code.read_only import read_only_containers
 from ray_sched.pickling import installed_variable
 from ray_sched.serialization import arrays
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.serialization.own_modules import is_own
 
 MAX_BYTES: Final = 1 << 16
+HINT_AFTER_S: Final = 1.0
 _NOT_CHANGED: Final = frozenset(
     (int, float, complex, str, bytes, bool, type(None), type(...), tuple, frozenset)
 ).union((BuiltinFunctionType, CellType, FunctionType, MethodType, functools.partial))
@@ -71,6 +76,8 @@ def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
 
     pickler = _CopyPickler(body, 5, buffer_callback=keep)
     try:
+        with suppress(Exception):  # an object may raise anything when it is inspected
+            pickler.shared = read_only_containers(function, _ids_within)
         pickler.dump(function)
         if not pickler.can_change:
             return function
@@ -93,6 +100,12 @@ def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
+def _ids_within(objects: list[Any]) -> Collection[int]:
+    pickler = _CopyPickler(io.BytesIO(), 5, buffer_callback=lambda buffer: False)
+    pickler.dump(objects)
+    return pickler.memo.copy().keys()
+
+
 def _copying(copy: Callable[[], Callable[..., Any]]) -> Callable[..., Any]:
     def call(*args: Any, **keywords: Any) -> Any:
         return copy()(*args, **keywords)
@@ -103,6 +116,7 @@ def _copying(copy: Callable[[], Callable[..., Any]]) -> Callable[..., Any]:
 def _reusing(function: Callable[..., Any], copy: Callable[[], Any]) -> Callable[..., Any]:
     """Return a function that calls an unchanged copy of `function` which no other call is using."""
     idle = [(function, _snapshot(function))]
+    hint = _SlowCheckHint(function)
 
     def take() -> tuple[Callable[..., Any], list[bytes]]:
         with suppress(Exception):  # there is no idle copy, or a call has made it unpicklable
@@ -114,7 +128,9 @@ def _reusing(function: Callable[..., Any], copy: Callable[[], Any]) -> Callable[
         return made, _snapshot(made)
 
     def call(*args: Any, **keywords: Any) -> Any:
+        began = time.thread_time()
         used, result = take(), None
+        hint.count(time.thread_time() - began)
         try:
             result = used[0](*args, **keywords)
             return result
@@ -125,6 +141,23 @@ def _reusing(function: Callable[..., Any], copy: Callable[[], Any]) -> Callable[
                 idle.append(used)
 
     return call
+
+
+class _SlowCheckHint:
+    """Prints a hint once, when the checks for changes have taken `HINT_AFTER_S` in all."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._name = getattr(function, "__qualname__", type(function).__qualname__)
+        self._total_s = 0.0
+
+    def count(self, check_s: float) -> None:
+        if self._total_s < HINT_AFTER_S <= self._total_s + check_s:
+            sys.stderr.write(
+                f"ray_sched: {self._name} carries large objects that a call may change, and checking them "
+                f"takes {check_s * 1000:.0f} ms before each call. If calls only read them, keep them in a "
+                "global variable: client.map(lambda x: model.transform(x), items).\n"
+            )
+        self._total_s += check_s
 
 
 def _snapshot(function: Callable[..., Any]) -> list[bytes]:
@@ -182,11 +215,13 @@ class _CopyPickler(_Parts):
         super().__init__(*args, **keywords)
         self.kept: list[object] = []
         """What all copies share. The pickle has their positions."""
+        self.shared: Collection[int] = ()
+        """The ids of the containers that no call changes."""
 
     def persistent_id(self, obj: Any) -> int | None:
         if type(obj) is _Kept:
             obj = obj.value
-        elif not _stays(obj):
+        elif id(obj) not in self.shared and not _stays(obj):
             self.can_change |= type(obj) not in _NOT_CHANGED
             return None
         self.kept.append(obj)

@@ -77,3 +77,44 @@ def test_the_client_forgets_functions_with_much_data(monkeypatch: pytest.MonkeyP
     for number in (0, 1, 1, 2, 0, 3, 3):
         latest.of(functions[number])
     assert [functions.index(function) for function in made] == [0, 1, 2, 0, 3]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda data: data.update(b=2),
+        lambda data: data.update(a=1.0),
+        lambda data: data.update(a=data.pop("a")),
+        lambda data: data["nested"][0].append(2),
+        lambda data: data["nested"][1].add(2),
+        lambda data: data["nested"][0].__setitem__(0, True),
+        lambda data: data.update(twin=[1]),
+    ],
+)
+def test_a_function_with_plain_data_is_sent_again_only_after_a_change(change: Callable[[Any], None]) -> None:
+    inner = [1]
+    data: dict[str, Any] = {"a": 1, "nested": (inner, {1}), "twin": inner}
+    data["itself"] = data
+    latest, function = LatestFunctions(lambda *_: object()), lambda: data
+    first = latest.of(function)
+    assert latest.of(function) is first
+    change(data)
+    assert latest.of(function) is not first
+
+
+def test_a_function_with_other_objects_is_always_sent_again() -> None:
+    data = {"a": [bytearray(1)]}
+    latest, function = LatestFunctions(lambda *_: object()), lambda: data
+    assert latest.of(function) is not latest.of(function)
+
+
+@pytest.mark.parametrize("extra", [None, bytearray(1)])
+def test_one_hint_names_a_large_variable_of_many_submits(
+    extra: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    prices = [extra, *range(200_000)]
+    latest, function = LatestFunctions(lambda *_: object()), lambda: prices[0]
+    for count in range(1, 2 * registration.CHECKS_BEFORE_HINT):
+        latest.of(function)
+        assert len(caplog.messages) == (count >= registration.CHECKS_BEFORE_HINT)
+    assert "the variable 'prices'" in caplog.text and "client.function(" in caplog.text

@@ -1,0 +1,62 @@
+"""Notices changes inside built-in containers, in a tenth of the time that pickling them takes."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Collection
+from itertools import chain
+from typing import Any, Final
+
+CONSTANTS: Final = frozenset((int, float, complex, bool, str, bytes, type(None), type(...), range))
+CONTAINERS: Final = frozenset((tuple, frozenset, list, dict, set))
+_ITEM_BYTES: Final = 50
+"""The usual memory of an item and the references to it, without the characters of a text."""
+
+
+class PlainData:
+    """The items that some containers have now. *Plain* data has only constants and built-in containers."""
+
+    def __init__(self) -> None:
+        self._collections: list[Collection[Any]] = []
+        """All nested containers. A dictionary is there twice, for its keys and for its values."""
+        self._sizes: list[int] = []
+        self._items: list[Any] = []
+        self._ids: set[int] = set()
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def add(self, value: Any) -> bool:
+        """Record a container with all that it contains. Return False, and do nothing, unless it is plain."""
+        if type(value) not in CONTAINERS:
+            return False
+        collections: list[Collection[Any]] = []
+        items: list[Any] = []
+        ids: set[int] = set()
+        level = [value]
+        while level:
+            new = {id(each): each for each in level if id(each) not in ids and id(each) not in self._ids}
+            parts = [*new.values(), *[each.values() for each in new.values() if type(each) is dict]]
+            children = [*chain.from_iterable(parts)]
+            others = {*map(type, children)} - CONSTANTS
+            if not others <= CONTAINERS:
+                return False
+            ids.update(new)
+            collections += parts
+            items += children
+            level = [each for each in children if type(each) in others] if others else []
+        self._ids |= ids
+        self._collections += collections
+        self._sizes += map(len, collections)
+        self._items += items
+        return True
+
+    def is_same(self) -> bool:
+        """Return whether all containers still have the same objects, in the same order."""
+        if [*map(len, self._collections)] != self._sizes:
+            return False
+        return all(map(operator.is_, chain.from_iterable(self._collections), self._items))
+
+    def estimated_bytes(self) -> int:
+        texts = [each for each in self._items if type(each) in (str, bytes)]
+        return _ITEM_BYTES * len(self._items) + sum(map(len, texts))
