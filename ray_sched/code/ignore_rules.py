@@ -1,4 +1,4 @@
-"""What git would ignore in a folder. This needs neither git nor a repository.
+"""What git would ignore in a folder, and what it tracks. Only the latter needs git and a repository.
 
 As in git, the last pattern that matches decides, and the file of an inner folder comes after that of an outer
 one. A pattern is compared with one entry at a time: the caller knows whether the entry's folder is ignored.
@@ -6,14 +6,22 @@ one. A pattern is compared with one entry at a time: the caller knows whether th
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import subprocess
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from pathspec import GitIgnoreSpec
+
+_OF_OTHER_REPOSITORY: Final = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR")
+"""Variables that git sets for its hooks. They would lead to another repository than that of the folder."""
+
+
+class GitError(Exception):
+    """Git is not installed, or cannot read a repository."""
 
 
 class PathPattern:
@@ -53,7 +61,7 @@ class IgnoreRules(NamedTuple):
     files: tuple[tuple[str, list[PathPattern]], ...] = ()
     """The patterns of each file with the folder to which they refer, the innermost first."""
     tracked: frozenset[str] = frozenset()
-    """The files that git tracks although a pattern matches them, and the folders above them."""
+    """The files that git tracks, and the folders above them. No pattern ignores these files."""
 
     @classmethod
     def above(cls, folder: Path) -> IgnoreRules:
@@ -61,8 +69,7 @@ class IgnoreRules(NamedTuple):
 
         If they ignore the folder itself, it is no part of that repository, and gets none of them.
         """
-        top = next((each for each in (folder, *folder.parents) if (each / ".git").exists()), None)
-        if top is None:
+        if (top := _repository_of(folder)) is None:
             return cls()
         rules = cls()
         for file in _settings_files(top):
@@ -73,9 +80,22 @@ class IgnoreRules(NamedTuple):
             outer /= name
             if rules.reason(str(outer), is_folder=True):
                 return cls()
-        listed = _git(folder, "ls-files", "-z", "--cached", "--ignored", "--exclude-standard")
-        tracked = [folder / name for name in listed.split("\0") if name]
-        return rules._replace(tracked=frozenset(str(p) for file in tracked for p in (file, *file.parents)))
+        return rules
+
+    def with_tracked(self, folder: Path, alias: str) -> IgnoreRules:
+        """Return these rules with the files that git tracks in a folder, as paths below `alias`.
+
+        A submodule counts as one file. Raises GitError.
+        """
+        if (top := _repository_of(folder)) is None:
+            return self
+        names: set[str] = set()
+        for file in _git(top, "-C", str(folder), "ls-files", "-z", "--cached").split("\0"):
+            name = file
+            while name and name not in names:
+                names.add(name)
+                name = name.rpartition("/")[0]
+        return self._replace(tracked=self.tracked | {os.path.join(alias, name) for name in names})
 
     def with_file(self, folder: str, file: Path) -> IgnoreRules:
         """Return these rules and those of a file, if it exists. Its patterns refer to `folder`."""
@@ -102,18 +122,32 @@ def _patterns_in(lines: Iterable[str], source: str) -> Iterable[PathPattern]:
             continue
 
 
+def _repository_of(folder: Path) -> Path | None:
+    return next((each for each in (folder, *folder.parents) if os.path.exists(each / ".git")), None)
+
+
 def _settings_files(top: Path) -> list[Path]:
     """Return the files with the user's patterns for all repositories, and for this one."""
     settings = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    for_all = _git(top, "config", "--path", "core.excludesFile") or f"{settings}/git/ignore"
-    for_this = _git(top, "rev-parse", "--git-path", "info/exclude") or ".git/info/exclude"
+    for_all, for_this = f"{settings}/git/ignore", ".git/info/exclude"
+    with contextlib.suppress(GitError):  # `with_tracked` reports it
+        for_all = _git(top, "config", "--path", "--default", for_all, "core.excludesFile")
+        for_this = _git(top, "rev-parse", "--git-path", "info/exclude")
     return [top / for_all, top / for_this]
 
 
-def _git(folder: Path, *arguments: str) -> str:
-    """Return what a command of git prints; "" if it fails, or if git is not installed."""
+def _git(top: Path, *arguments: str) -> str:
+    """Return what a command of git prints in a repository. Raises GitError.
+
+    Git refuses a repository of another user, because its settings can name programs. The commands of this
+    module would run only the one in `core.fsmonitor`, so that setting is cleared.
+    """
+    command = ["git", "-c", f"safe.directory={top}", "-c", "core.fsmonitor=", *arguments]
+    env = {name: value for name, value in os.environ.items() if name not in _OF_OTHER_REPOSITORY}
     try:
-        done = subprocess.run(["git", *arguments], cwd=folder, capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
-        return ""
+        done = subprocess.run(command, cwd=top, env=env, capture_output=True, check=True)
+    except OSError as error:
+        raise GitError(f"git cannot be started: {error.strerror}") from None
+    except subprocess.CalledProcessError as error:
+        raise GitError(error.stderr.decode(errors="replace").partition("\n")[0]) from None
     return os.fsdecode(done.stdout).removesuffix("\n")

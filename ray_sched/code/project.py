@@ -2,7 +2,8 @@
 
 Frameworks find code through strings and `sys.path`, so a guess from imports would be wrong somewhere.
 
-1. The project is its folder, less what git would ignore.
+1. The project is its folder, less what git would ignore. It has every file that git tracks, also in
+   submodules.
 2. Ignored code travels if it lies beside other code: a module, or the modules of a package.
 3. A link stays a link. If its target is outside of the folder, the target travels, too. Ignored data in
    the folder does not, because it may be private. `Project.broken_links` names its links.
@@ -26,7 +27,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from ray_sched.code import secret_files, sources
-from ray_sched.code.ignore_rules import IgnoreRules, PathPattern, last_match
+from ray_sched.code.ignore_rules import GitError, IgnoreRules, PathPattern, last_match
 from ray_sched.config.sizes import size_text
 from ray_sched.errors import BadMessageError
 from ray_sched.kvs.shared_file import SUFFIXES
@@ -68,6 +69,10 @@ class Project:
     """The files that are left out because they have one of our secrets, and which one that is."""
     suspects: dict[str, str] = field(default_factory=dict)
     """The files that are sent although they look like a secret or a database, and which of the two."""
+    unsendable: set[str] = field(default_factory=set)
+    """The files and links that git tracks, and that cannot be in a release."""
+    git_errors: dict[str, str] = field(default_factory=dict)
+    """The folders whose tracked files are not known, each with the reason."""
 
     @property
     def environments(self) -> list[str]:
@@ -106,6 +111,16 @@ class Project:
             f"{self.relative(path)} looks like {what}, and every client of the group can read it. "
             "To leave it out, use --exclude."
             for path, what in sorted(self.suspects.items())
+        ]
+        lines += [
+            f"{self.relative(path)} is left out although git tracks it ({self.left_out[path]})."
+            for path in sorted(self.unsendable - self.secrets.keys())
+            if path in self.left_out
+        ]
+        lines += [
+            f"The files that git tracks in {path} are not known ({error}). Those that match .gitignore are "
+            "left out. To send them, use --include."
+            for path, error in sorted(self.git_errors.items())
         ]
         return self.broken_links() + lines
 
@@ -267,6 +282,23 @@ class _Walk:
                 self._add_file(entry)
         except OSError as error:
             self._project.left_out[entry.path] = f"it cannot be read: {error.strerror}"
+        is_lost = entry.path in self._project.left_out and not os.path.isdir(entry.path)
+        if is_lost and entry.alias in entry.rules.tracked:
+            self._project.unsendable.add(entry.path)
+
+    def _add_tracked(self, entry: _Entry) -> None:
+        """Add only the tracked files of a folder that is left out, such as one with installed packages."""
+        is_folder = os.path.isdir(entry.path)
+        if entry.alias not in entry.rules.tracked or self._match(self._exclude, entry.alias, is_folder):
+            return
+        if not is_folder:
+            self._add(entry)
+        elif os.path.islink(entry.path):  # its target would bring the installed packages
+            self._project.unsendable.add(entry.path)
+        else:
+            self._project.folders.add(entry.path)
+            for name in sorted(os.listdir(entry.path)):
+                self._add_tracked(self._entry(entry, name, entry.rules))
 
     def _add_link(self, entry: _Entry) -> None:
         project, target = self._project, os.path.realpath(entry.path)
@@ -310,6 +342,11 @@ class _Walk:
             return
         names = sorted(os.listdir(folder.path))
         rules = folder.rules
+        if ".git" in names or folder.path in project.roots:
+            try:
+                rules = rules.with_tracked(Path(folder.path), folder.alias)
+            except GitError as error:
+                project.git_errors[folder.path] = str(error)
         if not folder.ignored_by:
             rules = rules.with_file(folder.alias, Path(folder.path, ".gitignore"))
         entries = [self._entry(folder, name, rules) for name in names]
@@ -320,6 +357,7 @@ class _Walk:
             entry = entry._replace(is_beside_code=has_code)  # noqa: PLW2901
             if reason := self._why_not(entry):
                 project.left_out[entry.path] = reason
+                self._add_tracked(entry)
             else:
                 self._add(entry)
         if not folder.ignored_by or folder.is_included or taken < len(project.files) + len(project.links):
