@@ -24,6 +24,7 @@ _SETTINGS: Final = {
     "web_host": "web.host",
     "no_web": "web.port",
     "private": "security.private",
+    "paused": "paused",
 }
 """The setting of each option."""
 CONNECT_S: Final = 5.0

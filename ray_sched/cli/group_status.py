@@ -11,6 +11,7 @@ from ray_sched.cluster import names
 from ray_sched.cluster.launch import running_groups
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import DETACHED
+from ray_sched.core.placement.limits import ALL_JOBS
 from ray_sched.errors import NotRunningError
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ def _gather(group: str, answers: dict[str, dict[str, Any]]) -> dict[str, Any]:
             "held": ingress.get("held_calls", 0),
         },
         "retries": ingress.get("retries", []),
-        **{name: ingress.get(name, []) for name in ("results", "limits", "locks")},
+        **{name: ingress.get(name, []) for name in ("results", "pauses", "limits", "locks")},
         "programs": _programs(ingress),
         "dags": [{"name": name, **dag} for name, dag in scheduler.get("dags", {}).items()],
         "functions": scheduler.get("functions", []),
@@ -119,7 +120,7 @@ def as_tables(state: dict[str, Any]) -> str:
     if queue["retrying"]:
         waiting += f"; {_amount(queue['retrying'], 'call')} waiting for the next attempt"
     if held := queue["held"] - queue["retrying"]:
-        waiting += f"; {_amount(held, 'call')} waiting for a time, other calls, a limit or a lock"
+        waiting += f"; {_amount(held, 'call')} waiting for a time, other calls, a limit, a lock or a resume"
     counted = ", ".join(f"{name} {number}" for name, number in counts.items() if name not in _SIZES)
     executors = [
         (
@@ -154,6 +155,10 @@ def as_tables(state: dict[str, Any]) -> str:
     results = [
         (each["machine"], str(each["results"]), f"{each['bytes'] / 1e6:.1f} MB") for each in state["results"]
     ]
+    pauses = [
+        ("all jobs" if each["name"] == ALL_JOBS else each["name"], str(each["held"]))
+        for each in state["pauses"]
+    ]
     limits = [(limit["name"], limit["use"], str(limit["waiting"])) for limit in state["limits"]]
     locks = [(lock["name"], lock["first"], str(lock["calls"])) for lock in state["locks"]]
     members = [
@@ -165,6 +170,7 @@ def as_tables(state: dict[str, Any]) -> str:
         for member in state["members"]
     ]
     tables: list[tuple[Sequence[str], Sequence[Sequence[str]]]] = [
+        (("PAUSED", "HELD CALLS"), pauses),
         (("DAG", "PINNED NOWHERE, FOR LACK OF ROOM"), missing),
         (("EXECUTORS", "WANTED", "THERE", "STARTING", "WHY"), supply),
         (("MEMBER", "ROLE", "STATE"), members if len(members) > 1 else []),

@@ -1,8 +1,9 @@
-"""The commands `jobs`, `cancel` and `retry`, which select jobs with the same filters."""
+"""The commands `jobs`, `cancel` and `retry`, which share their filters, and `pause` and `resume`."""
 
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -13,6 +14,7 @@ import click
 
 from ray_sched.cli.common import connect_to, host_option, keys_option
 from ray_sched.core.calls.programs import is_program
+from ray_sched.core.placement.limits import ALL_JOBS
 from ray_sched.errors import RefusedError
 
 UNITS_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
@@ -121,4 +123,56 @@ def retry(ids: Sequence[str], host: str | None, keys: Path | None, **filters: An
         click.echo(f"Queued {_count(len(client.retry(**filters)))} again.")
 
 
-COMMANDS: Final = cancel, jobs, retry
+def _pause_name(name: str | None, all_jobs: bool) -> str:
+    if bool(name) == all_jobs:
+        raise click.UsageError("give either a NAME or --all-jobs")
+    return name or ALL_JOBS
+
+
+def _as_argument(name: str) -> str:
+    return "--all-jobs" if name == ALL_JOBS else shlex.quote(name)
+
+
+def _label(name: str) -> str:
+    return "all jobs" if name == ALL_JOBS else name
+
+
+@click.command()
+@click.argument("name", required=False)
+@click.option("--all-jobs", is_flag=True, help="Pause every job. Other calls still run.")
+@host_option
+@keys_option
+def pause(name: str | None, all_jobs: bool, host: str | None, keys: Path | None) -> None:
+    """Hold the jobs and calls of an app, a function, a DAG, a limit or a Django queue.
+
+    When the command returns, no further job starts. Running jobs finish, and new ones are accepted. HTTP
+    requests that would wait get status 503. The pause survives restarts, deployments and rollbacks.
+
+    The name of a Django queue is django/BACKEND/QUEUE, such as django/default/mail.
+    """
+    name = _pause_name(name, all_jobs)
+    with connect_to(host, keys) as client:
+        client.pause(name)
+    click.echo(f"Paused {_label(name)}. To continue: ray-sched resume {_as_argument(name)}")
+
+
+@click.command()
+@click.argument("name", required=False)
+@click.option("--all-jobs", is_flag=True, help="End the pause of `up --paused` or `pause --all-jobs`.")
+@host_option
+@keys_option
+def resume(name: str | None, all_jobs: bool, host: str | None, keys: Path | None) -> None:
+    """End a pause. Other pauses stay, and the command lists them.
+
+    If there is no such pause, the command exits with 1.
+    """
+    name = _pause_name(name, all_jobs)
+    with connect_to(host, keys) as client:
+        was_paused, others = client.resume(name), ", ".join(map(_label, client.pauses()))
+    still = f" Still paused: {others}." if others else ""
+    if not was_paused:
+        raise RefusedError(f"there is no pause of {_label(name)}.{still}")
+    click.echo(f"Resumed {_label(name)}.{still}")
+
+
+COMMANDS: Final = cancel, jobs, pause, resume, retry

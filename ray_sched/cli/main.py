@@ -121,6 +121,9 @@ def main() -> None:
 )
 @click.option("--no-web", is_flag=True, flag_value=0, type=int, help="Start no web page and no HTTP API.")
 @click.option("--private", is_flag=True, default=None, help="Admit only your Unix user and root.")
+@click.option(
+    "--paused", is_flag=True, default=None, help="Hold all jobs until `ray-sched resume --all-jobs`."
+)
 @click.option("--config", "file", metavar="FILE", help="Read settings from this YAML file.")
 @click.option("--detach", is_flag=True, help="Return when the group is ready, and leave it running.")
 def up(file: str | None, detach: bool, **options: Any) -> None:
@@ -215,7 +218,7 @@ def status(host: str | None, address: str | None, keys: Path | None, as_json: bo
         signal.signal(signal.SIGINT, lambda number, _: signals.put(number))
     with reading.group_at(host, address, keys) as group:
         while signals.empty():
-            state = group_status.of_group(group)
+            state = reading.with_pauses_of_primary(group_status.of_group(group), keys)
             if watch:
                 click.clear()
             click.echo(json.dumps(state, default=str) if as_json else group_status.as_tables(state))

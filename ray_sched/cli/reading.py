@@ -10,7 +10,7 @@ import contextlib
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from ray_sched.cli import group_status
 from ray_sched.cli.common import CONNECT_S, given_host, load_config
@@ -82,6 +82,15 @@ def first_answer(
                 if is_found(answer := ask(other)):
                     return answer
     return own_answer
+
+
+def with_pauses_of_primary(state: dict[str, Any], keys: Path | None) -> dict[str, Any]:
+    """Return the state of a group. A joined group has no pauses, so it gets those of its primary."""
+    for member in state.get("members", []):
+        if member["is_primary"] and member["is_live"] and not member["is_self"]:
+            with contextlib.suppress(RaySchedError), _remote_group(member["address"], keys) as primary:
+                return state | {"pauses": group_status.of_group(primary)["pauses"]}
+    return state
 
 
 def _check_listens(loopback: str) -> None:

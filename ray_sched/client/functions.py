@@ -153,7 +153,7 @@ def header_for_schedule(
     if needs.futures:
         raise BadMessageError(f"{title(name)!r}: a schedule takes no future as an argument: give its result")
     header = with_handler(client, options.of_job).header(name)
-    header.note = options.note
+    header.note, header.queue, header.database = options.note, options.queue, options.database
     return header
 
 

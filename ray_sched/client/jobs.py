@@ -1,8 +1,10 @@
-"""A client's methods for jobs, schedules and limits. `jobs.proto` has their messages."""
+"""A client's methods for jobs, schedules, limits and pauses. `jobs.proto` has their messages."""
 
 from __future__ import annotations
 
 import builtins
+import difflib
+import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -26,8 +28,10 @@ from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2 as pb
 from ray_sched.wire import message_types, ports
+from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest
 from ray_sched.wire.calls_pb2 import CallHeader, Cancellation
-from ray_sched.wire.codec import check_name, parse
+from ray_sched.wire.codec import WANTS_REASON, check_name, parse
+from ray_sched.wire.shared_pb2 import StringSet
 from ray_sched.wire.sizes import MAX_NAME_BYTES
 
 if TYPE_CHECKING:
@@ -39,6 +43,14 @@ STATES: Final = ("waiting", "running", "done", "failed", "cancelled")
 IDS_AT_ONCE: Final = 500
 """The most ids in one request. The scheduler answers other requests in between."""
 WINDOWS_S: Final = {"s": 1.0, "min": 60.0, "h": 3600.0, "d": 86_400.0, "day": 86_400.0}
+
+before_lookups: Final[dict[int, Callable[[], None]]] = {}
+"""By process id: waits for the jobs that Django's outbox is sending, so that their process can find them."""
+
+
+def wait_for_own_jobs() -> None:
+    if (wait := before_lookups.get(os.getpid())) is not None:
+        wait()
 
 
 @dataclass(frozen=True)
@@ -171,6 +183,42 @@ class JobRequests:
             message_types.SET_LIMIT, limit, cb.GenericResponse, f"set limit {limit.name!r}", READ_ATTEMPTS
         )
 
+    def pause(self, name: str) -> None:
+        """Pause a name. Raises RefusedError if nothing has it, so that a typing error does not pass."""
+        message, what = pb.SetPause(name=name, is_paused=True), f"pause {name!r}"
+        if self._ask(message_types.SET_PAUSE, message, cb.GenericResponse, what, READ_ATTEMPTS).success:
+            return
+        if name not in (known := self._names_in_catalog(name)):
+            close = difflib.get_close_matches(name, known) or [each for each in known if name in each][:3]
+            hint = f"did you mean {' or '.join(close)}?" if close else "`ray-sched status` lists some of them"
+            raise RefusedError(f"no app, function, DAG, limit or queue has the name {name!r}: {hint}")
+        message.is_known = True
+        self._ask(message_types.SET_PAUSE, message, cb.GenericResponse, what, READ_ATTEMPTS)
+
+    def _names_in_catalog(self, prefix: str) -> list[str]:
+        """Return the apps with their functions and queues, and the other functions with a prefix."""
+        parts, what = [prefix.encode(), WANTS_REASON], "list functions"
+        reply = self._connection().request(ports.LIST, parts, what, self._timeout_s, attempts=READ_ATTEMPTS)
+        if any(reply[1:]):
+            response_in(reply, what)
+        names = {*map(title, parse(StringSet, reply[0]).keys)}
+        for release in self.releases():
+            names.update([release.app, *release.django.queues], (each.name for each in release.functions))
+        return sorted(names)
+
+    def releases(self) -> list[AppRelease]:
+        """Return the releases of all apps that are not removed."""
+        found = self._ask(message_types.APPS, AppRequest(), AppReleases, "list apps", READ_ATTEMPTS)
+        return [each for each in found.releases if not each.is_removed]
+
+    def resume(self, name: str) -> bool:
+        message = pb.SetPause(name=name)
+        return self._ask(message_types.SET_PAUSE, message, cb.GenericResponse, f"resume {name!r}").success
+
+    def pauses(self) -> dict[str, int]:
+        kind, message = message_types.LIST_PAUSES, pb.ListPauses()
+        return dict(sorted(self._ask(kind, message, pb.PauseList, "list pauses", READ_ATTEMPTS).held.items()))
+
     def _ask(self, kind: bytes, message: Message, answer: type[M], what: str, attempts: int = 1) -> M:
         parts = [message.SerializeToString(), kind]
         reply = self._connection().request(
@@ -182,7 +230,7 @@ class JobRequests:
 
 
 class Jobs(StoredValues):
-    """The base class of `Client` with the methods for jobs, schedules and limits."""
+    """The base class of `Client` with the methods for jobs, schedules, limits and pauses."""
 
     _remote: Callable[[Any], Any]
 
@@ -394,8 +442,38 @@ class Jobs(StoredValues):
         self._job_requests().limit(message)
         self.calls.renewals.limits[name] = message.SerializeToString()
 
+    def pause(self, name: str) -> None:
+        """[Pause](limits.md#pause-and-resume) jobs and calls. When this returns, no further job starts.
+
+        Running jobs finish, and new ones are accepted. The pause lasts until `resume`.
+
+        Args:
+            name: An app, a function, a DAG, a limit, or a Django queue such as "django/default/mail".
+                "*" pauses all jobs.
+
+        Raises:
+            RefusedError: Nothing has this name.
+            BadMessageError: The group has a version without pauses.
+        """
+        self._pause_requests().pause(check_name("a pause", name))
+
+    def resume(self, name: str) -> bool:
+        """End the pause of this name, and return whether there was one."""
+        return self._pause_requests().resume(check_name("a pause", name))
+
+    def pauses(self) -> dict[str, int]:
+        """Return the name of each pause, with the number of calls that it holds."""
+        return self._pause_requests().pauses()
+
+    def _pause_requests(self) -> JobRequests:
+        requests = self._job_requests()
+        if not self.calls.primary().peer.has_pauses:
+            raise BadMessageError("this group has version 0.4 or earlier, which cannot pause: upgrade it")
+        return requests
+
     def _job_requests(self) -> JobRequests:
         self.check_has_jobs()
+        wait_for_own_jobs()
         return JobRequests(lambda: self.calls.primary().connection, self._timeout_s)
 
 

@@ -145,6 +145,10 @@ class Options:
     )
     note: bytes = b""
     """`CallHeader.note`. Not for users."""
+    queue: str = ""
+    """`CallHeader.queue`. Not for users."""
+    database: bytes = b""
+    """`CallHeader.database`. Not for users."""
     detached: bool = _option(
         False,
         Flag(),

@@ -393,6 +393,10 @@ class Config:
     ray_address: str = setting(
         "", "Address of an existing Ray cluster; empty: the group starts its own.", kind="ray address"
     )
+    paused: bool = setting(
+        False,
+        "[Pause](limits.md#pause-and-resume) all jobs at each start, until `ray-sched resume --all-jobs`.",
+    )
     start_timeout_s: float = setting(120.0, "Time that the whole group has to start.", minimum=1)
     stop_timeout_s: float = setting(
         20.0,

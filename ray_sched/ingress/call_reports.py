@@ -118,6 +118,7 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
             for ip, count, size in owner.blobs.sizes()
         ],
         "limits": [_limit(limit, now) for _, limit in sorted(owner.rules.limits.items())],
+        "pauses": [{"name": name, "held": held} for name, held in sorted(owner.rules.paused.items())],
         "locks": [
             {"name": name, "first": lock.first.id, "calls": len(lock.calls)}
             for name, lock in owner.rules.longest_locks(MAX_LOCKS_SHOWN).items()

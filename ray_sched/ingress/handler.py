@@ -42,10 +42,12 @@ from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement import release_switch
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.limits import ALL_JOBS
 from ray_sched.core.placement.scaling import Needed, needed_by_calls
 from ray_sched.core.policies import load_policy
 from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
 from ray_sched.core.stats.history import Ring
+from ray_sched.errors import RaySchedError
 from ray_sched.ingress import call_reports, earlier_files
 from ray_sched.ingress.call_requests import CallRequests
 from ray_sched.ingress.dag_drain import DrainSearch
@@ -111,6 +113,8 @@ class Files(NamedTuple):
     """The files of an Ingress of 0.2, by name: see `earlier_files.py`."""
     jobs: JobFile
     """The file of jobs. It is opened later, when the store runs."""
+    start_paused: Path
+    """Exists from `up --paused` until the disk has that pause, so that no restart of the Ingress loses it."""
 
     @classmethod
     def open(cls, path_of: Callable[[str], Path], config: Config) -> Files:
@@ -118,7 +122,9 @@ class Files(NamedTuple):
         jobs = JobFile(config.kvs.path or str(path_of(SCRATCH_FILE)), is_durable=bool(config.kvs.path))
         earlier = {name: path_of(name) for name in earlier_files.NAMES}
         journal = StoreJournal(path_of("table"), jobs)
-        return cls(journal, PendingRecords(path_of("programs"), Program), earlier, jobs)
+        return cls(
+            journal, PendingRecords(path_of("programs"), Program), earlier, jobs, path_of("start-paused")
+        )
 
 
 class CallHandler:
@@ -174,7 +180,7 @@ class CallHandler:
         self._functions = owner.dispatcher.functions.known
         for kind in config.kinds if config.ray_address else config.executor.kinds:
             self._dispatcher.to_add[kind] = ""  # until the Policy reports the supply
-        self.jobs = JobHandler(config, owner, files.jobs, outside, counts, out.send_typed, in_loop)
+        self.jobs = JobHandler(config, owner, files.jobs, outside, counts, out.send_typed, in_loop, self.work)
         self._ledger = self.jobs.ledger
         self._journal = JournalWriter(files.journal, owner.table, self.work, counts.warn)
         self.requests = CallRequests(
@@ -375,7 +381,7 @@ class CallHandler:
 
     def stop(self, now: float) -> None:
         """End the remaining calls, and send their answers: see `CallOwner.stop`."""
-        while self.startup.phase is RESTORING or self.owner.mode.is_turning_away:
+        while self.startup.phase is RESTORING or self.owner.mode.queue_sweeps:
             self.work.go_on(now)
         self.jobs.take_back(now)
         self.owner.stop(now)
@@ -455,6 +461,7 @@ class CallHandler:
         for name in update.dags.keys() - plans.keys():
             self.owner.books.arrivals.forget_dag(name)
         self.executors.store.identity = update.store_id
+        has_other_apps = update.kinds != self._functions.kinds
         self._functions.learn(update.settings, update.kinds, update.versions)
         self.owner.deployed_options = update.options
         codes = self._dispatcher.codes
@@ -462,6 +469,9 @@ class CallHandler:
         self._dispatcher.traits.update(update.traits)
         for pin in update.pins:
             self.table.pinned(pin.address, pin.function, now)
+        if has_other_apps and self.owner.rules.paused and self.startup.is_restored:
+            self.owner.rules.wake_all()  # a function may have left a paused app, or joined one
+            self.work.start(self.owner.apply_pauses(now), now)
         if update.is_snapshot:
             self.startup.on_learned(DAGS, now)
 
@@ -498,6 +508,9 @@ class CallHandler:
             log.exception("the journal of calls is damaged: calls after that point are lost")
         yield from self._ledger.reconcile(now)
         starts = self._ledger.restore_limits()
+        if self._files.start_paused.exists():
+            self._ledger.set_paused(ALL_JOBS, is_paused=True)
+            self.jobs.after_commit(self._on_start_paused)
         yield from owner.restore(now)
         yield from self._ledger.restore(now)
         owner.restore_rules(starts, now)
@@ -509,6 +522,10 @@ class CallHandler:
         yield from self._journal.begin()
         for path in self._files.earlier.values():
             path.unlink(missing_ok=True)
+
+    def _on_start_paused(self, error: RaySchedError | None, now: float) -> None:
+        if error is None:
+            self._files.start_paused.unlink(missing_ok=True)
 
     def on_restored(self, now: float) -> None:
         for address in self.owner.sessions.by_address:  # their statuses did not count meanwhile

@@ -286,7 +286,10 @@ class JobFile:
                 else:
                     writer.execute(f"INSERT OR REPLACE INTO schedules VALUES {_marks(len(row))}", row)
             for name, settings in changes.limits.items():
-                writer.execute("INSERT OR REPLACE INTO limits VALUES (?, ?, ?, ?)", (name, *settings))
+                if settings is None:
+                    writer.execute("DELETE FROM limits WHERE name = ?", (name,))
+                else:
+                    writer.execute("INSERT OR REPLACE INTO limits VALUES (?, ?, ?, ?)", (name, *settings))
             if changes.starts:
                 writer.executemany("INSERT INTO limit_starts VALUES (?, ?, ?)", changes.starts)
                 latest = {start.limit: start.at for start in changes.starts}

@@ -18,13 +18,15 @@ from typing import Any, Final, Protocol
 from ray_sched.config import Config
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import detached, is_program
+from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.jobs import rows
 from ray_sched.core.jobs.clock_steps import ClockSteps, Deadline, deadlines
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules, listed
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.limits import LimitSettings
+from ray_sched.core.placement.limits import ALL_JOBS, MAX_LIMITS, LimitSettings
+from ray_sched.core.slices import LongWork
 from ray_sched.errors import BadMessageError, KvsError, RaySchedError
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer
@@ -92,7 +94,7 @@ class JobHandler:
 
     def __init__(
         self, config: Config, owner: CallOwner, file: JobFile, outside: JobOutside, counts: Counts,
-        send: Callable[[Address, bytes, bytes], None], in_loop: InLoop | None,
+        send: Callable[[Address, bytes, bytes], None], in_loop: InLoop | None, work: LongWork,
     ) -> None:  # fmt: skip
         self.file = file
         self.ledger = Ledger(config, owner, file)
@@ -105,12 +107,15 @@ class JobHandler:
         self._outside = outside
         self._counts = counts
         self._send = send
+        self._work = work
         self._commits, self._lists = DiskThread("job-commits", in_loop), DiskThread("job-lists", in_loop)
         self._waiters: list[Waiter] = []
         """The callbacks that wait for the next commit."""
         self._committing: list[Waiter] | None = None
         """The callbacks that wait for the commit under way; None if there is no such commit."""
         self._unsettled: deque[tuple[float, Waiter]] = deque()
+        self._pausing: list[Peer] = []
+        """The senders of pauses whose replies wait for the executors."""
         self._at_gates: list[tuple[int, Message]] = []
         self._lazy_at = math.inf
         self._renew_at = 0.0
@@ -145,6 +150,9 @@ class JobHandler:
     def flush(self, now: float) -> None:
         """Begin a commit if one is due. The journal must already have the changes."""
         ledger, unsettled = self.ledger, self._unsettled
+        if self._pausing and not self._owner.sessions.has_open_recalls:
+            while self._pausing:
+                self.reply_after_commit(self._pausing.pop(), OK.body)
         first_end = next(iter(ledger.unstored.values()), math.inf)
         if unsettled and now >= unsettled[0][0] + SETTLE_S:
             ledger.write_cancels()
@@ -153,6 +161,8 @@ class JobHandler:
         if self._lazy_at == math.inf and ledger.has_changes:
             self._lazy_at = now + LAZY_S
         self.due_at = unsettled[0][0] + SETTLE_S if unsettled else math.inf
+        if self._pausing:
+            self.due_at = min(self.due_at, now + LAZY_S)
         if self._committing is not None:  # its end wakes the loop
             return
         if self._waiters or ledger.gates or now >= self._lazy_at:
@@ -401,6 +411,37 @@ class JobHandler:
             message.name, LimitSettings(message.concurrency, message.rate, message.window_s)
         )
         self.reply_after_commit(peer, OK.body)
+
+    def on_pause(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
+        message, paused = parse(pb.SetPause, body), self._owner.rules.paused
+        check_names(self._max_name_bytes, name := message.name)
+        if not message.is_paused:
+            reply = cb.GenericResponse(success=name in paused)
+            self.ledger.set_paused(name, is_paused=False)
+            self.reply_after_commit(peer, reply.SerializeToString())
+            return None
+        if not name or not (message.is_known or self._can_pause(name)):
+            return cb.GenericResponse(success=False).SerializeToString()
+        if name not in paused and len(paused) >= MAX_LIMITS:
+            raise BadMessageError(f"{MAX_LIMITS} pauses exist: resume some")
+        self.ledger.set_paused(name, is_paused=True)
+        self._work.start(self._owner.apply_pauses(now), now, lambda _: self._await_recalls(peer))
+        return None
+
+    def _can_pause(self, name: str) -> bool:
+        """Return whether a name is that of a limit, a DAG, a pause, or a function that has had calls."""
+        rules, dispatcher = self._owner.rules, self._owner.dispatcher
+        if name == ALL_JOBS or name in rules.limits or name in rules.paused:
+            return True
+        dags = {each.partition(GENERATED_MARK)[0] for each in dispatcher.plans}
+        return name in dags or name in self._owner.books.counts.by_function(dispatcher.waiting)
+
+    def _await_recalls(self, peer: Peer) -> None:
+        self._pausing.append(peer)
+        self.due_at = -math.inf
+
+    def on_list_pauses(self, body: bytes, peer: Peer, now: float) -> AnyReply:
+        return pb.PauseList(held=self._owner.rules.paused).SerializeToString()
 
     def on_uses(self, body: bytes, peer: Peer, now: float) -> None:
         uses = parse(pb.Uses, body)

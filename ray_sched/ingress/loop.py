@@ -139,6 +139,8 @@ class IngressLoop:
             self._has_own_file = not config.has_own_store and not config.kvs.path
             if self._has_own_file and not is_restart:
                 self._files.jobs.remove()
+            if config.paused and not is_restart:
+                self._files.start_paused.touch()
             self.calls = calls = CallHandler(
                 config,
                 self,
@@ -248,6 +250,8 @@ class IngressLoop:
             message_types.LIST_SCHEDULES: when_serving(jobs.on_list_schedules),
             message_types.READ_HISTORY: when_serving(jobs.on_history),
             message_types.SET_LIMIT: when_serving(jobs.on_limit),
+            message_types.SET_PAUSE: when_serving(jobs.on_pause),
+            message_types.LIST_PAUSES: when_serving(jobs.on_list_pauses),
             message_types.USES: when_serving(jobs.on_uses),
             message_types.LOCATE: when_serving(requests.on_locate),
             message_types.RELEASE: when_serving(requests.on_release),
@@ -456,6 +460,7 @@ class IngressLoop:
             message_types.OWNS_CALLS: True,
             message_types.HAS_JOBS: True,
             ONLY_OURS: are_all_ours and config.standalone and config.kvs.host == "embedded",
+            message_types.PAUSES: True,
             message_types.BLOCKS: True,
             message_types.PARTS: True,
             str(message_types.ExecutorCounts(present, most)): True,

@@ -16,6 +16,8 @@ OF_PRIMARY: Final = (
     message_types.UNSCHEDULE,
     message_types.LIST_SCHEDULES,
     message_types.SET_LIMIT,
+    message_types.SET_PAUSE,
+    message_types.LIST_PAUSES,
     message_types.APPS,
 )
 """The requests that only the primary takes."""

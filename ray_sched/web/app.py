@@ -86,6 +86,9 @@ def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
         Route("/api/jobs", pages.jobs),
         Route("/api/history", pages.history),
         Route("/api/schedules", pages.schedules),
+        Route("/api/pauses", pages.pauses),
+        Route("/api/pauses/{name:path}", pages.pause, methods=["PUT"]),
+        Route("/api/pauses/{name:path}", pages.resume, methods=["DELETE"]),
         Route(HEALTH, pages.health),
         Route("/metrics", pages.metrics),
         Route("/openapi.json", pages.openapi),
@@ -327,6 +330,19 @@ class _Pages:
 
     async def schedules(self, request: Request) -> Response:
         return JSONResponse({"schedules": [*map(_fields, await self._ask(self._calls.jobs.schedules))]})
+
+    async def pauses(self, request: Request) -> Response:
+        found = await self._ask(self._calls.jobs.pauses)
+        return JSONResponse({"pauses": [{"name": name, "held": held} for name, held in found.items()]})
+
+    async def pause(self, request: Request) -> Response:
+        await self._ask(self._calls.jobs.pause, request.path_params["name"])
+        return Response(status_code=204)
+
+    async def resume(self, request: Request) -> Response:
+        if not await self._ask(self._calls.jobs.resume, name := request.path_params["name"]):
+            raise ProblemError(404, f"there is no pause of {name[:100]!r}")
+        return Response(status_code=204)
 
     async def delete_dag(self, request: Request) -> Response:
         await self._calls.delete_dag(request.path_params["name"])

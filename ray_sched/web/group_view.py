@@ -38,6 +38,13 @@ class GroupView:
         """Return each actor's status by role."""
         return self._ask("status", dict.fromkeys(self._roles(), ()))
 
+    def status_of_primary(self) -> dict[str, dict[str, Any]]:
+        """Return the primary's `status`; {} unless this is a joined group and the primary answers."""
+        if self._primary is not None:
+            with suppress(RaySchedError):
+                return self._primary().status()
+        return {}
+
     def takes_calls(self) -> bool:
         """Return whether the Ingress answers, and accepts calls."""
         try:

@@ -142,6 +142,7 @@ class Live:
         scheduler, ingress, policy = (
             status.get(role, {}) for role in (names.SCHEDULER, names.INGRESS, names.POLICY)
         )
+        primary = self._view.status_of_primary() or status
         registered = [name for name in scheduler.get("functions", []) if GENERATED_MARK not in name]
         counts = ingress.get("calls_by_function", {})
         functions = dict.fromkeys([*self._functions, *counts, *registered[:_SHOWN]])
@@ -156,13 +157,14 @@ class Live:
                 "oldest_s": ingress.get("oldest_waiting_s", 0.0),
                 "retrying": ingress.get("retrying_calls", 0),
             },
-            **{name: ingress.get(name, []) for name in ("limits", "locks", "maps", "results")},
+            **{name: ingress.get(name, []) for name in ("maps", "results")},
+            **{name: primary.get(names.INGRESS, {}).get(name, []) for name in ("pauses", "limits", "locks")},
             "rates": self._all.rates(now, self._since),
             "executors": [
                 _executor(executor, status.get(names.executor_role(executor["ip"], executor["tid"]), {}))
                 for executor in ingress.get("executors", [])
             ],
-            "apps": scheduler.get("apps", []),
+            "apps": primary.get(names.SCHEDULER, {}).get("apps", []),
             "supply": policy.get("supply", {}),
             "functions": [
                 {"name": name, "signature": signatures.get(name, {}).get("text", "")}

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ReleaseSettings(_message.Message):
-    __slots__ = ("modules", "setup", "env", "kind", "min_executors", "max_executors", "max_calls", "max_memory", "timeout_s", "around", "django")
+    __slots__ = ("modules", "setup", "env", "kind", "min_executors", "max_executors", "max_calls", "max_memory", "timeout_s", "around", "django", "is_draft")
     class EnvEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -26,6 +26,7 @@ class ReleaseSettings(_message.Message):
     TIMEOUT_S_FIELD_NUMBER: _ClassVar[int]
     AROUND_FIELD_NUMBER: _ClassVar[int]
     DJANGO_FIELD_NUMBER: _ClassVar[int]
+    IS_DRAFT_FIELD_NUMBER: _ClassVar[int]
     modules: _containers.RepeatedScalarFieldContainer[str]
     setup: str
     env: _containers.ScalarMap[str, str]
@@ -37,7 +38,8 @@ class ReleaseSettings(_message.Message):
     timeout_s: float
     around: str
     django: str
-    def __init__(self, modules: _Optional[_Iterable[str]] = ..., setup: _Optional[str] = ..., env: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., min_executors: _Optional[int] = ..., max_executors: _Optional[int] = ..., max_calls: _Optional[int] = ..., max_memory: _Optional[int] = ..., timeout_s: _Optional[float] = ..., around: _Optional[str] = ..., django: _Optional[str] = ...) -> None: ...
+    is_draft: bool
+    def __init__(self, modules: _Optional[_Iterable[str]] = ..., setup: _Optional[str] = ..., env: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., min_executors: _Optional[int] = ..., max_executors: _Optional[int] = ..., max_calls: _Optional[int] = ..., max_memory: _Optional[int] = ..., timeout_s: _Optional[float] = ..., around: _Optional[str] = ..., django: _Optional[str] = ..., is_draft: bool = ...) -> None: ...
 
 class DeployedFunction(_message.Message):
     __slots__ = ("name", "signature", "options", "batch_size", "batch_wait_s", "replicas")
@@ -54,6 +56,30 @@ class DeployedFunction(_message.Message):
     batch_wait_s: float
     replicas: int
     def __init__(self, name: _Optional[str] = ..., signature: _Optional[str] = ..., options: _Optional[bytes] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ...) -> None: ...
+
+class DjangoDatabase(_message.Message):
+    __slots__ = ("alias", "address", "identity", "error", "lacks_outbox")
+    ALIAS_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    LACKS_OUTBOX_FIELD_NUMBER: _ClassVar[int]
+    alias: str
+    address: str
+    identity: str
+    error: str
+    lacks_outbox: bool
+    def __init__(self, alias: _Optional[str] = ..., address: _Optional[str] = ..., identity: _Optional[str] = ..., error: _Optional[str] = ..., lacks_outbox: bool = ...) -> None: ...
+
+class DjangoProject(_message.Message):
+    __slots__ = ("databases", "queues", "has_outbox")
+    DATABASES_FIELD_NUMBER: _ClassVar[int]
+    QUEUES_FIELD_NUMBER: _ClassVar[int]
+    HAS_OUTBOX_FIELD_NUMBER: _ClassVar[int]
+    databases: _containers.RepeatedCompositeFieldContainer[DjangoDatabase]
+    queues: _containers.RepeatedScalarFieldContainer[str]
+    has_outbox: bool
+    def __init__(self, databases: _Optional[_Iterable[_Union[DjangoDatabase, _Mapping]]] = ..., queues: _Optional[_Iterable[str]] = ..., has_outbox: bool = ...) -> None: ...
 
 class ReleaseFiles(_message.Message):
     __slots__ = ("folder", "identity", "files", "links", "folders", "roots", "environments", "path", "package_path", "python")
@@ -124,7 +150,7 @@ class FilesOffer(_message.Message):
     def __init__(self, files: _Optional[str] = ..., until: _Optional[float] = ...) -> None: ...
 
 class AppRelease(_message.Message):
-    __slots__ = ("app", "number", "state", "settings", "files", "request", "created_at", "previous", "copy_of", "functions", "error", "is_removed", "executors", "note")
+    __slots__ = ("app", "number", "state", "settings", "files", "request", "created_at", "previous", "copy_of", "functions", "error", "is_removed", "django", "executors", "note")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         STARTING: _ClassVar[AppRelease.State]
@@ -149,6 +175,7 @@ class AppRelease(_message.Message):
     FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     IS_REMOVED_FIELD_NUMBER: _ClassVar[int]
+    DJANGO_FIELD_NUMBER: _ClassVar[int]
     EXECUTORS_FIELD_NUMBER: _ClassVar[int]
     NOTE_FIELD_NUMBER: _ClassVar[int]
     app: str
@@ -163,9 +190,10 @@ class AppRelease(_message.Message):
     functions: _containers.RepeatedCompositeFieldContainer[DeployedFunction]
     error: str
     is_removed: bool
+    django: DjangoProject
     executors: int
     note: str
-    def __init__(self, app: _Optional[str] = ..., number: _Optional[int] = ..., state: _Optional[_Union[AppRelease.State, str]] = ..., settings: _Optional[_Union[ReleaseSettings, _Mapping]] = ..., files: _Optional[str] = ..., request: _Optional[str] = ..., created_at: _Optional[float] = ..., previous: _Optional[int] = ..., copy_of: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[DeployedFunction, _Mapping]]] = ..., error: _Optional[str] = ..., is_removed: bool = ..., executors: _Optional[int] = ..., note: _Optional[str] = ...) -> None: ...
+    def __init__(self, app: _Optional[str] = ..., number: _Optional[int] = ..., state: _Optional[_Union[AppRelease.State, str]] = ..., settings: _Optional[_Union[ReleaseSettings, _Mapping]] = ..., files: _Optional[str] = ..., request: _Optional[str] = ..., created_at: _Optional[float] = ..., previous: _Optional[int] = ..., copy_of: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[DeployedFunction, _Mapping]]] = ..., error: _Optional[str] = ..., is_removed: bool = ..., django: _Optional[_Union[DjangoProject, _Mapping]] = ..., executors: _Optional[int] = ..., note: _Optional[str] = ...) -> None: ...
 
 class AppReleases(_message.Message):
     __slots__ = ("releases", "offers", "pieces", "stored")

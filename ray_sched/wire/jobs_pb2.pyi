@@ -195,3 +195,30 @@ class SetLimit(_message.Message):
     rate: int
     window_s: float
     def __init__(self, name: _Optional[str] = ..., concurrency: _Optional[int] = ..., rate: _Optional[int] = ..., window_s: _Optional[float] = ...) -> None: ...
+
+class SetPause(_message.Message):
+    __slots__ = ("name", "is_paused", "is_known")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    IS_PAUSED_FIELD_NUMBER: _ClassVar[int]
+    IS_KNOWN_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    is_paused: bool
+    is_known: bool
+    def __init__(self, name: _Optional[str] = ..., is_paused: bool = ..., is_known: bool = ...) -> None: ...
+
+class ListPauses(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class PauseList(_message.Message):
+    __slots__ = ("held",)
+    class HeldEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    held: _containers.ScalarMap[str, int]
+    def __init__(self, held: _Optional[_Mapping[str, int]] = ...) -> None: ...

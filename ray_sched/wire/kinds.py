@@ -26,6 +26,11 @@ def of_release(app: str, number: int) -> str:
     return f"{app}{_RELEASE_MARK}{number}"
 
 
+def app_of(release: str) -> str:
+    """Return the app whose release has this kind."""
+    return release.partition(_RELEASE_MARK)[0]
+
+
 def is_release(kind: str) -> bool:
     return _RELEASE_MARK in kind
 

@@ -4,7 +4,7 @@ A seed chooses a small group, calls with any options, and faults. When the fault
 end, and nothing of them may remain. `require` names each rule where it is checked. Half of the seeds also
 have calls with inputs, and large results; three in eight have limits and locks. Half have some of the
 `Features`: `kvs.path`, delays, steps of the clock, nested calls, batches, many streams, a fold, maps,
-functions that wait for calls from outside, and linked files.
+functions that wait for calls from outside, and linked files. Pauses are a further feature.
 
     python -m tests.faults.simulated FIRST_SEED SEEDS
 """
@@ -47,6 +47,7 @@ from tests.faults.simulated_ingress import Ingress
 from tests.faults.simulated_jobs import Jobs
 from tests.faults.simulated_limits import Limits
 from tests.faults.simulated_maps import send_block
+from tests.faults.simulated_pauses import PauseOperator
 from tests.faults.simulated_pipelines import FOLD_PARTS, LATE_CALL_S, SMALL_BACKLOG, STAND_INS, Pipelines
 from tests.faults.simulated_programs import OVERWRITTEN, OriginalProgram, Program, check_answer
 from tests.faults.simulated_world import BATCHED, DAGS, Features, Work, World, require
@@ -134,6 +135,8 @@ class Simulation:
 
     def _plan(self) -> None:
         world, rng = self.world, self.rng
+        if self.features.has_pauses:
+            world.pauses = PauseOperator(world, FAULTY_S)
         if self.features.has_clock_steps:
             self._last_planned = max(self._last_planned, world.clocks.plan_steps(FAULTY_S))
         if self.features.has_fold and self.pipelines is not None:
@@ -395,8 +398,7 @@ class Simulation:
         ingress = self.ingress
         processes = *self.programs, self.original_program, *self.executors, *self.originals
         yield from (each for each in processes if not each.is_settled)
-        if self.world.jobs and not self.world.jobs.is_settled:
-            yield self.world.jobs
+        yield from (each for each in (self.world.jobs, self.world.pauses) if each and not each.is_settled)
         if not ingress.is_up or not ingress.handler.startup.serving.is_set() or ingress.unwritten:
             yield ingress
         yield from table.being_stored(ingress.handler.owner)

@@ -21,7 +21,7 @@ from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
-from ray_sched.wire.message_types import BLOB_ORDERS, CANCELLATION, RUN
+from ray_sched.wire.message_types import BLOB_ORDERS, CANCELLATION, RECALL, RUN
 from tests.faults import simulated_arguments
 from tests.faults.simulated_machines import Machine
 from tests.faults.simulated_nested import NestedCalls
@@ -207,6 +207,11 @@ class Executor(_AnyExecutor):
             self._work()
         elif message_type == CANCELLATION:
             self.outcomes.on_cancellation(pb.Cancellation.FromString(body))
+        elif message_type == RECALL:
+            before = len(self.outcomes.schedulers[0].open)
+            self.outcomes.on_recall(pb.Recall.FromString(body))
+            self.world.seen["a pause recalls a run"] += before - len(self.outcomes.schedulers[0].open)
+            self._status()
         elif (
             message_type == BLOB_ORDERS and (orders := pb.BlobOrders.FromString(body)).session == self.session
         ):
@@ -338,6 +343,8 @@ class Executor(_AnyExecutor):
         self.begun += [request] * (request not in self.begun)
         if self.world.jobs:
             self.world.jobs.on_begun(request, work)
+        if self.world.pauses:
+            self.world.pauses.on_begun(request, work)
         if self.world.limits:
             self.world.limits.on_begun(request)
         if request.header.has_limit and not request.position:

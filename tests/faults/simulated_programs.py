@@ -55,6 +55,7 @@ _METHODS: Final = {
     message_types.RETRY: "on_retry",
     message_types.SCHEDULE: "on_schedule",
     message_types.UNSCHEDULE: "on_unschedule",
+    message_types.SET_PAUSE: "on_pause",
 }
 OnReply = Callable[[list[bytes] | RaySchedError], None]
 

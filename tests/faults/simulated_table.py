@@ -171,6 +171,7 @@ def leaks(handler: CallHandler, accepted: Collection[str]) -> dict[str, object]:
         "holds": [call.id for call in owner.table.forgotten if call.holders and call.id in accepted],
         "sessions": owner.sessions.by_address,
         "queue": waiting.count or waiting.bytes or waiting.number or [*waiting],
+        "pauses": owner.rules.paused or owner.rules.waiting or owner.rules._parked,
         "blocks": owner.table.blocks,
         "timers": owner.pauses.timers,
         "DAGs": owner.dag_runs.by_name,

@@ -80,6 +80,8 @@ class Features(NamedTuple):
     """Functions wait for calls that programs have made."""
     has_links: bool = False
     """Many calls have idempotency keys and files, which the Ingress links. Not with `kvs.path`."""
+    has_pauses: bool = False
+    """An operator pauses a name, and resumes it later."""
 
     @classmethod
     def of(cls, seed: int) -> Features:
@@ -386,6 +388,7 @@ class World(Clock):
         self.limits: Any = None
         self.pipelines: Any = None
         self.jobs: Any = None
+        self.pauses: Any = None
         self.clocks: Any = None
         self.executors: dict[tuple[str, int], Any] = {}
         self.callers: dict[str, Any] = {}

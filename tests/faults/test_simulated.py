@@ -132,6 +132,13 @@ def test_the_guarantees_hold_for_the_items_of_blocks() -> None:
     assert SEEDS < USUAL_SEEDS or [what for what in rare if not seen[what]] == []
 
 
+def test_the_guarantees_hold_with_pauses() -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(SEED, SEED + SEEDS // 3):
+        seen += simulate(seed, features=Features.of(seed)._replace(has_pauses=True)).world.seen
+    assert SEEDS < USUAL_SEEDS or (seen["a pause holds a call"] and seen["a pause recalls a run"])
+
+
 def test_the_guarantees_hold_with_linked_files() -> None:
     seen: Counter[str] = Counter()
     for seed in range(SEED, SEED + SEEDS // 4):

@@ -54,7 +54,7 @@ TYPED: Final[dict[int, dict[bytes, type[Message]]]] = {
         message_types.LOOKUP: pb.Lookup,
         **_BOTH,
     },
-    ports.CLASSIC.call: {message_types.RUN: pb.Run, **_BOTH},
+    ports.CLASSIC.call: {message_types.RUN: pb.Run, message_types.RECALL: pb.Recall, **_BOTH},
 }
 """Our own messages that a port takes, by their types."""
 SESSION: Final = 0x5E55_1000_5E55_1000

@@ -101,6 +101,20 @@ def test_plain_calls_stay_and_jobs_go_to_the_primary(member: Client, primary: Cl
     assert member.submit(nested).result(WAIT_S) == PRIMARY
 
 
+def test_a_pause_through_a_member_is_the_primarys(
+    member: Client, primary: Client, http: httpx.Client, tmp_path: Path
+) -> None:
+    counted = member.function(count, name="paused")
+    member.pause("paused")
+    job = counted.enqueue(str(tmp_path / "runs"))
+    assert primary.pauses() == member.pauses() == {"paused": 1}
+    assert json.loads(run("status", "--json", "--host", MEMBER).stdout)["pauses"] == [
+        {"name": "paused", "held": 1}
+    ]
+    assert http.delete("/api/pauses/paused").status_code == 204
+    assert job.result(WAIT_S) == PRIMARY
+
+
 def test_a_key_a_lock_and_a_limit_apply_once(member: Client, primary: Client, tmp_path: Path) -> None:
     member.function(count, name="count")
     member.limit("one", concurrency=1)

@@ -68,6 +68,9 @@ class View:
             "all": report["rates"]
         }
 
+    def status_of_primary(self) -> dict[str, Any]:
+        return {}
+
     def status(self) -> dict[str, Any]:
         dag = {"functions": ["first", "last"], "connections": [["first", "last"]]}
         return {

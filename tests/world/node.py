@@ -13,7 +13,7 @@ from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import kinds
 from ray_sched.wire.internal_pb2 import CPU, GPU, ThreadStatus
-from ray_sched.wire.message_types import BLOB_ORDERS, CANCELLATION, RUN
+from ray_sched.wire.message_types import BLOB_ORDERS, CANCELLATION, RECALL, RUN
 from tests.world.messages import arguments, value
 
 _sessions = itertools.count(1)
@@ -41,6 +41,8 @@ class Node:
             return self.outcomes.on_run(pb.Run.FromString(body), now)
         if message_type == CANCELLATION:
             self.outcomes.on_cancellation(pb.Cancellation.FromString(body))
+        elif message_type == RECALL:
+            self.outcomes.on_recall(pb.Recall.FromString(body))
         elif message_type == BLOB_ORDERS:
             self.orders.append(pb.BlobOrders.FromString(body))
         else:

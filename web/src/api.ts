@@ -57,6 +57,8 @@ export interface Release {
   modules: string[];
   /** Only their names. */
   variables: string[];
+  /** Of Django's tasks. */
+  queues?: string[];
   copy_of: number | null;
   error: string;
 }
@@ -95,6 +97,7 @@ export interface Live {
   time: number;
   group: string;
   queue: { calls: number; oldest_s: number; retrying: number };
+  pauses?: { name: string; held: number }[];
   limits: { name: string; use: string; waiting: number }[];
   /** Those with the most calls. */
   locks: { name: string; first: string; calls: number }[];
@@ -126,7 +129,7 @@ export interface Call {
   /** How many have begun. */
   attempts: number;
   next_attempt_at: number | null;
-  /** Other calls, a limit or a lock; empty for anything else. */
+  /** Other calls, a limit, a lock or a resume; empty for anything else. */
   waits_for: string;
   progress: Progress | null;
 }

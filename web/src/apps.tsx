@@ -1,13 +1,14 @@
-import type { Release } from "./api";
+import type { Live, Release } from "./api";
 import { moment } from "./format";
+import { PauseButton } from "./pauses";
 
 /** The class that has the color of each state. */
 const COLORS = { starting: "running", serving: "done", draining: "waiting", retired: "waiting", failed: "failed" };
 
 /** The releases of all apps, the latest first. Nothing if there are none. */
-export function AppTable({ releases }: { releases: Release[] }) {
-  if (!releases.length) return null;
-  const sorted = [...releases].sort((a, b) => a.app.localeCompare(b.app) || b.number - a.number);
+export function AppTable({ live }: { live: Live }) {
+  if (!live.apps.length) return null;
+  const sorted = [...live.apps].sort((a, b) => a.app.localeCompare(b.app) || b.number - a.number);
   return (
     <section aria-label="Apps">
       <h2>Apps</h2>
@@ -19,11 +20,14 @@ export function AppTable({ releases }: { releases: Release[] }) {
               <th>Release</th>
               <th class="number">Executors</th>
               <th class="wide">Created</th>
+              <th>
+                <span class="hidden">Action</span>
+              </th>
             </tr>
           </thead>
           <tbody>
             {sorted.map((release) => (
-              <ReleaseRow key={`${release.app} ${release.number}`} release={release} />
+              <ReleaseRow key={`${release.app} ${release.number}`} live={live} release={release} />
             ))}
           </tbody>
         </table>
@@ -32,7 +36,7 @@ export function AppTable({ releases }: { releases: Release[] }) {
   );
 }
 
-const ReleaseRow = ({ release }: { release: Release }) => (
+const ReleaseRow = ({ live, release }: { live: Live; release: Release }) => (
   <tr>
     <td>
       <span class={`state ${COLORS[release.state]}`}>{release.state}</span>
@@ -55,5 +59,6 @@ const ReleaseRow = ({ release }: { release: Release }) => (
     </td>
     <td class="number">{release.executors}</td>
     <td class="wide">{moment(release.created_at)}</td>
+    <td class="number">{release.state === "serving" && <PauseButton live={live} name={release.app} />}</td>
   </tr>
 );

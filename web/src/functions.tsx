@@ -5,6 +5,7 @@ import { CallTable } from "./calls";
 import { FirstDag, FirstFunction } from "./examples";
 import { latency, number, title } from "./format";
 import { DagGraph } from "./graph";
+import { PauseButton } from "./pauses";
 import { ProblemBox } from "./problem";
 
 export function FunctionsPage({ live }: { live: Live }) {
@@ -90,6 +91,7 @@ export function FunctionPage({ live, name }: { live: Live; name: string }) {
       <header class="title">
         <h1>{name}</h1>
         <code class="muted">{found.signature}</code>
+        <PauseButton live={live} name={name} />
       </header>
       <RatesLine {...found} time="run time" />
       {found.is_callable ? (
@@ -124,6 +126,7 @@ export function DagPage({ live, name }: { live: Live; name: string }) {
         <h1>{title(name)}</h1>
         {dag.signature && <code class="muted">{dag.signature}</code>}
         <RatesLine {...dag} time="latency" />
+        <PauseButton live={live} name={title(name)} />
         <DeleteButton dag={dag} />
       </header>
       <section class="card">

@@ -1,15 +1,20 @@
 import { useState } from "preact/hooks";
-import { type Job, type Schedule, isOpen, retry, usePolled } from "./api";
+import { type Job, type Live, type Schedule, isOpen, retry, usePolled } from "./api";
 import { CancelButton, Loading, OnceButton, State, StateFilter } from "./calls";
 import { moment } from "./format";
+import { ALL_JOBS, PauseButton, PauseTable } from "./pauses";
 import { ProblemBox } from "./problem";
 import { ProgressBar } from "./progress";
 
-export function JobsPage() {
+export function JobsPage({ live }: { live: Live }) {
   const [state, setState] = useState("");
   return (
     <>
-      <h1>Jobs</h1>
+      <header class="title">
+        <h1>Jobs</h1>
+        <PauseButton live={live} name={ALL_JOBS} />
+      </header>
+      <PauseTable live={live} />
       <ScheduleTable />
       <h2>Latest jobs</h2>
       <StateFilter state={state} onChange={setState} />

@@ -6,6 +6,7 @@ import { FirstFunction } from "./examples";
 import { duration, latency, number } from "./format";
 import { Load } from "./load";
 import type { Sample } from "./live";
+import { LimitTable, PauseTable } from "./pauses";
 import { MapTable } from "./progress";
 
 const CHARTS: { title: string; format: (value: number) => string; lines: Line<Sample>[] }[] = [
@@ -32,6 +33,7 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
         Overview <small class="muted">{shown_ms >= 60_000 && `last ${duration(shown_ms)}`}</small>
       </h1>
       {live.functions.length === 0 && <FirstFunction group={live.group} />}
+      <PauseTable live={live} />
       <section class="charts" aria-label="The last minutes">
         {CHARTS.map((chart) => (
           <Chart key={chart.title} samples={samples} {...chart} />
@@ -61,12 +63,8 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
           ))}
         </ul>
       </section>
-      <AppTable releases={live.apps} />
-      <Figures
-        title="Limits"
-        head={["Limit", "In use", "Waiting"]}
-        rows={live.limits.map(({ name, use, waiting }) => [name, use, number(waiting)])}
-      />
+      <AppTable live={live} />
+      <LimitTable live={live} />
       <Figures
         title="Locks"
         head={["Lock", "First call", "Calls"]}

@@ -68,7 +68,7 @@ function App() {
           (name ? <FunctionPage key={name} live={live} name={name} /> : <FunctionsPage live={live} />)}
         {live && kind === "dags" && <DagPage key={name} live={live} name={name} />}
         {live && kind === "calls" && (name ? <CallPage key={name} id={name} /> : <CallsPage />)}
-        {live && kind === "jobs" && <JobsPage />}
+        {live && kind === "jobs" && <JobsPage live={live} />}
         {live && kind === "history" && <HistoryPage name={name} />}
       </main>
     </>

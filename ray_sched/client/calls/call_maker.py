@@ -242,7 +242,10 @@ class CallMaker:
         call = OpenCall(future, header, b"", timeout_s, None)
         # The result is always read. So a file is worth its cost only from `FAR_STAY_BYTES` on.
         call.change_header(
-            as_json=message.as_json, traceparent=message.traceparent, stay_bytes=FAR_STAY_BYTES
+            as_json=message.as_json,
+            is_awaited_over_http=message.as_json and wants_result,
+            traceparent=message.traceparent,
+            stay_bytes=FAR_STAY_BYTES,
         )
         call.waits_for_room, call.wants_result = False, wants_result
         if bodies:

@@ -64,6 +64,8 @@ class Headers:
         header = pb.CallHeader(
             is_dag=is_dag,
             note=options.note,
+            queue=options.queue,
+            database=options.database,
             function=function,
             consistency=check_consistency(consistency),
             reply_to=reply_to,

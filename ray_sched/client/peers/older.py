@@ -30,6 +30,7 @@ from ray_sched.wire.message_types import (
     OPTIONS,
     OWNS_CALLS,
     PARTS,
+    PAUSES,
 )
 from ray_sched.wire.versions import ONLY_OURS
 
@@ -71,6 +72,7 @@ def peer_of(about: str) -> Peer:
         peer.links_files = peer.takes_stored_arguments and LINKS_FILES in words
     else:
         peer = MixedPeer(named[0], is_durable=DURABLE in words)
+    peer.has_pauses = PAUSES in words
     for word in words:
         if word.startswith(MAX_MESSAGE):
             peer.max_message_bytes = int(word.removeprefix(MAX_MESSAGE))

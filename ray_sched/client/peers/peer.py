@@ -55,6 +55,8 @@ class Peer:
     """Whether the scheduler takes the items of a map in blocks."""
     takes_parts = False
     """Whether the executors read arguments that name the files of other calls."""
+    has_pauses = False
+    """Whether the scheduler knows `Client.pause`."""
     links_files = False
     """Whether the scheduler keeps the files of a call with an idempotency key, if they are on its machine."""
     max_message_bytes = MAX_MESSAGE_BYTES
@@ -67,6 +69,7 @@ class Peer:
     def update(self, other: Peer) -> None:
         """Take over what a new greeting says about the options and the jobs."""
         self.is_durable, self._options = other.is_durable, other._options
+        self.has_pauses = other.has_pauses
 
     # --- refusing what it lacks ---
 

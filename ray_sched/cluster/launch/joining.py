@@ -60,6 +60,8 @@ def _lasting_name(hosts: str, address: str) -> str:
 def _check_alone(config: Config) -> None:
     if config.kvs.path:
         _refuse(config, "the primary keeps the store and the jobs; leave out --kvs-path")
+    if config.paused:
+        _refuse(config, "the primary has the jobs; leave out --paused, and run `ray-sched pause --all-jobs`")
     if config.executor.scheduler_ips:
         _refuse(config, "a member's executors are its own; leave out executor.scheduler_ips")
     if resolve(hosts_in(config.join)) in ([config.host], [config.address]):

@@ -18,7 +18,7 @@ without Python, is a sign of life, too. That holds for `scheduler.silent_call_ti
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from ray_sched.config import Config
@@ -30,7 +30,7 @@ from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import MAX_PAUSE_S
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import internal_pb2 as internal
-from ray_sched.wire.message_types import CANCELLATION, CREDIT, RUN
+from ray_sched.wire.message_types import CANCELLATION, CREDIT, RECALL, RUN
 
 SUCCESSOR_S: Final = 4.0
 PROBE_S: Final = 1.0
@@ -51,6 +51,8 @@ class ExecutorSession:
         """The executor's calls, by the numbers of their runs. A block has the number of its first item."""
         self.cancelled: dict[int, pb.Cancellation.Scope] = {}
         """The runs in `calls` that have to stop."""
+        self.recalled: set[int] = set()
+        """The runs that the executor has to return, until it has reported their start or their outcome."""
         self.sent = sent
         """The number of the latest run."""
         self.received = 0
@@ -207,6 +209,8 @@ class Sessions:
                 self.send_heartbeat(session)
             for number, scope in [*session.cancelled.items()]:
                 self.cancel(session, number, scope)
+            if session.recalled:
+                self.recall(session, ())
 
     def restore(self, calls: Sequence[Call], now: float) -> None:
         """Go on with the calls that an earlier process has sent."""
@@ -254,6 +258,18 @@ class Sessions:
         session.cancelled[number] = scope
         message = pb.Cancellation(session=session.id, run=number, scope=scope)
         self._effects.to_executors.append((session.address, message.SerializeToString(), CANCELLATION))
+
+    def recall(self, session: ExecutorSession, numbers: Iterable[int]) -> None:
+        """Let the executor return these runs unless they have started. This is repeated until it answers."""
+        session.recalled = {*session.recalled, *numbers} & session.calls.keys()
+        if session.recalled:
+            message = pb.Recall(session=session.id, runs=sorted(session.recalled))
+            self._effects.to_executors.append((session.address, message.SerializeToString(), RECALL))
+
+    @property
+    def has_open_recalls(self) -> bool:
+        """True while an executor may still start a recalled run."""
+        return any(each.recalled & each.calls.keys() for each in self.by_address.values())
 
     def send_credit(self, session: ExecutorSession, number: int, read: int) -> None:
         message = pb.Credit(session=session.id, run=number, read=read)

@@ -7,7 +7,7 @@ records through the same method.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from operator import attrgetter
 from typing import Final
@@ -117,7 +117,8 @@ class BlockIndex(dict[str, dict[int, Call]]):
 class CallTable:
     """All calls, with their indexes.
 
-    `on_ruled` is called after each transition of a call with a lock or a limit. It must make no transition.
+    `on_ruled` is called after each transition of a call with a lock or a limit, and of any other call among
+    `held_by_rules`. It must make no transition.
     """
 
     def __init__(
@@ -125,6 +126,7 @@ class CallTable:
         remembered: int,
         on_ruled: Callable[[Call, float], None] = lambda call, now: None,
         *,
+        held_by_rules: Container[Call] = (),
         has_ledger: bool = False,
     ) -> None:
         self.calls: dict[str, Call] = {}
@@ -153,6 +155,7 @@ class CallTable:
         self.log: TransitionLog = defaultdict(list)
         """The transitions that are not counted yet. `Books` empties this."""
         self._on_ruled = on_ruled
+        self._held_by_rules = held_by_rules
         self._has_ledger = has_ledger
 
     def add(
@@ -323,6 +326,8 @@ class CallTable:
         if self.held.calls or state.phase is HELD:
             for call in calls:
                 self.held.update(call)
+                if call in self._held_by_rules and not call.header.is_ruled:
+                    self._on_ruled(call, now)
         for call in filter(_is_followed, calls):
             if event not in _LEAVING:
                 self._note_change(call, is_transition=True)

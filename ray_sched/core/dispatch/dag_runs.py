@@ -113,6 +113,8 @@ class DagRuns:
             run.add(step)
             self.set_inputs(run, step, now)
             self._notices.append(ToAdmit(step))
+        if self._rules.paused and after is not None:  # a DAG that has begun is finished
+            self._rules.wake(run.steps.values())
 
     def set_inputs(self, run: DagRun, step: Call, now: float) -> None:
         if inputs := run.inputs_of(step):
@@ -187,6 +189,10 @@ class DagRun:
         self.open -= 1
         if step.has_succeeded:
             self._results[position_of(step).function] = step
+
+    @property
+    def has_ended_step(self) -> bool:
+        return self.open < len(self.steps)
 
     @property
     def is_complete(self) -> bool:

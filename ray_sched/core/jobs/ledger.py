@@ -44,7 +44,7 @@ from ray_sched.core.jobs.row_states import end_of, failures_of, is_as_accepted, 
 from ray_sched.core.jobs.rows import Commit, Row, Rows
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.limits import LimitSettings, Start
+from ray_sched.core.placement.limits import PAUSE_PREFIX, LimitSettings, Start
 from ray_sched.core.slices import SLICE, Work, in_slices
 from ray_sched.core.values import idempotency_keys
 from ray_sched.core.values.blobs import STORED_S
@@ -166,6 +166,11 @@ class Ledger:
         self.owner.rules.check_new(name, settings)
         self.owner.rules.set_limit(name, settings)
         self.changes.limits[name] = settings
+
+    def set_paused(self, name: str, *, is_paused: bool) -> None:
+        """Begin or end a pause, and add that to the next commit."""
+        self.owner.rules.set_paused(name, is_paused=is_paused)
+        self.changes.limits[PAUSE_PREFIX + name] = LimitSettings(0, 0, 0.0) if is_paused else None
 
     def _note(self, call: Call, now: float) -> None:
         self._far.pop(call, None)
@@ -556,9 +561,12 @@ class Ledger:
         return row.ended_at >= self.unix_s(call.came_at)
 
     def restore_limits(self) -> list[Start]:
-        """Set the limits, and return the attempts that count against their rates."""
+        """Set the limits and pauses, and return the attempts that count against their rates."""
         for name, settings in self.rows.limits().items():
-            self.owner.rules.set_limit(name, settings)
+            if settings.concurrency or settings.rate:
+                self.owner.rules.set_limit(name, settings)
+            else:
+                self.owner.rules.set_paused(name.removeprefix(PAUSE_PREFIX), is_paused=True)
         return [start._replace(at=start.at - self.unix_s(0.0)) for start in self.rows.starts()]
 
     def restore(self, now: float) -> Work[None]:

@@ -95,7 +95,8 @@ class Commit:
     """When a program has said that it needs a store key, by store key and program."""
     given: dict[tuple[str, str], bool] = field(default_factory=dict)
     """Whether a row still needs a large argument in the store, by store key and row id."""
-    limits: dict[str, LimitSettings] = field(default_factory=dict)
+    limits: dict[str, LimitSettings | None] = field(default_factory=dict)
+    """The changed limits and pauses by name; None for a pause that has ended."""
     starts: list[Start] = field(default_factory=list)
     history: list[MinuteRow] = field(default_factory=list)
 

@@ -11,7 +11,7 @@ from typing import Final
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, CallerId, Header, header_of
 from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.calls.states import END, FORGET, GONE, IN_QUEUE, RETURN, Ended, NeedsArguments
+from ray_sched.core.calls.states import DONE, END, FORGET, GONE, IN_QUEUE, RETURN, SENT, Ended, NeedsArguments
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.cloudburst import original_messages
@@ -23,6 +23,7 @@ from ray_sched.core.lifecycle.admission import Admission
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.mode import STOPS, GroupMode
 from ray_sched.core.lifecycle.options import limits_in
+from ray_sched.core.lifecycle.pause_gate import PauseGate, paused_error
 from ray_sched.core.lifecycle.pauses import Pauses
 from ray_sched.core.placement.depths import Depths
 from ray_sched.core.placement.limits import Rules
@@ -47,7 +48,10 @@ Refusals = list[tuple[str, RaySchedError]]
 class QueueLimits:
     """How many further calls may wait. Calls count while they wait for executors, inputs, locks or limits."""
 
-    def __init__(self, config: Config, dispatcher: Dispatcher, inputs: Inputs, rules: Rules) -> None:
+    def __init__(
+        self, config: Config, dispatcher: Dispatcher, inputs: Inputs, rules: Rules, gate: PauseGate
+    ) -> None:
+        self._gate = gate
         self._limits = config.scheduler
         self._dispatcher = dispatcher
         self._inputs = inputs
@@ -68,9 +72,9 @@ class QueueLimits:
             return len(arguments)
         sizes = itertools.accumulate(map(len, arguments[: max(0, free_calls)]))
         fitting = sum(total <= free_bytes for total in sizes)
-        if not fitting and not is_held and self._dispatcher.has_room(header, now):
-            return 1
-        return fitting
+        if fitting or is_held or self._gate.covering(header):
+            return fitting
+        return int(self._dispatcher.has_room(header, now))
 
     def _room_of_function(self, header: Header) -> int:
         """Return how many further calls `max_waiting` allows. Those that wait for inputs do not count."""
@@ -115,8 +119,9 @@ class Acceptance:
         admission: Admission,
         given: GivenValues,
         depths: Depths,
+        gate: PauseGate,
     ) -> None:
-        self._limits = QueueLimits(config, dispatcher, inputs, rules)
+        self._limits = QueueLimits(config, dispatcher, inputs, rules, gate)
         self._mode = mode
         self._table = table
         self._sessions = sessions
@@ -132,6 +137,8 @@ class Acceptance:
         self._admission = admission
         self._given = given
         self._depths = depths
+        self._gate = gate
+        self._paused = rules.paused
 
     def submit(
         self,
@@ -215,7 +222,7 @@ class Acceptance:
         if header.is_delayed or (self._mode.is_draining and not self._mode.may_start(header)):
             for call in calls:
                 self._pauses.pause(call, self.due_at(header, now), now)
-        elif header.is_ruled:
+        elif header.is_ruled or (self._paused and self._gate.covering(header)):
             for call in calls:
                 self._admission.admit(call, now)
         elif header.is_dag and len(calls) > 1:
@@ -246,11 +253,16 @@ class Acceptance:
     # --- check ---
 
     def _check_rules(self, header: Header) -> None:
-        """Raise RaySchedError if calls with this header must be refused for their limits or lock."""
+        """Raise RaySchedError if calls with this header must be refused for their limits, lock or pause."""
         for limit in limits_in(header.options):
             self._rules.limit_named(limit)
         if header.is_ruled and header.is_continued:
             raise BadMessageError("a call with a continuation can have neither a limit nor a lock")
+        if self._paused and header.is_kept and header.fields.is_awaited_over_http:
+            holder = self._keys.holder(header) if header.key else None
+            has_started = holder is not None and self._dag_runs.phase_of(holder) in (SENT, DONE)
+            if not has_started and (pauses := self._gate.covering(header)):
+                raise paused_error(pauses[0])
 
     def _check_inputs(self, header: Header, inputs: tuple[str, ...], now: float) -> None:
         if len({*inputs}) < len(inputs):

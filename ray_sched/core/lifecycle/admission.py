@@ -1,5 +1,7 @@
 """The way of a call to its queue: it waits for its time, then for its inputs, then for its lock and limit.
 
+Every way into the queue checks the pauses first: see `pause_gate.py`.
+
 A call for which a more deeply nested one waits gets the same depth: see `core/placement/depths.py`.
 """
 
@@ -30,10 +32,11 @@ from ray_sched.core.dispatch.pacing import Pacing
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
 from ray_sched.core.lifecycle.mode import STORE_PAUSE_S, GroupMode
+from ray_sched.core.lifecycle.pause_gate import PauseGate, paused_error
 from ray_sched.core.lifecycle.pauses import Pauses
 from ray_sched.core.placement.depths import Depths
 from ray_sched.core.placement.limits import Rules
-from ray_sched.core.slices import SLICE
+from ray_sched.core.slices import SLICE, Work
 from ray_sched.core.values.inputs import InputError, Inputs
 from ray_sched.errors import BadMessageError, RaySchedError
 
@@ -53,6 +56,7 @@ class Admission:
         dispatcher: Dispatcher,
         attempts: Attempts,
         cancellations: Cancellations,
+        gate: PauseGate,
     ) -> None:
         self._max_message_bytes = config.scheduler.max_message_bytes
         self._mode = mode
@@ -66,6 +70,7 @@ class Admission:
         self._dispatcher = dispatcher
         self._attempts = attempts
         self._cancellations = cancellations
+        self._gate = gate
         self.pending: Final = table.held.calls, *inputs.pending, depths.needed, pacing.lines, pacing.early
         """While all of these are empty, nothing is due."""
 
@@ -82,6 +87,9 @@ class Admission:
             self._pacing.on_ready(call)
             if call.header.is_ruled:
                 self._rules.join(call, self._inputs_of, now)
+            if self._rules.paused and self._park(call, now):
+                return
+            if call.header.is_ruled:
                 self._wait_for_rules(call, now)
                 return
         except RaySchedError as error:
@@ -104,6 +112,8 @@ class Admission:
         """
         if not has_begun and not self._mode.may_start(call.header):
             self._cancellations.turn_away(call, now)
+            return
+        if self._rules.paused and not has_begun and self._park(call, now):
             return
         if self._mode.waits_for_store(call.header):
             self._pauses.pause(call, now + STORE_PAUSE_S, now)
@@ -151,6 +161,34 @@ class Admission:
             self._table.transition([call], HOLD, now, NeedsRules())
         self._rules.hold(call)
 
+    # --- pauses ---
+
+    def park_waiting(self, now: float) -> Work[None]:
+        """Hold the paused calls among those that wait for an executor, a lock or a limit."""
+        self._mode.queue_sweeps += 1
+        try:
+            for call in [*self._dispatcher.waiting, *self._rules.waiting]:
+                if call.queue is not None or call in self._rules.waiting:
+                    self._park(call, now)
+                yield call.count
+        finally:
+            self._mode.queue_sweeps -= 1
+
+    def _park(self, call: Call, now: float) -> bool:
+        """Hold a call if a pause says so, and return whether one does. A waiting HTTP request fails."""
+        if not (pause := self._gate.holding(call)):
+            return False
+        self._dispatcher.waiting.remove(call, may_return=True)
+        if call.header.fields.is_awaited_over_http and not call.header.is_kept:
+            self._attempts.on_unsendable(call, paused_error(pause), now)
+            return True
+        items = self._dispatcher.splitter.into_items(call, now)
+        if not isinstance(call.state, NeedsRules):
+            self._table.transition(items, HOLD, now, NeedsRules())
+        for item in items:
+            self._rules.park(item, pause)
+        return True
+
     # --- held calls that can go on ---
 
     @property
@@ -173,6 +211,8 @@ class Admission:
                 self.admit(call, now)
         for call in self._pauses.take_due(now, SLICE):
             self._on_time(call, now)
+        for call in self._rules.take_woken():
+            self.admit(call, now)
         for call in self._rules.grant(now):
             self._table.transition([call], RELEASE, now, IN_QUEUE)
             self.place(call, now)

@@ -14,14 +14,14 @@ STORE_PAUSE_S: Final = 5.0
 
 @dataclass
 class GroupMode:
-    """The state of the group as a whole. Only `Shutdown` and `StoreFailures` change it."""
+    """The state of the group as a whole. Only `Shutdown`, `Admission` and `StoreFailures` change it."""
 
     is_durable: bool
     """True if jobs outlive the group."""
     is_draining: bool = False
     """True while the group stops: only calls that running calls need may start."""
-    is_turning_away: bool = False
-    """True until the calls that may not start have left the queue. No call may be sent meanwhile."""
+    queue_sweeps: int = 0
+    """How many stops and pauses are taking their calls out of the queue. No call may be sent meanwhile."""
     is_store_stuck: bool = False
     """The value of `Backlog.is_stuck` at the last heartbeat."""
 

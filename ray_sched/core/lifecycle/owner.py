@@ -29,6 +29,7 @@ from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.options import with_release
+from ray_sched.core.lifecycle.pause_gate import PauseGate
 from ray_sched.core.lifecycle.pauses import Pauses
 from ray_sched.core.lifecycle.recovery import Recovery
 from ray_sched.core.lifecycle.reports import RunReports
@@ -84,7 +85,9 @@ class CallOwner:
         self.effects = effects = Effects()
         self.depths = depths = Depths()
         self.rules = rules = Rules(depths, is_durable=mode.is_durable)
-        self.table = table = CallTable(config.constants.remembered, rules.on_changed, has_ledger=has_ledger)
+        self.table = table = CallTable(
+            config.constants.remembered, rules.on_changed, held_by_rules=rules.waiting, has_ledger=has_ledger
+        )
         self.sessions = sessions = Sessions(config, effects, unix_offset_s)
         self.blobs = blobs = Blobs(config, table, sessions, effects)
         self.holds = holds = Holds(table, blobs)
@@ -109,14 +112,15 @@ class CallOwner:
         self._cancellations = cancellations = Cancellations(
             table, waiting, sessions, results.keys, pauses, dag_runs, attempts, splitter
         )
+        self._gate = gate = PauseGate(rules, dispatcher.functions.known, plans, sessions, dag_runs)
         self._admission = admission = Admission(
             config, mode, table, pauses, inputs, pacing, rules, depths, dag_runs, dispatcher, attempts,
-            cancellations,
+            cancellations, gate,
         )  # fmt: skip
         self._step_ends = StepEnds(blobs, dag_runs, attempts, cancellations, results)
         self._acceptance = Acceptance(
             config, mode, table, sessions, results, handed_over, pauses, inputs, rules, dag_runs, dispatcher,
-            attempts, admission, given, depths,
+            attempts, admission, given, depths, gate,
         )  # fmt: skip
         self._reports = RunReports(
             table, executors, sessions, results.callers, blobs, inputs, rules, books, dag_runs, attempts,
@@ -290,6 +294,16 @@ class CallOwner:
         if (session := self.sessions.of(call)) is not None:
             self.sessions.send_credit(session, call.run, read)
 
+    def apply_pauses(self, now: float) -> Work[None]:
+        """Hold the accepted calls that are paused now, and recall those that executors have.
+
+        A recall is complete when `sessions.has_open_recalls` is False. Items of maps are not recalled.
+        """
+        for session in self.sessions.by_address.values():
+            single = {run: call for run, call in session.calls.items() if not call.header.is_of_map}
+            self.sessions.recall(session, [run for run, call in single.items() if self._gate.holding(call)])
+        return self._passing_on(self._admission.park_waiting(now), now)
+
     # --- from executors ---
 
     def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
@@ -369,7 +383,7 @@ class CallOwner:
 
     def send_waiting(self, now: float) -> bool:
         """Send waiting calls to the executors that have room. Returns whether there may be more to send."""
-        if self.mode.is_turning_away:
+        if self.mode.queue_sweeps:
             return False
         has_more = self.dispatcher.send_waiting(now) or bool(self._notices)
         self._pass_on(now)

@@ -129,6 +129,8 @@ class RunReports:
 
     def _take_progress(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         for progress in report.progress:
+            if progress.progress.is_start:
+                session.recalled.discard(progress.run)
             if (call := self._splitter.of_run(session, progress.run, now)) is not None:
                 self._on_progress(call, progress.progress, now)
 

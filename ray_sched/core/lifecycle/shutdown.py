@@ -46,16 +46,17 @@ class Shutdown:
         mode = self._mode
         if mode.is_draining:
             return
-        mode.is_draining = mode.is_turning_away = True
+        mode.is_draining = True
+        mode.queue_sweeps += 1
         for call in [*self._table.calls.values()]:
             if self._dag_runs.phase_of(call) in (QUEUED, HELD) and not mode.may_start(call.header):
                 self._cancellations.turn_away(call, now)
             yield 1
-        mode.is_turning_away = False
+        mode.queue_sweeps -= 1
 
     def running(self) -> int:
         """Return how many calls the group still waits for. It needs executors to store large results."""
-        if self._mode.is_turning_away:  # the calls that are going to leave the queue count, too
+        if self._mode.queue_sweeps:  # the calls that are going to leave the queue count, too
             return max(1, self._waiting.count)
         calls = itertools.chain(self._sessions.sent_calls(), self._waiting, self._blobs.copies)
         return len({self._dag_runs.whole(call) for call in calls})

@@ -14,6 +14,8 @@ follows from its state in the table, so no failure can lose a slot.
   ends, and a stopped call until its process ends.
 - If a more deeply nested call waits here for another call, that call gets the same depth. Otherwise it might
   find no executor.
+- A pause is a limit without any slot. A call that it holds is *parked*: it keeps its place in its lock, and
+  does not queue for its limit. `core/lifecycle/pause_gate.py` says which calls a pause holds.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ import itertools
 import math
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter, countOf
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call, CallerId
@@ -52,6 +55,10 @@ SHORT_WINDOW_S: Final = 10.0
 MAX_NAMES_SHOWN: Final = 20
 MAX_SEARCHED: Final = 1000
 """The most inputs of a call, direct or indirect, that are searched for the call's own lock."""
+ALL_JOBS: Final = "*"
+"""The name of the pause that holds every job."""
+PAUSE_PREFIX: Final = "ray_sched/paused/"
+"""A pause is persisted as a limit with this prefix before its name."""
 
 
 class LimitSettings(NamedTuple):
@@ -142,6 +149,12 @@ class Rules:
         self.bytes = 0
         self.number: dict[tuple[bool, str], int] = {}
         """How many calls are held here, by `is_dag` and name."""
+        self.paused: Final[dict[str, int]] = {}
+        """The names of the pauses, each with the number of calls that it holds."""
+        self._parked: dict[Call, str] = {}
+        """The `waiting` calls that a pause holds, each with its name."""
+        self._woken: deque[Call] = deque()
+        """Parked calls whose pauses may no longer hold them."""
         self.new_starts: Final[list[Start]] = []
         """The starts that are not on the disk yet. Whoever writes them empties the list."""
         self._crowded = SortedItems[tuple[int, str]]()
@@ -156,8 +169,8 @@ class Rules:
 
     @property
     def due_at(self) -> float:
-        """When `grant` has something to do."""
-        if self._due_locks or self._due_limits:
+        """When `grant` or `take_woken` has something to do."""
+        if self._due_locks or self._due_limits or self._woken:
             return -math.inf
         return self._timers[0][0] if self._timers else math.inf
 
@@ -167,6 +180,8 @@ class Rules:
         """Raise BadMessageError if a limit cannot have this name or these settings."""
         if not name or not (settings.concurrency or settings.rate):
             raise BadMessageError("a limit needs a name, and a concurrency or a rate")
+        if name.startswith(PAUSE_PREFIX):
+            raise BadMessageError(f"the name of a limit must not begin with {PAUSE_PREFIX!r}")
         if settings.rate and not 0 < settings.window_s < math.inf:
             raise BadMessageError("a rate needs a window")
         if name not in self.limits and len(self.limits) >= MAX_LIMITS:
@@ -200,6 +215,41 @@ class Rules:
             limit.starts.append(now)
             self.new_starts.append(Start(limit.name, f"{call.id}/{failures}", now))
 
+    # --- pauses ---
+
+    def set_paused(self, name: str, *, is_paused: bool) -> None:
+        if is_paused and name not in self.paused:
+            self.paused[name] = countOf(self._parked.values(), name)  # an earlier resume may be under way
+        elif not is_paused and self.paused.pop(name, None) is not None:
+            self.wake_all()
+
+    def park(self, call: Call, pause: str) -> None:
+        """Hold a call for a pause. Its state is `NeedsRules`, and it has joined its lock."""
+        self._unpark(call)
+        self._start_holding(call)
+        if (limit := self.limits.get(call.header.limit)) is not None:
+            limit.waiting.pop(call, None)
+        self._parked[call] = pause
+        self.paused[pause] += 1
+
+    def wake(self, calls: Iterable[Call]) -> None:
+        """Let `take_woken` yield those of these calls that are parked."""
+        self._woken += filter(self._parked.__contains__, calls)
+
+    def wake_all(self) -> None:
+        self._woken = deque(sorted(self._parked, key=attrgetter("came_at")))
+
+    def take_woken(self) -> Iterator[Call]:
+        """Yield a slice of the woken calls, which are no longer parked. The caller admits each again."""
+        for _ in range(min(len(self._woken), SLICE)):
+            if (call := self._woken.popleft()) in self._parked:
+                self._unpark(call)
+                yield call
+
+    def _unpark(self, call: Call) -> None:
+        if (pause := self._parked.pop(call, "")) in self.paused:
+            self.paused[pause] -= 1
+
     # --- the way of a call ---
 
     def join(self, call: Call, inputs_of: Callable[[Call], Iterable[Call]], now: float) -> None:
@@ -221,6 +271,7 @@ class Rules:
 
     def on_deepened(self, call: Call) -> None:
         """Pass a call's new depth on to the calls for whose lock or limit it waits."""
+        self.wake([call])
         if (lock := self.locks.get(call.header.lock)) is not None and call in lock.calls:
             if lock.calls[call] and lock.depths:
                 lock.depths -= Counter({lock.calls[call]: 1})
@@ -259,16 +310,20 @@ class Rules:
 
     def hold(self, call: Call) -> None:
         """Hold a call that has joined its lock, and whose state is `NeedsRules`. Its limit must exist."""
+        self._start_holding(call)
+        self._go_on(call)
+
+    def _start_holding(self, call: Call) -> None:
         if call not in self.waiting:
             self.waiting[call] = len(call.arguments)
             self.bytes += len(call.arguments)
             self._count_held(call, 1)
-        self._go_on(call)
 
     def _stop_holding(self, call: Call) -> None:
         if call in self.waiting:
             self.bytes -= self.waiting.pop(call)
             self._count_held(call, -1)
+            self._unpark(call)
 
     def _count_held(self, call: Call, added: int) -> None:
         key = call.header.is_dag, call.header.name
@@ -280,7 +335,7 @@ class Rules:
             self._due_locks[call.header.lock] = None
             if call.header.limit:  # it queues for its limit now, so that no later call gets ahead of it
                 self._next_of(call.header.lock)
-        elif call not in self._lingering:
+        elif call not in self._lingering and call not in self._parked:
             self._queue_for_limit(call, call.header.depth)
 
     def _queue_for_limit(self, call: Call, depth: int) -> None:
@@ -331,7 +386,7 @@ class Rules:
         is_deeper = depth > call.header.depth
         if is_deeper:
             self._depths.require(call, depth)
-        if call not in self.waiting:  # it waits for its inputs, or for its next attempt
+        if call not in self.waiting or call in self._parked:  # it waits for inputs, a retry or a resume
             return None
         if not call.header.limit:
             return call
@@ -502,6 +557,8 @@ class Rules:
 
     def waits_for(self, call: Call, now: float) -> str:
         header = call.header
+        if (pause := self._parked.get(call)) is not None:
+            return "the end of the pause of " + ("all jobs" if pause == ALL_JOBS else repr(pause))
         if (lock := self.locks.get(header.lock)) is not None and lock.first is not call:
             return f"the lock {header.lock!r}: call {lock.first.id} is first of its {len(lock.calls)} calls"
         if (limit := self.limits.get(header.limit)) is None or call in self._lingering:

@@ -222,6 +222,16 @@ class Outcomes:
             if request.on_credit is not None:
                 request.on_credit(0)
 
+    def on_recall(self, recall: pb.Recall) -> None:
+        """Return the runs that have not started, and report the start of the others."""
+        for number in recall.runs:
+            if (request := self._request(recall.session, number)) is None:
+                continue
+            if request.is_started:
+                self.progress(request, cb.Progress(is_start=True))
+            else:  # it stays in the queue, and `start` then refuses it
+                self.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
+
     def on_credit(self, credit: pb.Credit) -> None:
         request = self._request(credit.session, credit.run)
         if request is not None and request.on_credit is not None:

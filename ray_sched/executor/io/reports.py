@@ -208,6 +208,9 @@ class Reports:
                     self._send_status(0.0)
             elif message_type == message_types.CANCELLATION:
                 self.outcomes.on_cancellation(parse(pb.Cancellation, body))
+            elif message_type == message_types.RECALL:
+                self.outcomes.on_recall(parse(pb.Recall, body))
+                self._send_status(0.0)
             elif message_type == message_types.BLOB_ORDERS:
                 orders = parse(pb.BlobOrders, body)
                 if any(each.session == orders.session for each in self.outcomes.schedulers):

@@ -148,3 +148,18 @@ def test_the_counts_are_those_of_a_known_load(page: Page, client: Client, tmp_pa
         gate.touch()
     for call in calls:
         call.result(WAIT_S)
+
+
+def test_a_function_is_paused_on_its_page_and_resumed_in_the_overview(
+    page: Page, address: str, client: Client
+) -> None:
+    held = client.function(lambda: "ran", name="held_back")
+    page.goto(f"{address.partition('?')[0]}#/functions/held_back")
+    page.get_by_role("button", name="Pause held_back").click()
+    expect(page.get_by_role("button", name="Resume held_back")).to_be_visible()
+    job = held.enqueue()
+    open_tab(page, "Overview")
+    row = page.get_by_role("region", name="Paused").get_by_role("row", name="held_back")
+    expect(row.get_by_role("cell")).to_have_text(["held_back", "1", "Resume"])
+    row.get_by_role("button").click()
+    assert job.result(WAIT_S) == "ran"
