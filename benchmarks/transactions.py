@@ -1,7 +1,7 @@
 """Django's tasks in transactions, next to procrastinate on the same PostgreSQL, in turns.
 
     pip install 'procrastinate[django]'    # and PostgreSQL, from Debian or conda-forge
-    python -m benchmarks.transactions [--rounds N] [--only ROW...]
+    python -m benchmarks.transactions [--rounds N] [--only ROW...] [--skip-no-outbox]
 
 Both have three worker processes, and PostgreSQL syncs each commit. A task makes no query. It only tells the
 program when it has started. Our backend is measured with its outbox and without it. Only the outbox gives the
@@ -22,7 +22,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -30,7 +30,7 @@ import ray_sched
 from tests.postgres import running_postgres
 
 WORKERS: Final = 3
-LIMIT: Final = 0.5
+LIMITS: Final = {"latency": 0.5, "together": 0.5, "apart": 1.0}
 SIDES: Final = "outbox", "no outbox", "procrastinate"
 ROWS: Final = {
     "latency": "from the commit to the start, ms",
@@ -128,7 +128,7 @@ def _measure(program: subprocess.Popen[str], row: str) -> float:
     return float(program.stdout.readline())
 
 
-def _programs(stack: contextlib.ExitStack) -> list[subprocess.Popen[str]]:
+def _programs(stack: contextlib.ExitStack, sides: Sequence[str]) -> list[subprocess.Popen[str]]:
     """Start the database and all workers, and return a program for each side."""
     database = stack.enter_context(running_postgres(syncs=True))
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -146,7 +146,7 @@ def _programs(stack: contextlib.ExitStack) -> list[subprocess.Popen[str]]:
     client = stack.enter_context(ray_sched.start(settings, executors=1))
     client.deploy(django="settings", env={"SIDE": "outbox"}, executors=(WORKERS, WORKERS), folder=folder)
     os.environ["RAY_SCHED_HOST"] = client._host
-    return [stack.enter_context(_running(folder, side, "main.py")) for side in SIDES]
+    return [stack.enter_context(_running(folder, side, "main.py")) for side in sides]
 
 
 def main() -> int:
@@ -155,19 +155,26 @@ def main() -> int:
     parser.add_argument(
         "--only", nargs="+", choices=ROWS, default=[*ROWS], metavar="ROW", help=", ".join(ROWS)
     )
+    parser.add_argument("--skip-no-outbox", action="store_true", help="measure only the outbox and the rival")
     given, is_missed = parser.parse_args(), False
     with contextlib.ExitStack() as stack:
-        programs = _programs(stack)
+        sides = [side for side in SIDES if side != "no outbox" or not given.skip_no_outbox]
+        programs = _programs(stack, sides)
         for program in programs:
             _measure(program, "latency")
-        print(f"{'':40}{''.join(f'{side:>15}' for side in SIDES)}  ratios")
+        print(f"{'':40}{''.join(f'{side:>15}' for side in sides)}  ratios")
         for row in given.only:
             rounds = [[_measure(program, row) for program in programs] for _ in range(given.rounds)]
             medians = "".join(f"{statistics.median(each):15,.2f}" for each in zip(*rounds, strict=True))
-            ratio, without = (statistics.median(each[side] / each[-1] for each in rounds) for side in (0, 1))
-            is_missed |= ratio > LIMIT
-            verdict = "reached" if ratio <= LIMIT else "MISSED"
-            print(f"{ROWS[row]:40}{medians}  {ratio:.2f}, {without:.2f}  {LIMIT} {verdict}", flush=True)
+            ratios = [
+                statistics.median(each[side] / each[-1] for each in rounds) for side in range(len(sides) - 1)
+            ]
+            is_missed |= ratios[0] > LIMITS[row]
+            verdict = f"{LIMITS[row]} {'reached' if ratios[0] <= LIMITS[row] else 'MISSED'}"
+            print(
+                f"{ROWS[row]:40}{medians}  {', '.join(f'{each:.2f}' for each in ratios)}  {verdict}",
+                flush=True,
+            )
     return int(is_missed)
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 import ray
 
 from ray_sched.blobs import shared_files
-from ray_sched.cluster import local_mode
+from ray_sched.cluster import local_mode, node_logs
 from ray_sched.cluster.actor_process import exit_for_restart, freeze_loaded_objects, prepare_hot_process
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import ExecutorInfo, Partner
@@ -20,7 +20,7 @@ from ray_sched.config import Config
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.runs.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.journal.runtime_folder import runtime_folder
-from ray_sched.wire.kinds import CPU, is_release
+from ray_sched.wire.kinds import CPU, app_of, is_nameless, is_release
 from ray_sched.wire.ports import FIRST_PLACED
 
 logger = logging.getLogger(__name__)
@@ -53,6 +53,8 @@ class ExecutorActor:
         self._changed = threading.Condition()
         ip = ip or ray.util.get_node_ip_address()
         prepare_hot_process(config, executor_role(ip, tid))
+        if is_release(kind) and not is_nameless(kind):
+            node_logs.note_process(node_logs.of_app(config.group_name, app_of(kind)))
         self._server = ExecutorServer(
             config,
             tid,

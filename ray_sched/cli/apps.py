@@ -7,14 +7,20 @@ import io
 import logging
 import os
 import re
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from ray_sched.cli.common import connect_to, host_option, keys_option
 from ray_sched.config.sizes import bytes_in
+from ray_sched.errors import BadMessageError, DeployError
+
+if TYPE_CHECKING:
+    from ray_sched.client.client import Client
+    from ray_sched.code.project import Project
 
 
 def _executors(context: object, option: object, text: str) -> tuple[int, int | None]:
@@ -32,28 +38,35 @@ def _size(context: object, option: object, text: str | None) -> int | None:
         raise click.BadParameter(f"give {allowed}") from None
 
 
-def variables_in(file: Path) -> dict[str, str]:
-    """Return the variables that python-dotenv reads in a file. Errors show no line: it may be secret."""
+def variables_in(*files: Path) -> dict[str, str]:
+    """Return the variables that python-dotenv reads in files. A file may use those of the files before it."""
     from dotenv import dotenv_values
+
+    text = "\n".join(statement for file in files for statement in _assignments_in(file))
+    return {name: value or "" for name, value in dotenv_values(stream=io.StringIO(text)).items()}
+
+
+def _assignments_in(file: Path) -> Iterator[str]:
+    """Yield the statements that give a variable a value. Errors show no line: it may be secret."""
     from dotenv.parser import parse_stream
 
     try:
         text = file.read_text("utf-8-sig")
     except UnicodeDecodeError:
         raise click.UsageError(f"{file} is not text in UTF-8") from None
+    except OSError as error:
+        raise click.UsageError(f"{file} cannot be read: {error.strerror}") from None
     for statement in parse_stream(io.StringIO(text)):
+        source, number = statement.original
         if statement.error:  # python-dotenv would go on without the variable
-            source, number = statement.original
             number += source.removesuffix(source.lstrip()).count("\n")
             raise click.UsageError(f"{file}, line {number}: write NAME=VALUE, and close each quote")
-    values = dotenv_values(stream=io.StringIO(text))
-    return {name: value for name, value in values.items() if value is not None}
+        if statement.value is not None:
+            yield source
 
 
 def _environment(files: Sequence[Path], given: Sequence[str]) -> dict[str, str]:
-    variables: dict[str, str] = {}
-    for file in files:
-        variables.update(variables_in(file))
+    variables = variables_in(*files) if files else {}
     for each in given:
         name, has_value, value = each.partition("=")
         if not has_value and name not in os.environ:
@@ -62,28 +75,89 @@ def _environment(files: Sequence[Path], given: Sequence[str]) -> dict[str, str]:
     return variables
 
 
-def _list_files(modules: Sequence[str], env: dict[str, str], options: dict[str, Any]) -> None:
+def _project(modules: Sequence[str], env: dict[str, str], options: dict[str, Any]) -> Project:
     from ray_sched.code.project import project_of
     from ray_sched.wire.apps_pb2 import ReleaseSettings
 
     named = {name: options[name] for name in ("django", "setup", "around")}
     settings = ReleaseSettings(modules=modules, env=env, **named)
-    project = project_of(settings, ".", options["include"], options["exclude"])
+    return project_of(settings, ".", options["include"], options["exclude"])
+
+
+def _list_files(project: Project) -> None:
     click.echo(os.fsencode("\n".join([*project.listing(), f"The release would have {project.summary()}."])))
     project.check_size()
 
 
 @contextlib.contextmanager
-def _showing_progress() -> Iterator[None]:
-    """Print all that the client logs about a deployment, on the standard error."""
+def _showing_progress(level: int = logging.INFO, shown: set[str] | None = None) -> Iterator[None]:
+    """Print what the client logs about a deployment on the standard error, except the `shown` messages."""
     log, handler = logging.getLogger("ray_sched.client.uploads.deployments"), logging.StreamHandler()
-    log.setLevel(logging.INFO)
+    seen = set() if shown is None else shown
+
+    def is_new(record: logging.LogRecord) -> bool:
+        was_shown = record.getMessage() in seen
+        seen.add(record.getMessage())
+        return not was_shown
+
+    handler.addFilter(is_new)
+    log.setLevel(level)
     log.addHandler(handler)
     try:
         yield
     finally:
         log.removeHandler(handler)
         log.setLevel(logging.NOTSET)
+
+
+def _deploy(client: Client, modules: Sequence[str], env: dict[str, str], settings: dict[str, Any]) -> None:
+    """Deploy, and print the release. Warn if this shell uses other databases than the release."""
+    from ray_sched.cli.shell_databases import ShellDatabases
+
+    with contextlib.ExitStack() as stack:
+        shell = None
+        if settings["django"]:
+            shell = stack.enter_context(contextlib.closing(ShellDatabases(settings["django"])))
+        release = client.deploy(*modules, env=env, **settings)
+        click.echo(f"Release {release.number} of {release.app} serves:")
+        click.echo("\n".join(f"  {name}" for name in sorted(release.functions)))
+        for each in client.release_messages() if shell else ():
+            is_deployed = (each.app, each.number) == (release.app, release.number)
+            if shell and is_deployed and (warning := shell.warning(each.django, settings["timeout_s"])):
+                click.echo(warning, err=True)
+
+
+def _watch(
+    client: Client,
+    modules: Sequence[str],
+    read_env: Callable[[], dict[str, str]],
+    env_files: Sequence[Path],
+    settings: dict[str, Any],
+) -> None:
+    """Deploy a draft now, and after each save, until Ctrl-C."""
+    from ray_sched.cli.watching import AppOutput, SavedFiles
+    from ray_sched.core.catalog.releases import default_app
+
+    saved = SavedFiles(_project(modules, read_env(), settings), env_files)
+    app, shown = settings["app"] or default_app(modules, settings["django"]), set[str]()
+    with AppOutput(client, app).shown():
+        try:
+            with _showing_progress(shown=shown):
+                _deploy(client, modules, read_env(), settings | {"draft": True})
+        except DeployError as error:
+            click.echo(f"ray-sched: {error}", err=True)
+        click.echo("Watching for changes. Ctrl-C ends that, and leaves the app running.")
+        while True:
+            first, *others = saved.wait()
+            click.echo(f"{first}{f' and {len(others)} more' if others else ''} changed.")
+            began = time.monotonic()
+            try:
+                with _showing_progress(logging.WARNING, shown):
+                    release = client.deploy(*modules, env=read_env(), draft=True, **settings)
+            except (DeployError, BadMessageError, click.UsageError) as error:
+                click.echo(f"ray-sched: {error}\nThe app is unchanged.", err=True)
+            else:
+                click.echo(f"{app} release {release.number} is live after {time.monotonic() - began:.1f} s.")
 
 
 @click.command()
@@ -105,7 +179,8 @@ def _showing_progress() -> Iterator[None]:
     metavar="FILE",
     multiple=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="File with variables, as python-dotenv reads it. --env overrides them. Can be repeated.",
+    help="File with variables, as python-dotenv reads it. Can be repeated, and may use the variables of "
+    "earlier files. --env overrides them.",
 )
 @click.option(
     "--include",
@@ -120,6 +195,12 @@ def _showing_progress() -> Iterator[None]:
     help="Files that the release does not get. Can be repeated.",
 )
 @click.option("--dry-run", is_flag=True, help="Only list the files, and what is left out and why.")
+@click.option(
+    "--watch",
+    is_flag=True,
+    help="For development: deploy again at each save, and show the app's prints and errors. Needs "
+    "ray-sched[watch].",
+)
 @click.option("--setup", metavar="MODULE:FUNCTION", help="Each executor calls it before the imports.")
 @click.option("--around", metavar="MODULE:FUNCTION", help="It returns a context manager for each attempt.")
 @click.option(
@@ -154,6 +235,7 @@ def deploy(
     env: Sequence[str],
     env_file: Sequence[Path],
     dry_run: bool,
+    watch: bool,
     host: str | None,
     keys: Path | None,
     **settings: Any,
@@ -168,12 +250,14 @@ def deploy(
         raise click.UsageError("name a MODULE, such as shop.tasks, or give --django SETTINGS")
     variables = _environment(env_file, env)
     if dry_run:
-        _list_files(modules, variables, settings)
+        _list_files(_project(modules, variables, settings))
         return
-    with connect_to(host, keys) as client, _showing_progress():
-        release = client.deploy(*modules, env=variables, **settings)
-    click.echo(f"Release {release.number} of {release.app} serves:")
-    click.echo("\n".join(f"  {name}" for name in sorted(release.functions)))
+    with connect_to(host, keys) as client:
+        if watch:
+            _watch(client, modules, lambda: _environment(env_file, env), env_file, settings)
+        else:
+            with _showing_progress():
+                _deploy(client, modules, variables, settings)
 
 
 @click.command()

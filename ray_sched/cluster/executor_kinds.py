@@ -48,6 +48,10 @@ class KindState:
     called_at: float = field(default_factory=time.monotonic)
     """When calls last needed an executor."""
 
+    @property
+    def is_spare(self) -> bool:
+        return self.release is not None and self.release.is_spare
+
     def on_ready(self) -> None:
         self.pause_s, self.error, self.crashes = FIRST_RETRY_S, "", 0
 
@@ -94,7 +98,7 @@ def state_of_release(config: Config, name: str, wanted: WantedRelease, before: K
         most = wanted.most
     elif not config.ray_address and not is_nameless(name):
         most = settings.max_count or max(wanted.least, 1, usable_cores() // settings.num_cpus)
-    if before is not None:
+    if before is not None and not before.is_spare:  # an error of a spare must not fail its release
         return replace(before, least=wanted.least, most=most, release=wanted)
     if is_nameless(name):  # it needs only partners
         to_add = ""

@@ -8,6 +8,9 @@ process dies. Executors are detached actors, so that a restarted Policy finds th
 
 Each release is a further kind, for as long as the Scheduler wants it. After that, its executors leave when
 they have finished their calls. Those of a nameless release have partners (`core/placement/partners.py`).
+
+A *spare* is the first executor of a release that `deploy --watch` will probably make. It saves the start of a
+process. It never takes the last place that `executor.max_count` allows.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ from ray_sched.cluster.executor_kinds import FIRST_RETRY_S, state_of_kind, state
 from ray_sched.cluster.messages import ExecutorInfo, ReleaseSupply, Supply, SupplyOfKind, WantedRelease
 from ray_sched.cluster.watched_executors import Watched, WatchedExecutors
 from ray_sched.config import Config
-from ray_sched.core.catalog.releases import ReleasePhase
+from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.partners import needed_with_releases
 from ray_sched.core.placement.scaling import Change, Needed, Placed
@@ -163,9 +166,11 @@ class Executors:
         return self._release_supply
 
     def starting(self) -> list[str]:
-        """Return the roles of this group's executors that Ray has not started yet."""
-        watched = self._watched.copy()
-        return [name.rpartition(":")[2] for name, each in watched.items() if each.is_placed and not each.info]
+        """Return the roles of this group's executors that Ray has not started yet, and of spares."""
+        placed = {name: each for name, each in self._watched.copy().items() if each.is_placed}
+        return [
+            name.rpartition(":")[2] for name, each in placed.items() if not (each.info and each.has_begun)
+        ]
 
     def stop(self, timeout_s: float) -> None:
         """Stop starting and watching executors. Executors that run go on."""
@@ -173,7 +178,7 @@ class Executors:
         self._calls.put(lambda: None)
         self._thread.join(timeout_s)
         for watched in self._watched.values():
-            if watched.is_placed and watched.info is None:
+            if watched.is_placed and not (watched.info and watched.has_begun):
                 ray.kill(watched.handle, no_restart=True)
 
     # --- the thread ---
@@ -260,6 +265,8 @@ class Executors:
         least, most = state.least, state.most
         if not is_nameless(kind):
             most = min(most, self._most - sum(e.reserves and e.kind != kind for e in self._watched.values()))
+            if state.is_spare and not self._has_room_for_spare(kind):
+                most = 0
         elif not self._watched.ready(kind):
             least, most = state.bounds_while_loading()
             needed = int(min(needed, most))
@@ -270,6 +277,8 @@ class Executors:
         self._carry_out(kind, change, now)
         present = [e for e in self._watched.values() if e.is_placed and e.kind == kind and not e.is_leaving]
         starting = [each for each in present if each.info is None]
+        if is_release(kind) and not is_nameless(kind):  # an app never wants more than its own maximum
+            needed = int(min(needed, state.most))
         return SupplyOfKind(
             max(needed, others + change.wanted),
             others + len(present) - len(starting),
@@ -277,6 +286,9 @@ class Executors:
             self._why(kind, starting, now),
             "" if returning else self._to_add(kind, present, change.wanted, most),
         )
+
+    def _has_room_for_spare(self, kind: str) -> bool:
+        return sum(each.reserves and each.kind != kind for each in self._watched.values()) + 2 <= self._most
 
     def _of_others(self, kind: str) -> int:
         """Return how many known executors of a kind somebody else has started."""
@@ -339,6 +351,8 @@ class Executors:
             reasons.append(f"executor.min_count is {self._config.executor.min_count}")
         elif state.least and is_nameless(kind):
             reasons.append(f"replicas is {state.least}")
+        elif state.is_spare:
+            reasons.append("a spare for deploy --watch")
         elif state.least and state.release is not None:
             reasons.append(f"the app keeps {state.least}")
         elif state.least:
@@ -374,6 +388,9 @@ class Executors:
         }
         for kind, wanted in releases.items():
             if (before := self._kinds.get(kind)) is None or before.release != wanted:
+                if before and before.is_spare and before.settings != self._config.kinds.get(wanted.kind):
+                    for name in [name for name, each in self._watched.items() if each.kind == kind]:
+                        self._kill(name)
                 self._kinds[kind] = state_of_release(self._config, kind, wanted, before)
         ready = Counter[str]()
         for name, watched in [*self._watched.items()]:
@@ -394,8 +411,12 @@ class Executors:
                 ready[watched.kind] += 1
 
     def _check_loading(self, name: str, watched: Watched, wanted: WantedRelease | None, now: float) -> None:
-        if wanted is None:
+        if wanted is None or (wanted.is_spare and not self._has_room_for_spare(watched.kind)):
             self._kill(name)
+        elif wanted.is_spare:
+            watched.since = now
+        elif watched.info and not watched.has_begun:
+            self._begin(name, watched)
         elif watched.info and watched.info.release and watched.phase is ReleasePhase.BROKEN:
             self._on_failed(watched.kind, watched.info.release.error)
             self._kill(name)
@@ -418,7 +439,8 @@ class Executors:
         else:
             lacks_room = len(placed) >= self._most and not any(each.is_leaving for each in placed)
         error = f"no executor can start: {state.to_add}" if state.to_add else state.error
-        return ReleaseSupply(len(ready), ready[0].functions if ready else (), error, lacks_room)
+        load = ready[0] if ready else ReleaseLoad()
+        return ReleaseSupply(len(ready), load.functions, error, lacks_room, django=load.django)
 
     # --- nameless releases ---
 
@@ -585,9 +607,16 @@ class Executors:
         watched.address, watched.kind, watched.pause_s = info.address, info.kind, FIRST_RETRY_S / 2
         watched.is_leaving, watched.partner, watched.told = False, info.partner, None
         self._on_started(info)
-        if watched.is_placed:  # from now on it may have calls, and is not withdrawn any more
-            begun = watched.handle.begin.remote().future()
-            self._then(begun, lambda done: self._on_begun(name, watched, done))
+        watched.has_begun = False
+        may_be_spare = watched.phase is ReleasePhase.LOADING and not is_nameless(info.kind)
+        if watched.is_placed and not may_be_spare:  # `_check_loading` decides on the others
+            self._begin(name, watched)
+
+    def _begin(self, name: str, watched: Watched) -> None:
+        """Let an executor work. From now on it may have calls, and is not withdrawn any more."""
+        watched.has_begun = True
+        begun = watched.handle.begin.remote().future()
+        self._then(begun, lambda done: self._on_begun(name, watched, done))
 
     def _watch_s(self) -> float:
         # At most 4 answers a second from each, and at most 50 from thousands of executors.

@@ -32,6 +32,7 @@ from ray_sched.cluster.ray_environment import HASH_SEED, new_hash_seed
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
 from ray_sched.config.cores import idle_core_s, usable_cores
+from ray_sched.core.catalog.releases import check_app
 from ray_sched.errors import AlreadyRunningError, NotRunningError, TimedOutError
 from ray_sched.observe.log_files import Offsets
 from ray_sched.wire.kinds import GPU
@@ -204,6 +205,13 @@ class Group:
     ) -> tuple[list[str], dict[str, Offsets], list[str]]:
         """Return lines that the group's processes have logged and printed: see `node_logs.read`."""
         return node_logs.read(self.name, offsets, last)
+
+    def app_logs(
+        self, app: str, offsets: Mapping[str, Offsets], last: int | None
+    ) -> tuple[list[str], dict[str, Offsets], list[str]]:
+        """Return the `logs` of an app's executors. Raises BadMessageError."""
+        check_app(app)
+        return node_logs.read(node_logs.of_app(self.name, app), offsets, last)
 
     def drain(self, timeout_s: float) -> Iterator[int | None]:
         """Let no further call start, and yield how many still run; None if that is not known.

@@ -119,6 +119,8 @@ class WantedRelease(NamedTuple):
     """Time that each has to load the release."""
     functions: tuple[str, ...] = ()
     """The functions of a nameless release."""
+    is_spare: bool = False
+    """The release does not exist yet. Its executor starts a process, and loads nothing until it does."""
 
 
 class ReleaseSupply(NamedTuple):
@@ -132,6 +134,8 @@ class ReleaseSupply(NamedTuple):
     lacks_room: bool = False
     idle_s: float = 0.0
     """The time since the release last had calls."""
+    django: bytes | None = None
+    """As in `ReleaseLoad`."""
 
 
 # --- replies ---

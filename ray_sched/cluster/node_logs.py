@@ -32,6 +32,11 @@ def note_process(group: str) -> None:
             (_workers(logs, group) / ray.get_runtime_context().get_worker_id()).touch()
 
 
+def of_app(group: str, app: str) -> str:
+    """Return the name under which the executors of an app count as a group of their own."""
+    return f"{group}@{app}"
+
+
 def read(
     group: str, offsets: Mapping[str, Offsets], last: int | None
 ) -> tuple[list[str], dict[str, Offsets], list[str]]:

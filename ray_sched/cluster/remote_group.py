@@ -48,6 +48,12 @@ class RemoteGroup:
         lines, ends, silent = self._report("logs", offsets, last)
         return lines, ends, silent
 
+    def app_logs(
+        self, app: str, offsets: Mapping[str, Offsets], last: int | None
+    ) -> tuple[list[str], dict[str, Offsets], list[str]]:
+        lines, ends, silent = self._report("app_logs", app, offsets, last)
+        return lines, ends, silent
+
     def ask_ingress(self, method: str, *args: Any) -> Any:
         """Return the result of one of `reports.OF_INGRESS`, as JSON has it."""
         return self._report(method, *args)

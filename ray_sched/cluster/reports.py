@@ -18,6 +18,7 @@ _ARGUMENTS: Final[dict[str, tuple[Any, ...]]] = {
     "why": (str,),
     "prints": (str,),
     "logs": (dict, (int, type(None))),
+    "app_logs": (str, dict, (int, type(None))),
     "one_call": (str,),
     "unserved_kinds": (),
 }

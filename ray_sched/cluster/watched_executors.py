@@ -26,6 +26,8 @@ class Watched:
     """The executor's last answer; None while it has no process."""
     address: Address | None = None
     """The address in the last answer of any of the executor's processes."""
+    has_begun: bool = False
+    """Whether the present process of a placed executor was told to begin."""
     is_leaving: bool = False
     pause_s: float = FIRST_RETRY_S / 2
     """Time before the last retry."""

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import builtins
+import contextlib
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from types import ModuleType
 from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
 
 from ray_sched.client import declared
 from ray_sched.client.client import Client
@@ -14,7 +17,8 @@ from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.jobs import Job
 from ray_sched.code import declarations
 from ray_sched.django.commits import send_at_commit, send_early, send_now
-from ray_sched.django.framework import BaseTaskBackend, base, exceptions
+from ray_sched.django.databases import check_test_run
+from ray_sched.django.framework import BaseTaskBackend, base, exceptions, task_backends
 from ray_sched.django.jobs import UNREACHABLE, TaskJob, check_deployed, is_outage, options_of
 from ray_sched.django.outbox import find_row, has_outbox
 from ray_sched.django.queues import TaskQueues
@@ -40,10 +44,19 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
     @staticmethod
     def declare_tasks() -> None:
         """Declare the imported tasks of other backends, too: `task.using(backend=...)` may choose ours."""
-        for module in [*sys.modules.values()]:
-            for value in [*vars(module).values()] if type(module) is ModuleType else ():
-                if issubclass(type(value), base.Task):  # `isinstance` would evaluate Django's lazy objects
-                    _declare(value)
+        for task in _imported_tasks():
+            _declare(task)
+
+    @staticmethod
+    def queue_names() -> list[str]:
+        """Return the full names of the project's queues: those in its settings, and those of its tasks."""
+        names: set[str] = set()
+        for alias in task_backends:
+            with contextlib.suppress(ImproperlyConfigured):  # Django reports that when a task uses it
+                if isinstance(backend := task_backends[alias], TaskBackend):
+                    used = [task.queue_name for task in _imported_tasks() if task.backend == alias]
+                    names.update(backend.task_queues.names(), map(backend.task_queues.full_name, used))
+        return sorted(names)
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Make a job of a task: at the commit if a transaction is open, and otherwise at once.
@@ -65,6 +78,7 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
     ) -> RemoteFunction[..., Any]:
         """Return a task with these arguments as a function of a schedule: see `Client.schedule`."""
         check_deployed(client, task.module_path)
+        check_test_run(client, task.module_path)
         options = options_of(Note.of_task(task, args, kwargs, None), client)
         return RemoteFunction(client, task.module_path, options=options)
 
@@ -84,6 +98,13 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
         if result is None:
             raise exceptions.TaskResultDoesNotExist(result_id)
         return result
+
+
+def _imported_tasks() -> Iterator[Any]:
+    for module in [*sys.modules.values()]:
+        for value in [*vars(module).values()] if type(module) is ModuleType else ():
+            if issubclass(type(value), base.Task):  # `isinstance` would evaluate Django's lazy objects
+                yield value
 
 
 def _declare(task: Any) -> None:

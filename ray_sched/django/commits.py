@@ -13,9 +13,10 @@ from typing import Any
 from django import db
 
 from ray_sched.client import declared
+from ray_sched.code.django_databases import outbox_alias
 from ray_sched.django.framework import signals
 from ray_sched.django.jobs import UNREACHABLE, TaskJob, check_deployed, is_outage, send_jobs
-from ray_sched.django.outbox import add_row, check_admitted, find_row, has_outbox, outbox_database, send_rows
+from ray_sched.django.outbox import add_row, check_admitted, find_row, has_outbox, send_rows
 
 
 def send_now(job: TaskJob, result: Any) -> None:
@@ -107,7 +108,7 @@ class _Batch:
             check_deployed(declared.default_client(), job.function)
         else:
             check_admitted()
-            if not self.savepoints or outbox_database() in self.savepoints:
+            if not self.savepoints or outbox_alias() in self.savepoints:
                 self._write(job)
             else:
                 self._unwritten.append(job)
@@ -142,7 +143,7 @@ class _Batch:
             self._write(job)
         if not self._has_outbox:
             errors = send_jobs([job for job, _ in self.tasks.values()])
-        elif db.connections[outbox_database()].get_autocommit():  # otherwise a sweep follows the commit
+        elif db.connections[outbox_alias()].get_autocommit():  # otherwise a sweep follows the commit
             send_rows(self._rows)
         for id, (_, result) in self.tasks.items():
             if id not in errors:

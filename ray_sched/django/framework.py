@@ -13,6 +13,7 @@ IS_BACKPORT: Final = django.VERSION < (6,) or any(
     app.partition(".")[0] == "django_tasks" for app in settings.INSTALLED_APPS
 )
 _PACKAGE: Final = "django_tasks" if IS_BACKPORT else "django.tasks"
+IMMEDIATE_BACKEND: Final = f"{_PACKAGE}.backends.immediate.ImmediateBackend"
 
 try:
     base: Any = import_module(f"{_PACKAGE}.base")

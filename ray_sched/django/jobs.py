@@ -6,6 +6,7 @@ key: the group ignores a job whose id it still lists. So any process may send a 
 
 from __future__ import annotations
 
+import contextvars
 import functools
 import itertools
 import json
@@ -23,6 +24,7 @@ from ray_sched.client.client import Client
 from ray_sched.client.future import Future
 from ray_sched.client.options import Options
 from ray_sched.core.calls.programs import ID_LENGTH, detached
+from ray_sched.django.databases import check_test_run, own_database
 from ray_sched.django.framework import task_backends
 from ray_sched.django.results import Note
 from ray_sched.errors import (
@@ -47,6 +49,8 @@ class TaskJob(NamedTuple):
     id: str
     function: str
     note: Note
+    context: contextvars.Context | None = None
+    """The sender's trace and running call, if another thread sends the job."""
 
     @classmethod
     def new(cls, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskJob:
@@ -99,7 +103,8 @@ def options_of(note: Note, client: Client) -> Options:
     at = using["run_after"]
     if at is not None and timezone.is_naive(at):
         at = timezone.make_aware(at, timezone.get_default_timezone())
-    return replace(options, priority=int(using["priority"]), at=at, note=note.serialized())
+    priority = int(using["priority"])
+    return replace(options, priority=priority, at=at, note=note.serialized(), database=own_database())
 
 
 def send_jobs(jobs: Sequence[TaskJob]) -> dict[str, Exception]:
@@ -111,7 +116,7 @@ def send_jobs(jobs: Sequence[TaskJob]) -> dict[str, Exception]:
     offers: list[tuple[Client, Future[Any]]] = []
     for position, job in enumerate(jobs):
         try:
-            offers.append(_offer(job))
+            offers.append(_offer(job) if job.context is None else job.context.run(_offer, job))
         except UNREACHABLE as error:
             errors |= {each.id: error for each in jobs[position:]}
             break
@@ -130,6 +135,7 @@ def send_jobs(jobs: Sequence[TaskJob]) -> dict[str, Exception]:
 def _offer(job: TaskJob) -> tuple[Client, Future[Any]]:
     client, note = declared.default_client(), job.note
     check_deployed(client, job.function)
+    check_test_run(client, job.function)
     options, timeout_s = options_of(note, client), client.timeout_or_default(None)
     return client, client.calls.maker.offer_job(
         job.id, job.function, note.args, note.kwargs, options, timeout_s

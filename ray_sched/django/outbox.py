@@ -4,7 +4,8 @@
 2. A row is deleted after its job is on disk. So no task is lost.
 3. A row may be sent twice, and still makes one job (see `jobs.py`). So senders need no locks.
 
-The process that has committed a row sends it. The executors of the app send the rows that are left.
+The process that has committed a row sends it, from a thread (`sender.py`). The executors of the app send the
+rows that are left.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import contextlib
 import contextvars
 import functools
 import logging
+import os
 import threading
 import time
 from collections.abc import Collection, Sequence
@@ -20,9 +22,15 @@ from typing import Any, Final
 
 from django import db
 from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
 
 from ray_sched.client import declared
+from ray_sched.client.jobs import before_lookups
+from ray_sched.code.django_databases import OUTBOX_APP, OUTBOX_TABLE, outbox_alias
+from ray_sched.django.databases import check_test_run, is_test_run
 from ray_sched.django.jobs import UNREACHABLE, TaskJob, is_outage, send_jobs
+from ray_sched.django.logs import log_hourly
+from ray_sched.django.sender import ROWS_AT_ONCE, OutboxSender
 from ray_sched.errors import AccessDeniedError
 from ray_sched.runtime import nesting
 
@@ -31,29 +39,19 @@ log = logging.getLogger("django.ray_sched_outbox")
 
 SWEEP_S: Final = 2.0
 """The pause between two sweeps of an executor."""
-WAIT_S: Final = 1.0
-WAIT_PER_JOB_S: Final = 0.01
-"""After a commit, the program waits for the group this long. Then it leaves the rows to a sweep."""
-ROWS_AT_ONCE: Final = 500
-"""The most rows in one query. Some databases take no more than 999 parameters."""
+RECONNECT_S: Final = 600.0
+"""The sweeps of an executor share one database connection for this time."""
 
 _senders: dict[str, object] = {}
 """The rows that this process is sending. Its threads share a client, which can have an id only once."""
-_overdue: list[threading.Thread] = []
-"""The latest thread for which the program has stopped waiting."""
 
 
 def has_outbox() -> bool:
-    return bool(apps.is_installed("ray_sched.django"))
-
-
-def outbox_database() -> str:
-    """Return the alias of the database with the rows. A replica would lack the latest ones."""
-    return str(db.router.db_for_write(apps.get_model("ray_sched.OutboxRow")))
+    return bool(apps.is_installed(OUTBOX_APP))
 
 
 def _rows() -> Any:
-    return apps.get_model("ray_sched.OutboxRow").objects.using(outbox_database())
+    return apps.get_model("ray_sched.OutboxRow").objects.using(outbox_alias())
 
 
 @functools.cache
@@ -70,7 +68,11 @@ def check_admitted() -> None:
 
 
 def add_row(job: TaskJob) -> None:
-    _rows().create(id=job.id, job=job.as_json())
+    """Insert a row. This and `_read` use SQL, because the ORM would double the time of a transaction."""
+    connection = db.connections[outbox_alias()]
+    table, id, text = map(connection.ops.quote_name, (OUTBOX_TABLE, "id", "job"))
+    with connection.cursor() as cursor:
+        cursor.execute(f"INSERT INTO {table} ({id}, {text}) VALUES (%s, %s)", [job.id, job.as_json()])
 
 
 def find_row(id: str) -> TaskJob | None:
@@ -78,43 +80,72 @@ def find_row(id: str) -> TaskJob | None:
 
 
 def _read(ids: Sequence[str]) -> list[TaskJob]:
-    texts = dict(_rows().filter(id__in=ids).values_list("id", "job"))
-    return [TaskJob.of_json(id, texts[id]) for id in ids if id in texts]
+    if not ids:
+        return []
+    connection = db.connections[outbox_alias()]
+    table, id, text = map(connection.ops.quote_name, (OUTBOX_TABLE, "id", "job"))
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"SELECT {id}, {text} FROM {table} WHERE {id} IN ({', '.join(['%s'] * len(ids))})", ids
+        )
+        texts = {found: str(job) for found, job in cursor.fetchall()}
+    return [TaskJob.of_json(each, texts[each]) for each in ids if each in texts]
 
 
 def send_rows(ids: Sequence[str]) -> None:
-    """Send rows that this thread has committed, in this order. Those that fail or take long stay."""
+    """Send rows that this thread has committed, in this order. Those that fail or take long stay.
+
+    In a test run, this raises ImproperlyConfigured for an app with other databases, and deletes the rows.
+    """
+    sender, context = _sender_of(os.getpid()), contextvars.copy_context()
     try:
         for start in range(0, len(ids), ROWS_AT_ONCE):
-            if _is_overdue():
-                return
-            _delete(_send_or_give_up(_read(ids[start : start + ROWS_AT_ONCE])))
+            jobs = _read(ids[start : start + ROWS_AT_ONCE])
+            if is_test_run():
+                _check_test_run(jobs, ids)
+            sender.add([job._replace(context=context) for job in jobs])
     except db.Error as error:  # the caller's commit has succeeded, so it must not get an error
         log.warning("tasks stay in the outbox: %s", error)
+    sender.after_commit(waits=_must_wait())
+
+
+def _check_test_run(jobs: Sequence[TaskJob], ids: Sequence[str]) -> None:
+    try:
+        for function in {job.function for job in jobs}:
+            check_test_run(declared.default_client(), function)
+    except UNREACHABLE:  # the sender checks again
+        return
+    except ImproperlyConfigured:
+        _delete(ids)
+        raise
+
+
+def _must_wait() -> bool:
+    """Return whether a commit waits until its rows are sent and deleted.
+
+    An executor may be replaced after its call, and a test may remove its database. In SQLite, a deletion from
+    another thread would make the program's next transaction fail.
+    """
+    return nesting.home is not None or is_test_run() or db.connections[outbox_alias()].vendor == "sqlite"
+
+
+@functools.cache
+def _sender_of(pid: int) -> OutboxSender:
+    """Return the sender of a process. A forked process needs its own."""
+    before_lookups[pid] = lambda: _sender_of(pid).wait()
+    return OutboxSender(_send, _delete_sent)
 
 
 def _delete(ids: Sequence[str]) -> None:
-    _rows().filter(id__in=ids).delete()
+    for start in range(0, len(ids), ROWS_AT_ONCE):
+        _rows().filter(id__in=ids[start : start + ROWS_AT_ONCE]).delete()
 
 
-def _is_overdue() -> bool:
-    """Return whether an earlier send still waits for the group. Then no further request should wait."""
-    return any(thread.is_alive() for thread in _overdue[-1:])
-
-
-def _send_or_give_up(jobs: Sequence[TaskJob]) -> list[str]:
-    """As `_send`, but in a thread: a client needs many seconds to find out that its group is down."""
-    sent: list[str] = []
-    context = contextvars.copy_context()
-    thread = threading.Thread(target=context.run, args=(lambda: sent.extend(_send(jobs)),), daemon=True)
+def _delete_sent(ids: Sequence[str]) -> None:
     try:
-        thread.start()
-    except RuntimeError:  # the program is ending
-        return []
-    thread.join(WAIT_S + len(jobs) * WAIT_PER_JOB_S)
-    if thread.is_alive():
-        _overdue[:] = [thread]
-    return sent.copy()
+        _delete(ids)
+    except db.Error as error:  # a sweep deletes them
+        log.warning("sent tasks stay in the outbox: %s", error)
 
 
 def _send(jobs: Sequence[TaskJob]) -> list[str]:
@@ -136,17 +167,7 @@ def _report(function: str, error: Exception) -> None:
     if isinstance(error, AccessDeniedError):
         check_admitted.cache_clear()
     level = logging.WARNING if is_outage(error) else logging.ERROR
-    _log_hourly(level, f"a task {function} stays in the outbox: {error}")
-
-
-def _log_hourly(level: int, message: str) -> None:
-    """Log a message at most once in an hour. Sweeps repeat their errors, and each may become a mail."""
-    _log_once(level, message, int(time.monotonic() / 3600))
-
-
-@functools.lru_cache(maxsize=1000)
-def _log_once(level: int, message: str, hour: int) -> None:
-    log.log(level, "%s", message)
+    log_hourly(log, level, f"a task {function} stays in the outbox: {error}")
 
 
 def sweep(oldest_before: Collection[str]) -> set[str]:
@@ -171,11 +192,18 @@ def start_sweeping() -> None:
 
 def _keep_sweeping() -> None:
     nesting.work_for_no_function()
+    connection, connected_at = db.connections[outbox_alias()], time.monotonic()
     oldest: set[str] = set()
     while True:
         time.sleep(SWEEP_S)
+        if is_new := connection.connection is None:
+            connected_at = time.monotonic()
         try:
-            with contextlib.closing(db.connections[outbox_database()]):
-                oldest = sweep(oldest)
+            oldest = sweep(oldest)
+            if time.monotonic() > connected_at + RECONNECT_S:
+                connection.close()
         except Exception as error:  # for example, the database restarts
-            _log_hourly(logging.ERROR, f"the outbox cannot be read: {error}")
+            if is_new:  # an old connection may break, and the next sweep gets a new one
+                log_hourly(log, logging.ERROR, f"the outbox cannot be read: {error}")
+            with contextlib.suppress(db.Error):
+                connection.close()

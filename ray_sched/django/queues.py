@@ -32,6 +32,7 @@ class TaskQueues:
 
     def __init__(self, alias: str, names: Collection[str], options: Mapping[str, Any]) -> None:
         self._alias = alias
+        self._names = names
         self._common = {name: value for name, value in options.items() if name != "queues"}
         self._own: Mapping[str, Mapping[str, Any]] = options.get("queues", {})
         self._known: dict[str, TaskQueue] = {}
@@ -45,6 +46,14 @@ class TaskQueues:
         if name not in self._known:
             self._known[name] = self._read(name)
         return self._known[name]
+
+    def full_name(self, name: str) -> str:
+        """Return the name of a queue's limit, and of its pause."""
+        return f"django/{self._alias}/{name}"
+
+    def names(self) -> list[str]:
+        """Return the full names of the queues that the settings have."""
+        return [*map(self.full_name, sorted({*(self._names or ["default"]), *self._own}))]
 
     def options_in(self, client: Client, name: str) -> Options:
         """Return the options of a queue's jobs. The first time, this sets the queue's limit in the group."""
@@ -67,9 +76,10 @@ class TaskQueues:
             known = ", ".join([*OF_CALLS, *OF_LIMITS, "on_commit"])
             raise ImproperlyConfigured(f"{where} has no option {min(unknown)!r}: use {known} and queues")
         limit: dict[str, Any] = {each: given.pop(each) for each in OF_LIMITS if each in given}
+        given["queue"] = self.full_name(name)
         try:
             if limit:
-                given["limit"] = f"django/{self._alias}/{name}"
+                given["limit"] = given["queue"]
                 limit_message(given["limit"], limit.get("concurrency"), limit.get("rate"))
             return TaskQueue(Options(**given, detached=True), limit, on_commit)
         except BadMessageError as error:

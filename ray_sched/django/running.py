@@ -11,6 +11,7 @@ from django.utils import timezone
 from ray_sched.code.around import with_around
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.django.connections import fresh_connections
+from ray_sched.django.databases import warn_of_other_database
 from ray_sched.django.framework import IS_BACKPORT, base, normalize_json, signals
 from ray_sched.django.results import Note, fail, succeed
 from ray_sched.errors import HttpError
@@ -26,6 +27,7 @@ def function_of(task: Any) -> Any:
         running = nesting.current()
         assert running is not None
         [request] = running.requests
+        warn_of_other_database(request.header.fields.database)
         serialized = request.header.fields.note  # a call by the task's name has none
         note = Note.parse(serialized) if serialized else Note.of_task(task, args, kwargs, None)
         result = note.result(task, request.id, "RUNNING", request.attempt, timezone.now())

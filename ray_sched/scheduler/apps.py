@@ -36,7 +36,7 @@ from ray_sched.scheduler.catalog import Catalog
 from ray_sched.scheduler.function_catalog import FunctionCatalog
 from ray_sched.scheduler.release_store import ReleaseStore
 from ray_sched.wire import kinds
-from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, DeployedFunction
+from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, DeployedFunction, DjangoProject
 
 log = logging.getLogger(__name__)
 
@@ -256,6 +256,10 @@ class Apps:
             wanted[kind_of(release)] = WantedRelease(settings.kind, least, most, settings.timeout_s)
         for release in self._table.in_state(STARTING):
             wanted[kind_of(release)] = WantedRelease(release.settings.kind, 1, 1, release.settings.timeout_s)
+        # In a shared Ray cluster, a spare would take resources from others.
+        for draft in () if self._config.ray_address else self._table.expecting_next(time.time()):
+            kind = kinds.of_release(draft.app, self._table.next_number(draft.app))
+            wanted[kind] = WantedRelease(draft.settings.kind, 1, 1, draft.settings.timeout_s, is_spare=True)
         return wanted
 
     def _advance(self, table: ReleaseTable, release: AppRelease, supply: ReleaseSupply) -> None:
@@ -263,6 +267,8 @@ class Apps:
         kind, timeout_s = kind_of(release), release.settings.timeout_s
         deadline = self._deadlines.setdefault(kind, time.monotonic() + timeout_s)
         if supply.ready:
+            if supply.django is not None:
+                release.django.CopyFrom(DjangoProject.FromString(supply.django))
             self._switch(table, release, [DeployedFunction.FromString(each) for each in supply.functions])
         elif supply.error:
             table.fail(release, supply.error)

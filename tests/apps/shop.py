@@ -116,10 +116,10 @@ class RunningGroup:
         self._folder = folder
         self._url = ""
 
-    def up(self) -> None:
+    def up(self, *options: str) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(self._folder)
-            up = Up("--host", self.host, "--executors", "1", "--kvs-path", "store.db", "--detach")
+            up = Up("--host", self.host, "--executors", "1", "--kvs-path", "store.db", "--detach", *options)
         assert up.wait() == 0, up.lines
         self._url = re.findall(r"http://[\d.]+:\d+", "".join(up.lines))[0]
 

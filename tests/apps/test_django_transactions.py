@@ -121,8 +121,8 @@ def have_jobs(*results):
     return [result.id in ids for result in results]
 """
 COMMITS = """
-from ray_sched.django import outbox
-outbox.WAIT_S = 60  # for a busy machine
+from ray_sched.django import sender
+sender.WAIT_S = 60  # for a busy machine
 Payment.objects.all().delete()
 announced = []
 signals.task_enqueued.connect(lambda task_result, **rest: announced.append(task_result.id), weak=False)
@@ -186,7 +186,7 @@ WITH_OUTBOX = """
 from django.core import management
 from ray_sched.django.models import OutboxRow
 management.call_command("makemigrations", "ray_sched", "--check", "--dry-run")
-assert not OutboxRow.objects.exists()
+until(lambda: not OutboxRow.objects.exists())
 
 with transaction.atomic(), connection.cursor() as cursor:
     cursor.execute("SAVEPOINT own")
@@ -238,8 +238,8 @@ results = [exists.enqueue(-1) for _ in range(3)]
 assert [ended(each).return_value for each in results] == [False] * 3 and len(sends) == 1
 """
 ATTEMPTS = """
-from ray_sched.django import outbox
-outbox.WAIT_S = 60
+from ray_sched.django import sender
+sender.WAIT_S = 60
 client = ray_sched.connect()
 
 for call in (lambda: ended(session.enqueue()).return_value), lambda: session_of_function().result():
@@ -272,6 +272,34 @@ client.unschedule("often")
 assert (scheduled.args, scheduled.task.priority, scheduled.attempts) == ([-8], 4, 2)
 with pytest.raises(ray_sched.BadMessageError, match="has the backend 'immediate'"):
     client.schedule("often", elsewhere, "@daily")
+"""
+DIES_AT_COMMIT = """
+with transaction.atomic():
+    transaction.on_commit(lambda: os._exit(0))
+    print(exists.enqueue(-1).id, flush=True)
+"""
+IDLE_SWEEPS = """
+def sweeps():
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT pid, query_start FROM pg_stat_activity WHERE pid != pg_backend_pid() AND query LIKE %s",
+            ["%ray_sched_outbox%ORDER BY%"],
+        )
+        return cursor.fetchall()
+
+until(sweeps)
+[(pid, at)] = sweeps()
+until(lambda: [each for each in sweeps() if each[0] == pid and each[1] > at])
+"""
+SECOND_ADDRESS = """
+from django.db import connections
+from ray_sched.code.django_databases import describe, is_same
+connections.settings["default"]["PORT"] = "5432"
+connections.settings["template"] = connections.settings["other"] | {"NAME": "template1", "PASSWORD": "secret"}
+direct, by_port, another = describe(["other", "default", "template"], 60)
+assert direct.address != by_port.address and is_same(direct, by_port) and not is_same(direct, another)
+assert "secret" not in str(another)
+assert ended(exists.enqueue(-1)).return_value is False and not mails("another database")
 """
 WEB_WORKER = """
 from django.db.models import Max
@@ -312,7 +340,7 @@ def bank(tmp_path_factory: pytest.TempPathFactory, group: RunningGroup) -> Itera
     project = Project(tmp_path_factory.mktemp("bank"), group.host)
     with running_postgres() as database:
         write_bank(project, database)
-        project.command(*DEPLOY, "--executors", "1:1", "--around", "django.db.transaction:atomic")
+        project.command(*DEPLOY, "--executors", "0:1", "--around", "django.db.transaction:atomic")
         yield project
         project.command("remove", "bank")
 
@@ -328,6 +356,15 @@ def test_the_outbox_has_a_task_until_the_group_has_it(bank: Project) -> None:
 def test_the_app_sends_what_was_enqueued_while_no_group_answered(bank: Project) -> None:
     id = run(bank, WHILE_DOWN, RAY_SCHED_HOST="127.0.8.58").strip()  # no group is there
     run(bank, f"assert ended(exists.get_result({id!r})).return_value is False")
+
+
+def test_an_app_without_a_minimum_sends_the_row_of_a_dead_process_over_one_connection(bank: Project) -> None:
+    id = run(bank, DIES_AT_COMMIT).strip()
+    run(bank, f"assert ended(exists.get_result({id!r})).return_value is False{IDLE_SWEEPS}")
+
+
+def test_two_addresses_of_one_database_count_as_one(bank: Project) -> None:
+    run(bank, SECOND_ADDRESS)
 
 
 def test_a_commit_does_not_wait_for_a_group_that_is_silent(bank: Project) -> None:

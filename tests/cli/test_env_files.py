@@ -30,3 +30,10 @@ def test_an_error_names_the_line_without_showing_it(tmp_path: Path, line: str) -
     with pytest.raises(click.UsageError, match="line 3: write NAME=VALUE") as raised:
         variables_in(tmp_path / "env")
     assert "secret" not in str(raised.value).replace(str(tmp_path), "")
+
+
+def test_a_file_may_use_and_override_the_variables_of_earlier_files(tmp_path: Path) -> None:
+    (tmp_path / "first").write_text("H=db\nPORT=1\nKEPT=yes # no line end")
+    (tmp_path / "second").write_text("PORT=2\nURL=${H}:${PORT}\nKEPT")
+    found = variables_in(tmp_path / "first", tmp_path / "second")
+    assert found == {"H": "db", "PORT": "2", "KEPT": "yes", "URL": "db:2"}

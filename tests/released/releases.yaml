@@ -13,6 +13,8 @@
       - tests/system/test_examples.py::test_the_architecture_page_names_every_folder
     it prints a private attribute of the client: &private-attribute
       - tests/system/test_one_port.py::test_a_client_finds_out_that_it_needs_the_relay
+    it reads the outbox's table, whose sent rows are now deleted a moment after the commit:
+      - tests/apps/test_django_transactions.py::test_the_outbox_has_a_task_until_the_group_has_it
 
 0.3.0:
   commit: 4967ebc7

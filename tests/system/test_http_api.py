@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import os
 import pickle
+import re
 import signal
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import date
 from pathlib import Path
@@ -287,3 +290,50 @@ def test_a_token_reads_nothing_of_others_and_sends_no_pickles(
     for more in {}, {"Idempotency-Key": "another key"}:
         headers = {"Content-Type": "application/octet-stream", **more}
         assert second.post("/functions/shown", content=body, headers=headers).json() == repr(body)
+
+
+@pytest.mark.filterwarnings("ignore:this group loses its jobs")
+def test_a_paused_function_accepts_jobs_and_only_the_groups_token_resumes_it(
+    client: Client, http: httpx.Client, connect: Connect
+) -> None:
+    client.function(lambda x: -x, name="pausable")
+    made = CliRunner().invoke(main, ["token", "new", "pauser", "--allow", "pausable", "--host", CONFIG.host])
+    caller = connect(made.stdout.strip())
+    assert caller.put("/api/pauses/pausable").status_code == 403
+    assert "did you mean pausable?" in http.put("/api/pauses/pausabl").json()["detail"]
+    assert http.put("/api/pauses/pausable").status_code == 204
+
+    for headers in {}, {"Idempotency-Key": "waits"}:
+        refused = caller.post("/functions/pausable", json=[1], headers=headers)
+        assert (refused.status_code, refused.headers["Retry-After"]) == (503, "1")
+        assert "'pausable' is paused" in refused.json()["detail"]
+    job = caller.post("/functions/pausable?wait=false", json=[2]).headers["Location"]
+    call = client.function("pausable")(3)
+    eventually(lambda: http.get("/api/pauses").json()["pauses"] == [{"name": "pausable", "held": 2}], "held")
+
+    assert [each.delete("/api/pauses/pausable").status_code for each in (caller, http, http)] == [
+        403,
+        204,
+        404,
+    ]
+    assert call.result() == -3
+    eventually(lambda: caller.get(job).json().get("result") == -2, "the job has run")
+    CliRunner().invoke(main, ["token", "revoke", "pauser", "--host", CONFIG.host])
+
+
+def test_a_truncated_image_fails_only_its_own_request(client: Client, http: httpx.Client) -> None:
+    guide = (Path(__file__).parents[2] / "docs/guides/model-service.md").read_text()
+    [code] = re.findall(r"^```py\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)
+    names: dict[str, Any] = {"__name__": "guide"}
+    exec(re.sub(r"@ray_sched.function.*\n", "", code), names)
+    client.function(names["brightness"], name="brightness", batch_size=16, batch_wait_s=60)
+    names["Image"].new("L", (64, 64), 100).save(file := io.BytesIO(), "JPEG")
+    bodies = [file.getvalue()] * 15 + [file.getvalue()[:-20]]
+
+    def post(body: bytes) -> httpx.Response:
+        return http.post("/functions/brightness", content=body, headers={"Content-Type": "image/jpeg"})
+
+    with ThreadPoolExecutor(len(bodies)) as threads:
+        *good, bad = threads.map(post, bodies)
+    assert [each.json() for each in good] == [100.0] * 15
+    assert bad.status_code == 422 and "truncated" in bad.json()["detail"].lower()

@@ -66,6 +66,8 @@ class Release:
     """If a rollback has made this release: the number of the release that it copies."""
     error: str
     """Why it has failed. For a release that serves: why its latest executor did not get ready."""
+    queues: tuple[str, ...] = ()
+    """The names of its Django queues, for `Client.pause`."""
 
 
 def release_in(message: AppRelease) -> Release:
@@ -80,6 +82,7 @@ def release_in(message: AppRelease) -> Release:
         tuple(sorted(message.settings.env)),
         message.copy_of or None,
         message.error,
+        tuple(message.django.queues),
     )
 
 
@@ -102,6 +105,7 @@ class Deployments(Jobs):
         include: Sequence[str] = (),
         exclude: Sequence[str] = (),
         timeout_s: float = 600.0,
+        draft: bool = False,
     ) -> Release:
         """Make a new release of an [app](apps.md), and return it when it serves.
 
@@ -122,6 +126,7 @@ class Deployments(Jobs):
             include: Patterns of files that the release gets although git ignores them.
             exclude: Patterns of files that the release does not get.
             timeout_s: Seconds that an executor has to get ready.
+            draft: The app's next draft replaces this release, as with `deploy --watch`.
 
         Raises:
             DeployError: The release did not get ready. The earlier one still serves.
@@ -142,12 +147,12 @@ class Deployments(Jobs):
                 max_calls=_limit("max_calls", max_calls),
                 max_memory=_limit("max_memory", None if max_memory is None else bytes_in(max_memory)),
                 timeout_s=timeout_s,
+                is_draft=draft,
             )
         except (TypeError, ValueError, IndexError) as error:
             raise BadMessageError(f"deploy has got a value that is not allowed: {error}") from None
         releases.check_settings(settings)
-        named = [*modules, django] if django else modules
-        name = named[0].partition(".")[0] if app is None else app
+        name = releases.default_app(modules, django) if app is None else app
         releases.check_app(name)
         return self._deploy_project(name, settings, project_of(settings, folder, include, exclude))
 
@@ -190,6 +195,11 @@ class Deployments(Jobs):
         """Return the releases that the group keeps, by app and number."""
         found = self._ask_for_apps(AppRequest(), self._timeout_s)
         return sorted(map(release_in, found), key=lambda release: (release.app, release.number))
+
+    def release_messages(self) -> builtins.list[AppRelease]:
+        """Not for users: return the releases as the group describes them."""
+        with self.calls.unless_primary_down():
+            return self._ask_for_apps(AppRequest(), self._timeout_s)
 
     def _deploy_project(self, app: str, settings: ReleaseSettings, project: Project) -> Release:
         """Upload the files of a project, make a release of them, and wait until that serves."""
@@ -244,6 +254,7 @@ class Deployments(Jobs):
             if release.state != releases.STARTING:
                 self.calls.on_apps_changed()
                 self._warn_of_schedules(before - {function.name for function in release.functions})
+                _report_databases(release)
                 return release_in(release)
             if release.note not in ("", note):
                 note = release.note
@@ -287,6 +298,22 @@ class Deployments(Jobs):
         if reply[1]:
             response_in(reply, what)
         return parse(AppReleases, reply[0])
+
+
+def _report_databases(release: AppRelease) -> None:
+    """Log the databases that the executors of a Django project use, and what is wrong with them."""
+    for each in release.django.databases:
+        log.info("The executors' database %r is %s", each.alias, each.address)
+        if each.error:
+            log.warning("Warning: the executors cannot connect to %s: %s", each.address, each.error)
+        elif each.lacks_outbox:
+            log.warning(
+                "Warning: %s lacks the table of the outbox. If that is the right database, run `manage.py "
+                "migrate`. Otherwise deploy with your variables, for example with --env-file .env.",
+                each.address,
+            )
+    if release.django.has_outbox and not release.settings.min_executors:
+        log.info("The app keeps one executor, which sends the tasks that are left in the outbox.")
 
 
 def _functions_of(app: str, found: Iterable[AppRelease]) -> set[str]:

@@ -9,7 +9,9 @@
    release serves.
 3. A rollback is a new release with the files and settings of an earlier one.
 4. A function belongs to one app.
-5. Files without a release are an *offer*, which ends at a time. So the table knows all files in the store,
+5. A *draft* comes from `deploy --watch`. The next draft replaces it, so saves do not push out the releases
+   that a rollback needs.
+6. Files without a release are an *offer*, which ends at a time. So the table knows all files in the store,
    also during an upload and while they are removed.
 """
 
@@ -18,7 +20,7 @@ from __future__ import annotations
 import enum
 import math
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from ray_sched.core.catalog.function_settings import MAX_REPLICAS
@@ -51,6 +53,8 @@ DEPLOYED: Final = "ray_sched/deployed/"
 """The prefix of the store keys that mark deployed functions. The function's name follows."""
 KEPT: Final = 5
 """How many retired releases an app keeps. It keeps as many failed ones."""
+SPARE_S: Final = 3600.0
+"""For this time after a draft, a process is kept ready for the next release of its app."""
 
 STARTING: Final = AppRelease.STARTING
 SERVING: Final = AppRelease.SERVING
@@ -80,6 +84,8 @@ class ReleaseLoad(NamedTuple):
     functions: tuple[bytes, ...] = ()
     """Serialized `DeployedFunction`s."""
     error: str = ""
+    django: bytes | None = None
+    """A serialized `DjangoProject`. Only the first executor of a release that uses Django reports it."""
 
     @property
     def progress(self) -> tuple[ReleasePhase, int]:
@@ -103,9 +109,17 @@ def kind_of(release: AppRelease) -> str:
 
 
 def least_executors(release: AppRelease) -> int:
-    """Return how many executors a serving release keeps. One replica is the default, so it asks for none."""
+    """Return how many executors a serving release keeps. One replica is the default, so it asks for none.
+
+    A release with Django's outbox keeps one, because only its executors send the rows of dead processes.
+    """
     replicas = [each.replicas for each in release.functions if each.replicas > 1]
-    return max([release.settings.min_executors, *replicas])
+    return max([release.settings.min_executors, int(release.django.has_outbox), *replicas])
+
+
+def default_app(modules: Sequence[str], django: str | None) -> str:
+    """Return the name of an app for which the user has given none."""
+    return [*modules, django or ""][0].partition(".")[0]
 
 
 def check_app(app: str) -> None:
@@ -170,6 +184,15 @@ class ReleaseTable:
     def serving(self, app: str) -> AppRelease | None:
         return next(iter(self.of(app, SERVING)), None)
 
+    def next_number(self, app: str) -> int:
+        return max((each.number for each in self.of(app)), default=0) + 1
+
+    def expecting_next(self, now: float) -> list[AppRelease]:
+        """Return the recent drafts that are the latest releases of their apps, and have served or failed."""
+        latest = {each.app: each for each in self.all}.values()
+        drafts = [each for each in latest if each.settings.is_draft and now < each.created_at + SPARE_S]
+        return [each for each in drafts if each.state != STARTING and not each.is_removed]
+
     def has_app(self, app: str) -> bool:
         return any(not each.is_removed for each in self.of(app))
 
@@ -212,13 +235,15 @@ class ReleaseTable:
         self.offers.pop(files, None)
         release = AppRelease(
             app=app,
-            number=max((each.number for each in self.of(app)), default=0) + 1,
+            number=self.next_number(app),
             settings=request.settings,
             files=files,
             request=request.id,
             created_at=now,
             previous=serving.number if serving else 0,
         )
+        if serving and serving.settings.is_draft and request.settings.is_draft:
+            release.previous = serving.previous
         for earlier in self.of(app, STARTING):
             self.fail(earlier, f"release {release.number} was deployed before this one was ready")
         self.all.append(release)
@@ -237,6 +262,7 @@ class ReleaseTable:
             raise BadMessageError(f"app {app!r} has no {wanted} to go back to: {others}")
         copy, earlier = self.deploy(request, now), kept[number]
         copy.settings.CopyFrom(earlier.settings)
+        copy.settings.is_draft = False
         copy.files, copy.previous, copy.copy_of = earlier.files, earlier.previous, number
 
     def remove(self, app: str) -> None:
@@ -283,7 +309,10 @@ class ReleaseTable:
         serving = self.serving(release.app)
         if serving is not None and serving.previous == release.number:
             return True
-        return release in self.of(release.app, release.state)[-KEPT:]
+        if release.settings.is_draft:  # the latest has the error for its client, and the highest number
+            return release is self.of(release.app)[-1]
+        others = [each for each in self.of(release.app, release.state) if not each.settings.is_draft]
+        return release in others[-KEPT:]
 
 
 def _move(release: AppRelease, state: AppRelease.State) -> None:

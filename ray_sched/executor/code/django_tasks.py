@@ -1,4 +1,4 @@
-"""Finds the tasks of a Django project, and the modules that may have some."""
+"""Finds the tasks of a Django project, the modules that may have some, and its databases."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ import importlib
 import pkgutil
 import sys
 from collections.abc import Iterator
+from typing import Any
 
+from ray_sched.code import django_databases
 from ray_sched.errors import DeployError
+from ray_sched.wire.apps_pb2 import DjangoProject
 
 
 def set_up_django() -> None:
@@ -40,16 +43,34 @@ def task_modules() -> Iterator[str]:
 
 def declare_tasks() -> None:
     """Let our backend declare all imported tasks, if the release is a Django project with this backend."""
+    if (backend := _own_backend()) is not None:
+        backend.declare_tasks()
+
+
+def describe_project() -> bytes | None:
+    """Return a serialized `DjangoProject`; None if the release has not called `django.setup()`."""
+    if not getattr(getattr(sys.modules.get("django.apps"), "apps", None), "ready", False):
+        return None
+    backend = _own_backend()
+    return DjangoProject(
+        databases=django_databases.describe(django_databases.addresses()),
+        queues=() if backend is None else backend.queue_names(),
+        has_outbox=bool(django_databases.outbox_alias()),
+    ).SerializeToString()
+
+
+def _own_backend() -> Any:
+    """Return the class of our backend if the project's settings name it, and otherwise None."""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is None or not settings.configured:
-        return
+        return None
     from django.utils.module_loading import import_string
 
     for backend in getattr(settings, "TASKS", {}).values():
         with contextlib.suppress(ImportError, KeyError):  # Django reports that when a task uses the backend
-            if declare := getattr(import_string(backend["BACKEND"]), "declare_tasks", None):
-                declare()
-                return
+            if hasattr(found := import_string(backend["BACKEND"]), "declare_tasks"):
+                return found
+    return None
 
 
 def _with_submodules(module: str) -> Iterator[str]:

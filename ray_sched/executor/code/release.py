@@ -32,7 +32,7 @@ from ray_sched.core.catalog import releases
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase, ReleaseTable, kind_of
 from ray_sched.errors import DeployError
-from ray_sched.executor.code.django_tasks import declare_tasks, set_up_django, task_modules
+from ray_sched.executor.code.django_tasks import declare_tasks, describe_project, set_up_django, task_modules
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
@@ -77,6 +77,8 @@ class LoadedRelease:
         self._settings = ReleaseSettings()
         self._described: tuple[bytes, ...] = ()
         self._calls = 0
+        self._is_first = False
+        """Whether the release is still starting, so that the Scheduler waits for this executor."""
 
     def load(
         self,
@@ -93,6 +95,7 @@ class LoadedRelease:
                 declared = self._import()
                 _set_up([each.function for each in declared.values()])
                 calls = self._calls_of(declared)
+                django = describe_project() if self._is_first else None
             self._check_memory()
             self._described = tuple(_described(name, each) for name, each in declared.items())
         except BaseException as error:  # it is the user's code
@@ -100,7 +103,7 @@ class LoadedRelease:
             self._on_change(ReleaseLoad(ReleasePhase.BROKEN, error=text))
             return False
         self.functions = calls
-        self._on_change(ReleaseLoad(ReleasePhase.READY, self._described))
+        self._on_change(ReleaseLoad(ReleasePhase.READY, self._described, django=django))
         return True
 
     def leave(self) -> None:
@@ -119,6 +122,7 @@ class LoadedRelease:
         if release is None or stored is None:
             raise DeployError("the key-value store does not have the release: deploy it again")
         self._settings = release.settings
+        self._is_first = release.state == releases.STARTING
         variables.set_on_executor = None
         if release.files.startswith(releases.ARCHIVES):  # an earlier version has packed it like a program
             programs.enter(programs.of(cb.Value(sources=stored), self.kind), {})

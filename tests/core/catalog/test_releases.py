@@ -119,3 +119,29 @@ def test_wrong_settings_say_what_is_allowed(wrong: dict[str, object], error: str
 def test_a_setup_alone_does_not_raise_the_minimum_of_an_app(minimum: int, replicas: int, least: int) -> None:
     settings, functions = ReleaseSettings(min_executors=minimum), [DeployedFunction(replicas=replicas)]
     assert releases.least_executors(AppRelease(settings=settings, functions=functions)) == least
+
+
+def test_drafts_replace_each_other_and_push_out_no_release() -> None:
+    def start_draft() -> AppRelease:
+        return table.deploy(
+            AppRequest(name="shop", id=next(_ids), settings=ReleaseSettings(is_draft=True)), 0.0
+        )
+
+    table = ReleaseTable()
+    kept = [deploy(table).number for _ in range(KEPT)]
+    for _ in range(2 * KEPT):
+        start_draft()
+        assert not table.expecting_next(0.0)
+        serving = finish(table)
+        table.fail(failed := start_draft(), "SyntaxError")
+        table.forget_old()
+        assert [each.number for each in table.all] == [*kept, serving.number, failed.number]
+    assert (table.expecting_next(0.0), table.expecting_next(releases.SPARE_S)) == ([failed], [])
+    assert roll_back(table) == kept[-1]
+
+
+def test_a_release_with_the_outbox_keeps_an_executor_for_its_sweeps() -> None:
+    release = AppRelease(settings=ReleaseSettings(min_executors=0))
+    assert releases.least_executors(release) == 0
+    release.django.has_outbox = True
+    assert releases.least_executors(release) == 1

@@ -1,0 +1,134 @@
+"""`ray-sched deploy --watch`: detects saved files, and shows what the app prints and raises."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import click
+
+from ray_sched.client.client import Client
+from ray_sched.client.jobs import JobRequests
+from ray_sched.cluster.remote_group import RemoteGroup
+from ray_sched.code.project import CODE_SUFFIXES, Project
+from ray_sched.core.catalog.releases import DRAINING, SERVING
+from ray_sched.errors import RaySchedError
+from ray_sched.observe.log_files import Offsets
+from ray_sched.wire import jobs_pb2
+
+QUIET_MS: Final = 30
+"""A deployment begins when no file has changed for this time. An editor may write several."""
+POLL_S: Final = 0.5
+REPLY_S: Final = 10.0
+LATEST_JOBS: Final = 100
+"""How many of the latest failed jobs, and of the latest waiting ones, are searched for new errors."""
+_OWN_LINES: Final = ("time=", '{"time": ')
+"""How the executor's own log lines begin."""
+
+
+class SavedFiles:
+    """Collects the changes of a project's code, templates and variables, from its creation on.
+
+    Other files do not count: tasks write databases, logs and uploads.
+    """
+
+    def __init__(self, project: Project, env_files: Sequence[Path]) -> None:
+        try:
+            import watchfiles
+        except ModuleNotFoundError:
+            raise click.UsageError('--watch needs watchfiles: pip install "ray-sched[watch]"') from None
+        self._project = project
+        self._env_files = {*map(os.path.realpath, env_files), os.path.join(project.folder, ".env")}
+        outside = [path for path in self._env_files if not project.has_place(path)]
+        is_source = watchfiles.DefaultFilter()
+        self._changes = watchfiles.watch(
+            *project.roots,
+            *outside,
+            watch_filter=lambda change, path: self._counts(path, is_source=is_source(change, path)),
+            step=QUIET_MS,
+            rust_timeout=2 * QUIET_MS,
+            yield_on_timeout=True,
+            ignore_permission_denied=True,
+        )
+        next(self._changes)  # this starts the watcher
+
+    def _counts(self, path: str, *, is_source: bool) -> bool:
+        if path in self._env_files:
+            return True
+        is_template = "templates" in Path(self._project.relative(path)).parts[:-1]
+        is_code = path.endswith(CODE_SUFFIXES)
+        return is_source and (is_code or is_template) and not self._project.why_left_out(path)
+
+    def wait(self) -> list[str]:
+        """Wait for changes, and return their paths in the project."""
+        changes = next(filter(None, self._changes))
+        return sorted({self._project.relative(path) for _, path in changes})
+
+
+class AppOutput:
+    """Reads the new prints of an app's executors, and the new errors of its jobs."""
+
+    def __init__(self, client: Client, app: str) -> None:
+        self._app = app
+        self._client = client
+        self._jobs = JobRequests(lambda: client.calls.primary().connection, REPLY_S)
+        self._offsets: dict[str, Offsets] | None = None
+        self._errors: set[tuple[str, int, float]] | None = None
+        """The failed attempts in the latest lists: the job's id, its attempts, and its end."""
+        self._readers = [self._new_prints, self._new_errors]
+
+    @contextlib.contextmanager
+    def shown(self) -> Iterator[None]:
+        """Print the output in a thread, within this context."""
+        stopping = threading.Event()
+
+        def follow() -> None:
+            while not stopping.wait(POLL_S):
+                self._show()
+
+        if not self._client.calls.primary().peer.has_pauses:  # the same version has added the logs of apps
+            click.echo("This group has version 0.4 or earlier: see its prints in `ray-sched logs`.", err=True)
+            self._readers.remove(self._new_prints)
+        self._show()
+        threading.Thread(target=follow, name="app-output", daemon=True).start()
+        try:
+            yield
+        finally:
+            stopping.set()
+
+    def _show(self) -> None:
+        for read in self._readers:
+            with contextlib.suppress(RaySchedError):  # the group may be restarting
+                for text in read():
+                    click.echo(text)
+
+    def _new_prints(self) -> list[str]:
+        group = RemoteGroup(self._client.calls.primary().connection, REPLY_S)
+        last = 0 if self._offsets is None else None
+        lines, self._offsets, _ = group.app_logs(self._app, self._offsets or {}, last)
+        return [line for line in lines if not line.startswith(_OWN_LINES)]
+
+    def _new_errors(self) -> list[str]:
+        pages = [
+            self._jobs.page(jobs_pb2.ListJobs(state=state, newest_first=True, limit=LATEST_JOBS))
+            for state in ("waiting", "failed")
+        ]
+        found = {
+            (job.id, job.attempts, job.ended_at): job for page in pages for job in page.jobs if job.error
+        }
+        before, self._errors = self._errors, {*found}
+        if before is None or not (new := [job for key, job in found.items() if key not in before]):
+            return []
+        own = [each for each in self._jobs.releases() if each.app == self._app]
+        functions = {each.name for one in own if one.state in (SERVING, DRAINING) for each in one.functions}
+        return [_error_text(job) for job in reversed(new) if job.function in functions]
+
+
+def _error_text(job: jobs_pb2.Job) -> str:
+    if not job.ended_at:
+        return f"Attempt {job.attempts} of {job.function} failed, and will be retried: {job.error}"
+    return f"Job {job.id} of {job.function} failed:\n{job.traceback.rstrip() or job.error}"
