@@ -18,6 +18,7 @@
 #   make fuzz          send random messages to every kind of port, for SECONDS=60 each
 #   make soak          create, call and delete for SECONDS=300, and look for leaks
 #   make bench         run the benchmarks
+#   make bench-released  compare the main rows with the last release, in about 4 minutes
 #   make build         build the wheel and the sdist in dist/, check them, and run the demo from each
 #   make lock          write the newest versions that pyproject.toml allows into requirements/
 #   make proto         generate the modules of ray_sched/wire
@@ -112,7 +113,7 @@ FOR_SLOW_TESTS := $(PACKAGES)/.installed $(METRICS_VENV)/.installed
 FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
 FOR_MACHINES := $(if $(and $(shell command -v debootstrap),$(filter 0,$(shell id -u))),$(MACHINE))
 
-.PHONY: prepare demo test-unit test test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick fuzz soak clean
+.PHONY: prepare demo test-unit test test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
 
 prepare: $(VENV)/.installed-dev $(LOWEST_VENV)/.installed $(FOR_TESTS) $(FOR_SLOW_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
 
@@ -266,6 +267,9 @@ bench: $(VENV)/.installed-dev
 
 bench-quick: $(VENV)/.installed-dev
 	$(BIN)/python -m benchmarks --quick $(ARGS)
+
+bench-released: $(VENV)/.installed-dev
+	$(BIN)/python -m benchmarks.commits $(ARGS)
 
 fuzz: $(VENV)/.installed-dev
 	FUZZ_SECONDS=$(or $(SECONDS),60) FUZZ_SEED=$(or $(SEED),1000) $(BIN)/python -m pytest tests/fuzz $(ARGS)

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import statistics
+import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 import zmq
@@ -208,3 +211,11 @@ def _turned(names: Sequence[str], number: int) -> list[str]:
 def is_chosen(row: str, only: str) -> bool:
     """Return whether a row's name contains one of the texts of `--only`, which `|` separates."""
     return any(part in row for part in only.split("|"))
+
+
+@contextmanager
+def home_for_ray() -> Iterator[str]:
+    """Yield a home folder with a cluster file. Without one, Ray's head asks the clouds' metadata services."""
+    with tempfile.TemporaryDirectory() as home:
+        Path(home, "ray_bootstrap_config.yaml").write_text("{}")
+        yield home

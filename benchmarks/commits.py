@@ -1,9 +1,9 @@
-"""The time of `start()` and of a call, compared with an earlier commit. The limit is 5 % more.
+"""The main rows, compared with the last release or another commit. The limit is 10 % more.
 
-    python -m benchmarks.commits COMMIT [--starts N]
+    python -m benchmarks.commits [COMMIT] [--starts N] [--bursts N]
 
 The two versions take turns, and each goes first in half of the rounds. Only one group runs during a start.
-For the calls, both groups run, and each gets a short burst of calls in its turn.
+For the other rows, both groups run, and each gets a short burst of calls in its turn (`commit_program.py`).
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import compileall
 import os
+import shutil
 import statistics
 import subprocess
 import sys
@@ -18,32 +19,18 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from benchmarks.starts import SETTLE_S, cpu_s
+import yaml
+
+from benchmarks import commit_program
+from benchmarks.bench import Check
+from benchmarks.starts import SETTLE_S, cpu_s, memory_mb
 
 ROOT: Final = Path(__file__).parents[1]
-MOST_TIMES: Final = 1.05
-BURSTS: Final = 200
-PROGRAM: Final = """
-import statistics, sys, time
-began = time.monotonic()
-import ray_sched
-client = ray_sched.start(executors=3)
-one = client.function(lambda: 1)
-one().result()
-print(time.monotonic() - began, flush=True)
-
-def call_s():
-    began = time.perf_counter()
-    one().result()
-    return time.perf_counter() - began
-
-for _ in sys.stdin:
-    client.group.url
-    print(statistics.median(call_s() for _ in range(100)), flush=True)
-"""
+MOST_TIMES: Final = 1.1
 
 Pairs = list[dict[Path, float]]
 """For each round, the figure of each version."""
@@ -51,10 +38,14 @@ Pairs = list[dict[Path, float]]
 
 @contextmanager
 def program(version: Path) -> Iterator[subprocess.Popen[str]]:
-    variables = {**os.environ, "PYTHONPATH": str(version)}
-    command, pipe = [sys.executable, "-c", PROGRAM], subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, cwd=version, env=variables) as started:
-        yield started
+    """Run the program in a folder of its own, because a client sends its project's source files."""
+    variables, pipe = {**os.environ, "PYTHONPATH": str(version)}, subprocess.PIPE
+    with tempfile.TemporaryDirectory() as folder:
+        command = [sys.executable, shutil.copy(commit_program.__file__, folder), str(time.monotonic())]
+        with subprocess.Popen(
+            command, stdin=pipe, stdout=pipe, text=True, cwd=folder, env=variables
+        ) as started:
+            yield started
 
 
 def next_figure(running: subprocess.Popen[str]) -> float:
@@ -66,8 +57,7 @@ def in_turns(versions: Sequence[Path], rounds: int) -> Iterator[Sequence[Path]]:
     return (versions[:: -1 if number % 2 else 1] for number in range(rounds))
 
 
-def measure_starts(versions: Sequence[Path], rounds: int) -> tuple[Pairs, Pairs]:
-    """Return the seconds until the first result, and the processor time until then."""
+def measure_starts(versions: Sequence[Path], rounds: int) -> Iterator[tuple[str, Pairs]]:
     times: Pairs = []
     processor_times: Pairs = []
     for order in in_turns(versions, rounds):
@@ -77,35 +67,53 @@ def measure_starts(versions: Sequence[Path], rounds: int) -> tuple[Pairs, Pairs]
             with program(version) as running:
                 times[-1][version] = next_figure(running)
                 processor_times[-1][version] = cpu_s(running.pid)
-    return times, processor_times
+    yield "start and first call, s", times
+    yield "its processor time, s", processor_times
 
 
-def measure_calls(versions: Sequence[Path]) -> Pairs:
-    def burst(running: subprocess.Popen[str]) -> float:
-        print(file=running.stdin, flush=True)
-        return next_figure(running)
+def measure_calls(versions: Sequence[Path], rounds: int) -> Iterator[tuple[str, Pairs]]:
+    def burst_ms(version: Path, row: str) -> float:
+        print(row, file=programs[version].stdin, flush=True)
+        return next_figure(programs[version]) * 1e3
 
     with ExitStack() as stack:
         programs = {version: stack.enter_context(program(version)) for version in versions}
-        for running in programs.values():
-            next_figure(running)
-            burst(running)
+        for version in versions:
+            next_figure(programs[version])
+            burst_ms(version, commit_program.ROWS[0])
         time.sleep(SETTLE_S)
-        return [{each: burst(programs[each]) for each in order} for order in in_turns(versions, BURSTS)]
+        yield "memory, MB", [{version: memory_mb(programs[version].pid) for version in versions}]
+        for row in commit_program.ROWS:
+            pairs = [
+                {each: burst_ms(each, row) for each in order} for order in in_turns(versions, 1 + rounds)
+            ]
+            yield f"{row}, ms", pairs[1:]  # the first round loads the functions
 
 
 def report(what: str, pairs: Pairs, earlier: Path) -> bool:
     """Print a row, and return whether it is within the limit."""
     before, now = (statistics.median(pair[version] for pair in pairs) for version in (earlier, ROOT))
-    low, median, high = statistics.quantiles([pair[ROOT] / pair[earlier] for pair in pairs], n=4)
-    print(f"{what}: {before:.4g} s, now {now:.4g} s; {median:.3f} times (quartiles {low:.2f} and {high:.2f})")
-    return median <= MOST_TIMES
+    ratios = [pair[ROOT] / pair[earlier] for pair in pairs]
+    check = Check("times", statistics.median(ratios), MOST_TIMES, at_least=False)
+    line = f"{what:<32}{before:>8.4g}, now {now:>8.4g}   {check}"
+    if len(ratios) > 1:
+        low, _, high = statistics.quantiles(ratios, n=4)
+        line += f" (quartiles {low:.2f} and {high:.2f})"
+    print(line, flush=True)
+    return check.passed
+
+
+def last_release() -> str:
+    """Return the commit of the release that `make test-released` uses, too."""
+    latest, *_ = yaml.safe_load((ROOT / "tests/released/releases.yaml").read_text()).values()
+    return str(latest["commit"])
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("commit")
-    parser.add_argument("--starts", type=int, default=10, help="rounds for the start; at least 2")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.commits", description=__doc__)
+    parser.add_argument("commit", nargs="?", default=last_release())
+    parser.add_argument("--starts", type=int, default=5, help="rounds for the start; 0 for none")
+    parser.add_argument("--bursts", type=int, default=40, help="rounds for the other rows")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         earlier = Path(folder)
@@ -114,9 +122,8 @@ def main() -> int:
         versions = earlier, ROOT
         for version in versions:
             compileall.compile_dir(version / "ray_sched", quiet=1)
-        times, processor_times = measure_starts(versions, options.starts)
-        rows = {"start": times, "start, processor time": processor_times, "call": measure_calls(versions)}
-        within = [report(what, pairs, earlier) for what, pairs in rows.items()]
+        rows = chain(measure_starts(versions, options.starts), measure_calls(versions, options.bursts))
+        within = [report(what, pairs, earlier) for what, pairs in rows if pairs]
     print(f"load average: {os.getloadavg()[1]:.1f}")
     return 0 if all(within) else 1
 

@@ -23,7 +23,7 @@ from typing import Any, Final
 import numpy as np
 
 import ray_sched
-from benchmarks.bench import Check
+from benchmarks.bench import Check, home_for_ray
 from benchmarks.machines import HEAD, LACKING, Network, are_possible, link_bytes
 from benchmarks.peak_memory import Memory
 
@@ -246,7 +246,7 @@ def _round_trips() -> bool:
 
 
 def _on_machines(with_distant: bool) -> bool:
-    with closing(Network()) as network:
+    with home_for_ray() as home, closing(Network(HOME=home)) as network:
         head, workers = network.head, [network.add(), network.add()]
         quietly = "--no-dashboard >/dev/null 2>&1 &"
         head.run(f"dask scheduler --host {HEAD} {quietly}")

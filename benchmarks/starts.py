@@ -12,7 +12,6 @@ import os
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from functools import partial
@@ -21,7 +20,7 @@ from typing import Final, NamedTuple
 
 import psutil
 
-from benchmarks.bench import Check, Result, is_chosen
+from benchmarks.bench import Check, Result, home_for_ray, is_chosen
 from benchmarks.users import Contenders, compare, total_ms
 from ray_sched.cluster.ray_environment import OWN_CLUSTER
 
@@ -114,14 +113,9 @@ def measure(only: str, rounds: int | None = None) -> Iterator[Result]:
 
 @contextlib.contextmanager
 def environment() -> Iterator[dict[str, str]]:
-    """Yield the environment of a contender.
-
-    Its home folder has a cluster file. Without one, Ray would send requests to the clouds' metadata services.
-    """
     variables = {name: value for name, value in os.environ.items() if name not in OWN_CLUSTER}
     variables |= {name: OWN_CLUSTER[name] for name in _ON_LOOPBACK}
-    with tempfile.TemporaryDirectory() as home:
-        Path(home, "ray_bootstrap_config.yaml").write_text("{}")
+    with home_for_ray() as home:
         yield variables | {"HOME": home}
 
 
