@@ -12,7 +12,9 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextvars
+import functools
 import itertools
+import logging
 import operator
 import os
 import reprlib
@@ -35,6 +37,8 @@ from ray_sched.serialization.small_values import loads_result
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.blocks import MAX_ITEMS
 
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
 
 MOST_AHEAD: Final = 10_000
@@ -55,6 +59,9 @@ COUNT_S: Final = 1.0
 """From this age on, the web page shows how far a map is."""
 COUNTED_PER_S: Final = 100_000
 """A large map counts its ended calls less often, so that counting takes about 1 % of the time."""
+HINT_ITEMS: Final = 200_000
+HINT_ITEMS_PER_S: Final = 25_000
+"""A map of `HINT_ITEMS` at this rate is limited by the overhead of its calls, and gets a hint."""
 
 
 class MapOptions(TypedDict, total=False):
@@ -212,6 +219,8 @@ class Mapping:
                     number += len(self._made.take().items)
             if self._error is not None:
                 raise self._error
+            if number >= HINT_ITEMS and number / (time.monotonic() - self._began) >= HINT_ITEMS_PER_S:
+                _suggest_batches()
         finally:
             self.stop()
             while parts and os.getpid() == self._pid:
@@ -313,6 +322,14 @@ class Mapping:
         if not self.is_sent:
             self._error, self.is_sent = error, True
             self._has_ended.set()
+
+
+@functools.cache
+def _suggest_batches() -> None:
+    log.warning(
+        "The calls of a large map were so short that their overhead took most of the time. Lists of items "
+        "are faster: client.map(lambda batch: [f(x) for x in batch], batches)."
+    )
 
 
 def _constant(iterables: Sequence[Iterable[Any]]) -> list[Iterable[Any]] | None:

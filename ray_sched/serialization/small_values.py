@@ -45,6 +45,8 @@ def loads_arguments(raw: bytes) -> list[Any] | None:
     """Return the objects in serialized `Arguments`; None unless all are short pickles."""
     objects, at, end = [], 0, len(raw)
     try:
+        if _SIZES_IN_ARGUMENTS.get(raw[:4]) == end - 4:  # most maps have one iterable
+            return [pickle.loads(raw[4:])]
         while at < end:
             start = at + 4
             at = start + _SIZES_IN_ARGUMENTS[raw[at:start]]

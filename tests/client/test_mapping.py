@@ -174,3 +174,15 @@ def test_a_result_that_was_yielded_is_not_kept() -> None:
 def test_the_bar_does_not_mix_with_the_output_of_the_program(capsys: pytest.CaptureFixture[str]) -> None:
     assert [*mapping.with_progress(iter("ab"), ["ab"])] == ["a", "b"]
     assert capsys.readouterr() == ("", "calls\n")
+
+
+@pytest.mark.parametrize(("count", "per_s", "hints"), [(50, 0, 1), (49, 0, 0), (50, float("inf"), 0)])
+def test_large_maps_of_very_short_calls_get_one_hint(
+    count: int, per_s: float, hints: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(mapping, "HINT_ITEMS", 50)
+    monkeypatch.setattr(mapping, "HINT_ITEMS_PER_S", per_s)
+    mapping._suggest_batches.cache_clear()
+    for _ in range(2):
+        assert len([*Mapping(Echo(), [range(count)]).results()]) == count
+    assert caplog.text.count("Lists of items are faster") == hints

@@ -54,7 +54,9 @@ class IngressSession:
         self.reports = Outgoing[tuple[bytes, Sequence[int]]](last_report)
         """The unconfirmed reports, each with the runs whose outcomes it has."""
         self.next = pb.Report()
-        """What the next report will say."""
+        """What the next report will say, besides `results`."""
+        self.results: dict[int, bytes] = {}
+        """The plain results for the next report, by run. A message takes them faster all at once."""
         self.has_news = self.has_to_repeat = False
 
     def number_above(self, saved_report: int = 0) -> None:
@@ -150,12 +152,13 @@ class Outcomes:
                 else:
                     yield from ((STARTED, session, number) for number in runs)
             yield from _small_parts(session, scheduler.next)
+            yield from map(_result, repeat(session), scheduler.results, scheduler.results.values())
 
     @property
     def has_unconfirmed(self) -> bool:
         """True if an Ingress may lack an outcome."""
         return any(
-            each.next.runs or each.next.outcomes or any(runs for _, runs in each.reports.unconfirmed)
+            each.results or each.next.outcomes or any(runs for _, runs in each.reports.unconfirmed)
             for each in self.schedulers
         )
 
@@ -269,8 +272,7 @@ class Outcomes:
         """
         scheduler, number = request.owner, request.number
         if scheduler.open.pop(number, None) is not None:
-            scheduler.next.runs.append(number)
-            scheduler.next.values.append(value)
+            scheduler.results[number] = value
             self.has_news = scheduler.has_news = True
             if following is not None and following.owner is scheduler:
                 following.is_started = True
@@ -297,9 +299,7 @@ class Outcomes:
         if is_cancelled or number not in scheduler.open:
             return False
         del scheduler.open[number]
-        report = scheduler.next
-        report.runs.append(number)
-        report.values.append(value)
+        scheduler.results[number] = value
         self.has_news = scheduler.has_news = True
         block.move_into(request)
         self._save((RESULT, scheduler.session, number, value, request.number))
@@ -373,9 +373,12 @@ class Outcomes:
             sent, body = each.reports, b""
             if each.has_news:
                 report, each.next, each.sent_at, each.has_news = each.next, pb.Report(), now, False
+                results, each.results = each.results, {}
                 report.number = sent.last + 1
+                report.runs.extend(results)
+                report.values.extend(results.values())
                 body = report.SerializeToString()
-                sent.add((body, [*report.runs[:], *map(_run_of, report.outcomes[:])]))
+                sent.add((body, [*results, *map(_run_of, report.outcomes[:])]))
             status, age_us = self._status, int((now - each.received_at) * 1e6)
             status.session, status.last_run, status.oldest_report = each.session, each.received, sent.oldest
             status.last_run_age_us = min(age_us, 2**31) if age_us > 0 else 0

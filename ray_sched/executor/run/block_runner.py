@@ -24,7 +24,7 @@ from ray_sched.serialization.values import dumps_small
 PLAIN_BYTES: Final = 100
 """Longer arguments may carry classes and variables that replace those of the function."""
 LOGGED_S: Final = 0.0001
-"""Among items that succeed in less time, only the first of each block is listed in the recent runs."""
+"""Among items that succeed in less time, only the first of a series is listed in the recent runs."""
 
 
 class BlockRunner:
@@ -55,11 +55,10 @@ class BlockRunner:
         parts, header, count, began = self._parts, request.header, 0, running.began
         library, limit_s = parts.functions.library_of(header.name), header.time_limit_s
         parts.prints.set_level(header.prints)
-        logs_each, unlogged = parts.load.usual_s(header.name) >= LOGGED_S, 0
+        is_logged, unlogged = True, 0
         lock, queue, reports, prints = parts.lock, parts.queue, parts.reports, parts.prints
         arguments_of = parts.argument_reader.of_item
         while True:
-            is_logged = logs_each or not count
             lock.release()
             try:
                 arguments = arguments_of(request)
@@ -101,6 +100,7 @@ class BlockRunner:
                 if following is None:
                     break
                 request = following
+            is_logged = run_s >= LOGGED_S
             running.began, running.has_returned = now, False
             running.requests = caller.requests = (request,)
             if limit_s:
