@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from operator import attrgetter
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import cloudpickle
 
@@ -33,6 +33,11 @@ _CLOUDPICKLE: Final = cloudpickle.Pickler.__module__
 _CACHED: Final = type(functools.cache(len))
 _WRAPPED: Final = ("", ".__wrapped__", ".function", ".function.__wrapped__")
 """Where a decorated function is, below its own name."""
+
+SCRIPT_MARK: Final = "_make_skeleton_of_script "
+"""It begins as the names of cloudpickle's functions for classes do, so that one fast search finds all."""
+from_script: Final[WeakSet[FunctionType]] = WeakSet()
+"""On an executor: the functions that were unpickled with `SCRIPT_MARK`, and their copies."""
 
 executors_python: str | None = None
 """The executors' version of Python, if it differs from this one, and so their byte code does too.
@@ -125,11 +130,20 @@ def dumps_by_name(
 def home_of(obj: Any) -> tuple[str, str] | None:
     """Return the program's module in which executors find a function or class, and its path there."""
     name, path = getattr(obj, "__module__", None), getattr(obj, "__qualname__", None)
+    if is_detached(obj):
+        return None
     if isinstance(name, str) and isinstance(path, str) and name != "__main__" and own_modules.is_own(name):
         for wrapped in _WRAPPED:
             if (module := sys.modules.get(name)) and _find(module, path + wrapped) is obj:
                 return name, path + wrapped
     return None
+
+
+def is_detached(obj: Any) -> bool:
+    """Return whether a function has a copy of its module's variables, as those that `%autoreload` adds do."""
+    if type(obj) is not FunctionType or obj.__globals__.get("__name__") != obj.__module__:
+        return False
+    return getattr(sys.modules.get(obj.__module__), "__dict__", obj.__globals__) is not obj.__globals__
 
 
 class Variable(NamedTuple):
@@ -246,7 +260,8 @@ class _ByName(_WithCode):
         ):
             self.references = {**self.references, **variables_for((obj,))[1]}
         if name == "__main__":
-            return super().reducer_override(obj)
+            reduced = super().reducer_override(obj)
+            return _named_in_script(obj, reduced) if type(obj) is FunctionType else reduced
         self.needs_modules = True
         if type(obj) is ModuleType:
             return importlib.import_module, (name,)
@@ -263,6 +278,20 @@ class _ByName(_WithCode):
             return super()._stand_in(value)
         self.needs_modules = True
         return Variable(*self.references[id(value)])
+
+
+def _named_in_script(function: FunctionType, reduced: Any) -> Any:
+    """Mark a function that cloudpickle has taken apart if the script has it under its name.
+
+    The mark takes the place of the name with which the function is created. Its state has the real name.
+    """
+    path = function.__qualname__
+    if reduced is NotImplemented or "<" in path or function in made_by:
+        return reduced
+    if function not in from_script and _find(sys.modules["__main__"], path) is not function:
+        return reduced
+    make, (code, variables, _, *others), *rest = reduced
+    return make, (code, variables, SCRIPT_MARK + path, *others), *rest
 
 
 def _find(module: ModuleType, path: str) -> Any:

@@ -39,7 +39,13 @@ class ExecutorActor:
     """The Policy of each group always has a call waiting here. It fails when this actor dies."""
 
     def __init__(
-        self, config: Config, tid: int, kind: str = CPU, ip: str = "", partner: Partner | None = None
+        self,
+        config: Config,
+        tid: int,
+        kind: str = CPU,
+        ip: str = "",
+        partner: Partner | None = None,
+        is_extra: bool = False,
     ) -> None:
         from ray_sched.executor.executor_server import ExecutorServer  # see `group.PARTS`
 
@@ -60,6 +66,8 @@ class ExecutorActor:
             tid,
             kind=kind,
             ip=ip,
+            is_extra=is_extra,
+            can_restart=not local_mode.is_on(),
             on_stuck=exit_for_restart,
             on_departed=self._leave,
             on_release=self._on_release,
@@ -106,7 +114,15 @@ class ExecutorActor:
         idle_s = server.idle_s if self._has_begun else 0.0
         address, release = (server.ip, server.tid), self._release
         return ExecutorInfo(
-            address, node, os.getpid(), server.kind, idle_s, release, self._gpus, self._partner
+            address,
+            node,
+            os.getpid(),
+            server.kind,
+            idle_s,
+            release,
+            self._gpus,
+            self._partner,
+            server.is_extra,
         )
 
     def _on_release(self, release: ReleaseLoad) -> None:

@@ -125,7 +125,7 @@ def as_tables(state: dict[str, Any]) -> str:
     executors = [
         (
             executor["address"],
-            executor["type"],
+            executor["type"] + (" (extra)" if executor.get("extra") else ""),
             ", ".join(executor["functions"]) or "-",
             f"{executor['utilization']:.0%}",
             ", ".join(f"{run['function']} for {run['seconds']:.1f} s" for run in executor["doing"]) or "-",

@@ -125,7 +125,9 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
     def _another(self) -> Client:
         contact = self._contact.reopen(self._timeout_s)
-        return Client(contact, timeout_s=self._timeout_s, shows_prints=True, reopen=self._reopen)
+        client = Client(contact, timeout_s=self._timeout_s, shows_prints=True, reopen=self._reopen)
+        client.environment = self.environment
+        return client
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self._reopen is None:
@@ -338,7 +340,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             RefusedError: The scheduler cannot store the function.
         """
         check_consistency(consistency)
-        message = build_function(function, name)
+        message = build_function(function, name, surroundings=self.environment.surroundings())
         self.register_message(message, timeout_s)
         self._store_options(name, b"")
         self.calls.renewals.by_name[name] = partial(self.register_message, message)

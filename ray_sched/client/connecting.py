@@ -21,6 +21,7 @@ from ray_sched.client.peers.peer import Peer
 from ray_sched.client.transport.connection import Connection, primary_is_down
 from ray_sched.client.transport.port_probe import find_ports, greeting_address
 from ray_sched.client.transport.routes import GroupRoute, hosts_in, local_ip_for, resolve
+from ray_sched.code.surroundings import EnvChoice, SentEnvironment
 from ray_sched.config import Config
 from ray_sched.errors import AccessDeniedError, NotRunningError, TimedOutError
 from ray_sched.inside_ray import group_host
@@ -48,6 +49,7 @@ def connect(
     kvs_routing_ports: int = 1,
     keys: str | os.PathLike[str] | None = None,
     prints: bool = True,
+    env: EnvChoice | None = None,
 ) -> Client:
     """Connect to a scheduler, and return its client.
 
@@ -66,6 +68,8 @@ def connect(
         keys: The folder with this client's keys, if the scheduler requires them (`ray-sched keys new`).
             Default: the variable `RAY_SCHED_KEYS`. The group's owner needs none on its machine.
         prints: Show what functions print and log on this program's standard error.
+        env: The [environment variables](code.md#environment-variables) that this client's functions get: a
+            list of names, whose values are read at each call, or a mapping of names to values.
 
     Raises:
         AccessDeniedError: The group requires other access keys, or is private to other users.
@@ -79,6 +83,7 @@ def connect(
             assert client.submit(pow, 2, 10).result() == 1024
         ```
     """
+    environment = SentEnvironment(env)
     home = nesting.home
     if home is not None and host in (None, ports.endpoint(home.host, 0)[0]) and nesting.is_importing():
         return reconnect(home.host, timeout_s)  # a module may be imported here again and again
@@ -93,7 +98,9 @@ def connect(
         host or default_host(), local_ip or "", kvs_routing_ports, own_keys, timeout_s,
         follows_sender=names_no_host,
     )  # fmt: skip
-    return Client(contact, timeout_s=timeout_s, shows_prints=prints, reopen=reconnect)
+    client = Client(contact, timeout_s=timeout_s, shows_prints=prints, reopen=reconnect)
+    client.environment = environment
+    return client
 
 
 def default_host() -> str:

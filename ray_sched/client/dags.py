@@ -111,7 +111,7 @@ class _Registration:
         if is_current and time.monotonic() < self._renew_at and number == self._renewal:
             return
         with self._lock:
-            snapshot = Snapshot(self.function)
+            snapshot = Snapshot(self._client, self.function)
             calls = tracing.trace(self.function, self.signature)
             callees = self._replace_functions(calls)
             parts = self._parts_of(calls)
@@ -175,7 +175,10 @@ class _Registration:
         """
         source = arguments_of(self.title)
         given = tracing.arguments_function((self.title, self.signature))
-        parts.functions.append(build_function(given, source, annotated=self.function))
+        surroundings = self._client.environment.surroundings()
+        parts.functions.append(
+            build_function(given, source, annotated=self.function, surroundings=surroundings)
+        )
         parts.inputs[source] = list(range(len(self.signature.parameters)))
         return source
 
@@ -187,7 +190,8 @@ class _Registration:
         needed = {step for call in others for step in call.steps if step in group}
         made = [*dict.fromkeys(call.name for call in group.values())]
         step = tracing.step_function(group, sorted(needed), gets_inputs=gets_inputs)
-        message = build_function(step, f"{self.title}/{'-'.join(made[:MOST_NAMES])}")
+        title = f"{self.title}/{'-'.join(made[:MOST_NAMES])}"
+        message = build_function(step, title, surroundings=self._client.environment.surroundings())
         digest = hashlib.sha256(b"%d" % min(group) + message.body).hexdigest()[:12]
         message.name, message.expires = f"{message.name}{GENERATED_MARK}{digest}", True
         return message

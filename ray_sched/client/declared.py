@@ -412,7 +412,7 @@ class _Declaration:
         if not is_program:
             return None
         _write(client, _hash(sources.current().archive), _Version(_BEGAN_AT))
-        return Snapshot(self.function)
+        return Snapshot(client, self.function)
 
 
 def _is_deployed(client: Session, name: str) -> bool:

@@ -26,6 +26,7 @@ from ray_sched.client.transport.refusals import check_access
 from ray_sched.client.transport.replies import refusal, response_in
 from ray_sched.code import sources
 from ray_sched.code.large_variables import Piece
+from ray_sched.code.surroundings import SentEnvironment
 from ray_sched.core.catalog.registry import (
     EXPIRES_S,
     FUNCTIONS,
@@ -99,6 +100,8 @@ class Session:
     def __init__(self, contact: Contact, *, timeout_s: float, shows_prints: bool) -> None:
         self._timeout_s = timeout_s
         self._shows_prints = shows_prints
+        self.environment = SentEnvironment()
+        """Not for users: the environment variables that this client sends with its functions."""
         self._has_warned = False
         self._open(contact, None)
         self._found_at: dict[str, float] = {}

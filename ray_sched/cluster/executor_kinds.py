@@ -19,6 +19,9 @@ MAX_CRASHES: Final = 2
 CRASH_PAUSE_S: Final = 5.0
 """How long the calls of a nameless release fail after `MAX_CRASHES`. The next call tries again."""
 LONGEST_PAUSE_S: Final = 30.0
+EXTRA: Final = "extra"
+"""Takes the place of the kind when extra executors are scaled."""
+EXTRA_IDLE_S: Final = 30.0
 FIRST_RETRY_S: Final = 0.2
 """The first pause before a retry. It doubles with each try.
 
@@ -47,6 +50,8 @@ class KindState:
     """How many executors in a row have ended, or have run out of time, while they loaded the release."""
     called_at: float = field(default_factory=time.monotonic)
     """When calls last needed an executor."""
+    extras: Scaling = field(default_factory=lambda: Scaling(EXTRA, EXTRA_IDLE_S))
+    """Scales the kind's extra executors."""
 
     @property
     def is_spare(self) -> bool:

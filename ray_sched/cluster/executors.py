@@ -7,7 +7,8 @@ The thread always has a call waiting in each executor, which fails within millis
 process dies. Executors are detached actors, so that a restarted Policy finds them by name.
 
 Each release is a further kind, for as long as the Scheduler wants it. After that, its executors leave when
-they have finished their calls. Those of a nameless release have partners (`core/placement/partners.py`).
+they have finished their calls. Those of a nameless release have partners (`core/placement/partners.py`), and
+so have extra executors (`core/placement/displaced_calls.py`).
 
 A *spare* is the first executor of a release that `deploy --watch` will probably make. It saves the start of a
 process. It never takes the last place that `executor.max_count` allows.
@@ -37,7 +38,7 @@ from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayTaskError
 
 from ray_sched.cluster import local_mode, names, ray_internals, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
-from ray_sched.cluster.executor_kinds import FIRST_RETRY_S, state_of_kind, state_of_release
+from ray_sched.cluster.executor_kinds import EXTRA, FIRST_RETRY_S, state_of_kind, state_of_release
 from ray_sched.cluster.messages import ExecutorInfo, ReleaseSupply, Supply, SupplyOfKind, WantedRelease
 from ray_sched.cluster.watched_executors import Watched, WatchedExecutors
 from ray_sched.config import Config
@@ -46,7 +47,7 @@ from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.partners import needed_with_releases
 from ray_sched.core.placement.scaling import Change, Needed, Placed
 from ray_sched.errors import RaySchedError
-from ray_sched.wire.kinds import CPU, is_nameless, is_release, without_nameless
+from ray_sched.wire.kinds import CPU, is_nameless, is_release, of_extra, without_nameless
 from ray_sched.wire.ports import FIRST_PLACED, MAX_THREADS
 
 log = logging.getLogger(__name__)
@@ -238,6 +239,8 @@ class Executors:
         new = {
             kind: each for kind, each in new.items() if each.wanted or each.there or self._is_lasting(kind)
         }
+        for kind in self._kinds:
+            self._scale_extras(kind, now)
         if releases is not None:
             running = {
                 each.kind for each in self._watched.values() if each.is_placed and is_release(each.kind)
@@ -275,7 +278,7 @@ class Executors:
             makes_room=not is_nameless(kind) and self._has_to_make_room(kind, now),
         )  # fmt: skip
         self._carry_out(kind, change, now)
-        present = [e for e in self._watched.values() if e.is_placed and e.kind == kind and not e.is_leaving]
+        present = [e for e in self._watched.values() if e.is_scaled and e.kind == kind and not e.is_leaving]
         starting = [each for each in present if each.info is None]
         if is_release(kind) and not is_nameless(kind):  # an app never wants more than its own maximum
             needed = int(min(needed, state.most))
@@ -289,6 +292,20 @@ class Executors:
 
     def _has_room_for_spare(self, kind: str) -> bool:
         return sum(each.reserves and each.kind != kind for each in self._watched.values()) + 2 <= self._most
+
+    def _scale_extras(self, kind: str, now: float) -> None:
+        state = self._kinds[kind]
+        own = {name: e for name, e in self._watched.items() if e.is_placed and e.is_extra and e.kind == kind}
+        for watched in own.values():
+            assert watched.partner is not None
+            if watched.info and not watched.is_leaving and self._watched.is_lost(watched.partner):
+                watched.is_leaving = True
+                watched.handle.depart.remote(False)
+        placed = {name: self._described(each, False)._replace(kind=EXTRA) for name, each in own.items()}
+        change = state.extras.change(self._demand.calls.get(of_extra(kind), 0), placed, now)
+        self._end_surplus(change)
+        if change.start and now >= state.start_at:
+            self._start(kind, now, is_extra=True)
 
     def _of_others(self, kind: str) -> int:
         """Return how many known executors of a kind somebody else has started."""
@@ -309,15 +326,18 @@ class Executors:
 
     def _carry_out(self, kind: str, change: Change, now: float) -> None:
         state = self._kinds[kind]
+        self._end_surplus(change)
+        if now >= state.start_at and (self._config.ray_address or not state.to_add):
+            state.is_broken = False
+            for _ in range(change.start):
+                self._start(kind, now)
+
+    def _end_surplus(self, change: Change) -> None:
         for name in change.withdraw:
             log.info("actor=%s found no room, and is not needed any more", name)
             self._kill(name)
         for name in change.leave:
             self._leave(self._watched[name])
-        if now >= state.start_at and (self._config.ray_address or not state.to_add):
-            state.is_broken = False
-            for _ in range(change.start):
-                self._start(kind, now)
 
     def _to_add(self, kind: str, present: list[Watched], wanted: int, most: float) -> str:
         """Return what a user has to do for a further executor; "" if one starts by itself."""
@@ -370,7 +390,7 @@ class Executors:
 
     def _placed(self) -> dict[str, Placed]:
         partners, placed = self._watched.partners(), self._watched.items()
-        return {name: self._described(each, name in partners) for name, each in placed if each.is_placed}
+        return {name: self._described(each, name in partners) for name, each in placed if each.is_scaled}
 
     def _described(self, watched: Watched, is_partner: bool) -> Placed:
         info = watched.info
@@ -396,7 +416,7 @@ class Executors:
         for name, watched in [*self._watched.items()]:
             if not watched.is_placed or not is_release(watched.kind) or watched.is_leaving:
                 continue
-            if watched.partner is not None and not self._follow_nameless(name, watched, now):
+            if is_nameless(watched.kind) and not self._follow_nameless(name, watched, now):
                 continue
             if not watched.takes_calls:
                 self._check_loading(name, watched, releases.get(watched.kind), now)
@@ -404,6 +424,8 @@ class Executors:
                 if now - watched.asked_at >= SCALE_S / 4:
                     watched.asked_at = now
                     self._leave(watched)
+            elif watched.is_extra:
+                continue
             elif ready[watched.kind] >= self._kinds[watched.kind].most:  # it makes room for the next release
                 watched.is_leaving = True
                 watched.handle.depart.remote(False)
@@ -463,7 +485,7 @@ class Executors:
         return True
 
     def _to_add_for_partner(self, kind: str) -> str:
-        if self._watched.possible_partners(kind):
+        if self._watched.possible_partners(without_nameless(kind)):
             return ""
         return (self._supply or {}).get(without_nameless(kind), SupplyOfKind()).to_add
 
@@ -475,27 +497,28 @@ class Executors:
         ray.kill(self._watched[name].handle, no_restart=True)
         self._forget(name)
 
-    def _start(self, kind: str, now: float) -> None:
+    def _start(self, kind: str, now: float, *, is_extra: bool = False) -> None:
         self._number = max(FIRST_PLACED, (self._number + 1) % MAX_THREADS)
         name = names.actor_name(self._config.group_name, names.executor_role("", self._number))
         if name in self._watched or name in self._withdrawn:  # the next number is tried later
             return
         settings, partner = self._kinds[kind].settings, None
-        if not is_nameless(kind):
+        next_partner = self._watched.partner_for_extra if is_extra else self._watched.next_partner
+        if not (is_extra or is_nameless(kind)):
             ip = "" if self._config.ray_address else self._config.host
             options = ray_nodes.options_of(settings, not self._config.ray_address)
-        elif (partner := self._watched.next_partner(kind)) is not None:
+        elif (partner := next_partner(kind)) is not None:
             ip, options = partner.ip, ray_nodes.options_beside(settings, partner.node)
         else:
             return
         try:
             handle = start_actor(
-                EXECUTOR_CLASS, name, options, (self._config, self._number, kind, ip, partner)
+                EXECUTOR_CLASS, name, options, (self._config, self._number, kind, ip, partner, is_extra)
             )
         except (ValueError, TypeError, RuntimeEnvSetupError) as error:  # Ray refuses the options
             self._on_failed(kind, str(error), is_broken=True)
         else:
-            self._watch(name, Watched(handle, True, kind, now, partner=partner))
+            self._watch(name, Watched(handle, True, kind, now, partner=partner, is_extra=is_extra))
 
     def _leave(self, watched: Watched) -> None:
         """End an idle executor, unless it has got a call in the meantime."""
@@ -606,6 +629,7 @@ class Executors:
             self._on_died(watched.address, False, 0)
         watched.address, watched.kind, watched.pause_s = info.address, info.kind, FIRST_RETRY_S / 2
         watched.is_leaving, watched.partner, watched.told = False, info.partner, None
+        watched.is_extra = info.is_extra
         self._on_started(info)
         watched.has_begun = False
         may_be_spare = watched.phase is ReleasePhase.LOADING and not is_nameless(info.kind)

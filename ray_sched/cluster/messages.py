@@ -169,7 +169,7 @@ class HandedOverResults(NamedTuple):
 
 
 class Partner(NamedTuple):
-    """The executor whose node and resources an executor of a nameless release shares."""
+    """The executor whose node and resources an extra executor, or one of a nameless release, shares."""
 
     actor: str
     node: str
@@ -188,3 +188,4 @@ class ExecutorInfo(NamedTuple):
     gpus: str | None = None
     """The value of `CUDA_VISIBLE_DEVICES` with which the process has started."""
     partner: Partner | None = None
+    is_extra: bool = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
@@ -34,6 +35,8 @@ class Watched:
     asked_at: float = -math.inf
     """When the Ingress was last asked whether the executor may leave."""
     partner: Partner | None = None
+    is_extra: bool = False
+    """See `core/placement/displaced_calls.py`."""
     told: tuple[tuple[str, ...], bool] | None = None
     """The latest arguments of `ExecutorActor.want` for the present process."""
 
@@ -41,6 +44,11 @@ class Watched:
     def reserves(self) -> bool:
         """Whether the executor takes room in the cluster, and counts for `executor.max_count`."""
         return self.is_placed and self.partner is None
+
+    @property
+    def is_scaled(self) -> bool:
+        """Whether the executor is one of those that the load of its kind has started."""
+        return self.is_placed and not self.is_extra
 
     @property
     def phase(self) -> ReleasePhase | None:
@@ -57,7 +65,7 @@ class WatchedExecutors(dict[str, Watched]):
 
     def ready(self, kind: str) -> list[ReleaseLoad]:
         """Return what the ready executors of a release have loaded."""
-        own = [each.info for each in self.values() if each.is_placed and each.kind == kind]
+        own = [each.info for each in self.values() if each.is_scaled and each.kind == kind]
         loads = [info.release for info in own if info and info.release]
         return [load for load in loads if load.phase is ReleasePhase.READY]
 
@@ -66,19 +74,27 @@ class WatchedExecutors(dict[str, Watched]):
         return {each.partner.actor for each in self.values() if each.partner}
 
     def possible_partners(self, kind: str) -> dict[str, Partner]:
-        """Return the executors that may be partners for a nameless release."""
+        """Return the executors of a kind that may be partners."""
         return {
             name: _as_partner(name, each.info)
             for name, each in self.items()
-            if each.info and each.kind == without_nameless(kind) and not each.is_leaving
+            if each.info and each.kind == kind and not each.is_leaving and not each.is_extra
         }
 
     def next_partner(self, kind: str) -> Partner | None:
+        """Return the partner for a further executor of a nameless release."""
+        possible = self.possible_partners(without_nameless(kind))
+        return possible.get(best_partner(kind, possible, self._taken(is_extra=False)))
+
+    def partner_for_extra(self, kind: str) -> Partner | None:
+        """Return the executor of a kind that has the fewest extra executors."""
         possible = self.possible_partners(kind)
-        taken = [
-            (each.kind, each.partner.actor) for each in self.values() if each.partner and not each.is_leaving
-        ]
-        return possible.get(best_partner(kind, possible, taken))
+        load = Counter(partner for _, partner in self._taken(is_extra=True))
+        return possible.get(min(sorted(possible), key=load.__getitem__, default=""))
+
+    def _taken(self, *, is_extra: bool) -> list[tuple[str, str]]:
+        staying = [each for each in self.values() if each.is_extra == is_extra and not each.is_leaving]
+        return [(each.kind, each.partner.actor) for each in staying if each.partner]
 
     def is_lost(self, partner: Partner) -> bool:
         """Return whether a partner has left, or has restarted with other resources."""

@@ -43,7 +43,7 @@ LARGE_PICKLE_BYTES: Final = 500_000
 _WHOLE: Final[Collection[Path]] = ((),)
 _OF_PYTHON: Final = ("_abc_impl", "__annotate_func__")
 """Attributes that Python adds to classes. The second refers to the whole class, even its line number."""
-_ACCESSORS: Final = ("__func__", "fget", "fset", "fdel", "func")
+ACCESSORS: Final = ("__func__", "fget", "fset", "fdel", "func")
 """The attributes in which descriptors, such as properties, keep their functions."""
 
 
@@ -212,7 +212,7 @@ class Captured:
             if kind in (MemberDescriptorType, GetSetDescriptorType) or name in _OF_PYTHON:
                 continue
             if kind is not FunctionType and hasattr(kind, "__get__") and not issubclass(kind, HasFunction):
-                inner = [_attribute(member, accessor) for accessor in _ACCESSORS]
+                inner = [_attribute(member, accessor) for accessor in ACCESSORS]
                 self._left += [kind, *filter(is_code, inner)]
                 if kind not in (staticmethod, classmethod):
                     continue
@@ -363,7 +363,8 @@ def is_defined_at(place: Place, value: Any) -> bool:
     elif type(value) in (staticmethod, classmethod):
         value = value.__func__
     path = f"{place.owner}.{place.name}" if place.owner else place.name
-    return (_attribute(value, "__module__"), _attribute(value, "__qualname__")) == (place.module, path)
+    has_name = (_attribute(value, "__module__"), _attribute(value, "__qualname__")) == (place.module, path)
+    return has_name and not pickling.is_detached(value)
 
 
 def _is_setting(cls: type, name: str, member: Any) -> bool:

@@ -18,10 +18,12 @@ from ray_sched import pickling
 from ray_sched.code import process_objects, sources, variables
 from ray_sched.code.annotations import names_in
 from ray_sched.code.captured import CACHED, Captured
-from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
+from ray_sched.code.changed_code import collect_if_changed, with_changed_code
+from ray_sched.code.large_variables import Piece, Pieces, is_large_array
 from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
 from ray_sched.code.source_lines import lines_of
+from ray_sched.code.surroundings import log_levels
 from ray_sched.core.catalog.registry import LASTING_PROGRAM, PROGRAM, RUN
 from ray_sched.errors import BadMessageError, InvalidDagError, OtherPythonError
 from ray_sched.serialization.values import PROTOCOL
@@ -45,17 +47,20 @@ def build_function(
     expires: bool = False,
     large: list[Piece] | None = None,
     annotated: Any = None,
+    surroundings: bytes = b"",
 ) -> cb.Function:
     """Return the message that registers a function, or a class as `(cls, args)`.
 
     `captured` is what the function refers to, if that is known. Large variables are added to `large` instead
     of the message, if that is given. `annotated` is the function from which this one has its signature.
-    Raises BadMessageError.
+    `surroundings` is as in `Value`. Raises BadMessageError.
     """
     check_name("a function", name)
     body = _checked(function, name)
     captured = captured or Captured(body)
     sources.need(captured.imports)
+    collect_if_changed(captured)
+    captured = with_changed_code(captured)
     program = sources.current()
     process_objects.watch()
     try:
@@ -67,34 +72,42 @@ def build_function(
         raise
     except Exception as error:
         raise BadMessageError(
-            f"function {name!r} cannot be pickled: {type(error).__name__}: {error}"
+            f"function {_title(name, captured)!r} cannot be pickled: {type(error).__name__}: {error}"
         ) from error
     value.setup = _setup_by_name(body)
     value.lines.extend(lines_of(captured.functions))
     if captured.may_keep_state or program.has_modules:  # the next run must not see what this one leaves
         value.variables.add(name=RUN, value=program.run.encode())
+        value.run_began = sources.RUN_BEGAN if program.has_modules and sources.given is None else 0.0
+    value.surroundings = surroundings
+    value.log_levels.update(log_levels())
     message = cb.Function(name=name, signature=signature, expires=expires)
     if len(program.archive) <= MAX_WITHIN:
         value.sources = program.archive
     else:  # a function that stays must not need one that expires
         value.program = message.program = (PROGRAM if expires else LASTING_PROGRAM) + program.digest
     body = value.SerializeToString(deterministic=True)
-    if (size := len(body) + value.data_bytes) > MAX_FUNCTION_BYTES:
+    if len(body) > MAX_FUNCTION_BYTES:
         raise BadMessageError(
-            f"function {name!r} and the objects that it refers to take {size / 1e6:,.0f} MB: pass large "
-            "objects as arguments, or upload them with client.share"
+            f"function {_title(name, captured)!r} and the objects that it refers to take "
+            f"{len(body) / 1e6:,.0f} MB: pass large objects as arguments, or upload them with client.share"
         )
     process_objects.warn(name)
     message.body = body
     return message
 
 
+def _title(name: str, captured: Captured) -> str:
+    """Return the name for an error. In place of the function that applies others, name one of these."""
+    applied = [each for each in captured.functions if not each.__name__.startswith("ray_sched_")]
+    if not (name.endswith(".ray_sched_apply") and applied):
+        return name
+    return f"{applied[0].__module__}.{applied[0].__qualname__}"
+
+
 def _pickled(body: Any, name: str, captured: Captured, large: list[Piece] | None) -> cb.Value:
     """Return a function with its variables. Raises what pickling them raises."""
-    # Protocol 5 does not copy arrays.
-    has_array = any(
-        type(each).__name__ == "ndarray" and each.nbytes >= LARGE_BYTES for _, each in captured.values
-    )
+    has_array = any(is_large_array(each) for _, each in captured.values)
     file = None if large is None else Pieces(large)
     on_buffer = file.on_buffer if file and has_array else None
     sent = variables.pickle_variables(captured, large)

@@ -67,6 +67,11 @@ class Pieces:
         return _assembled, (self._pieces, self._buffers)
 
 
+def is_large_array(value: Any) -> bool:
+    """Return whether pickling a value needs protocol 5, which does not copy arrays."""
+    return type(value).__name__ == "ndarray" and value.nbytes >= LARGE_BYTES
+
+
 def _piece(view: memoryview) -> Piece:
     for piece in _latest.copy():
         if len(piece.content) == len(view) and piece.content.startswith(view):
@@ -74,7 +79,7 @@ def _piece(view: memoryview) -> Piece:
     content = bytes(view)
     piece = Piece(f"data{GENERATED_MARK}{digest(content)}", content)
     _latest.appendleft(piece)
-    while sum(len(each.content) for each in _latest.copy()) > LATEST_BYTES:
+    while len(_latest) > 1 and sum(len(each.content) for each in _latest.copy()) > LATEST_BYTES:
         _latest.pop()
     return piece
 

@@ -18,7 +18,9 @@ from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.values import sendable
 from ray_sched.wire import cloudburst_pb2 as cb
 
-_FRAME: Final = re.compile(r'^(.*)File "<dynamic-code>", line (\d+), in (.*)\n', re.MULTILINE)
+NO_FILE: Final = "<dynamic-code>"
+"""The file name that cloudpickle gives to code."""
+_FRAME: Final = re.compile(rf'^(.*)File "{NO_FILE}", line (\d+), in (.*)\n', re.MULTILINE)
 
 
 def lines_of(functions: Iterable[FunctionType]) -> list[cb.SourceLines]:
@@ -41,6 +43,12 @@ def _lines_of(code: CodeType, file: str) -> cb.SourceLines:
     return cb.SourceLines(
         file=sendable(file), first=code.co_firstlineno, text=sendable(text), functions=names
     )
+
+
+def lines_at(known: Sequence[cb.SourceLines], function: str, number: int) -> cb.SourceLines | None:
+    """Return the source of the function that has this name and this line."""
+    fitting = (each for each in known if function in each.functions and each.first <= number)
+    return next((each for each in fitting if number <= each.first + each.text.count("\n")), None)
 
 
 def with_lines(traceback: str, known: Sequence[cb.SourceLines]) -> str:

@@ -15,6 +15,7 @@ import os
 import sys
 import sysconfig
 import threading
+import time
 import uuid
 import zipfile
 from collections.abc import Iterable, Iterator
@@ -62,6 +63,8 @@ class Sources(NamedTuple):
     """Identifies this run of the program. Each run has its own modules and global variables on executors."""
     left_out: tuple[str, ...] = ()
     """The data files of the program's packages that the archive lacks."""
+    surroundings: bytes = b""
+    """On an executor: as in `Value`."""
 
 
 _PYTHON: Final = tuple(
@@ -70,7 +73,12 @@ _PYTHON: Final = tuple(
 given: Sources | None = None
 """On an executor: the files of the running function's program. Functions that it calls get them too."""
 _RUN: Final = uuid.uuid4().hex[:16]
+RUN_BEGAN: Final = time.time()
 _lock = threading.Lock()
+_edits = 0
+"""How often `collect_if_edited` has found an edit."""
+_collected: dict[Path, tuple[int, int]] = {}
+"""The Python files of the latest archive, each with its time of modification and its size."""
 _needed: set[str] = set()
 """Top-level modules that are not loaded yet, but that functions import when they run."""
 _latest: tuple[Any, Sources] | None = None
@@ -79,8 +87,12 @@ _archives: dict[str, bytes] = {}
 
 
 def version() -> tuple[Any, ...]:
-    """Return a value that changes when modules are loaded or reloaded. Each call runs this."""
-    return (own_modules.find(), len(_needed)) if given is None else (given.digest, given.run)
+    """Return a value that changes with the loaded modules and the command line. Each call runs this."""
+    return (
+        (own_modules.find(), len(_needed), _edits, *sys.argv)
+        if given is None
+        else (given.digest, given.run, given.surroundings)
+    )
 
 
 def current() -> Sources:
@@ -101,6 +113,23 @@ def current() -> Sources:
             if len(_archives) > MAX_ARCHIVES:
                 del _archives[next(iter(_archives))]
         return _latest[1]
+
+
+def collect_if_edited() -> None:
+    """Let `current` collect the source files again if one of them was edited."""
+    global _edits
+    with _lock:
+        if given is None and any(_stamp_of(file) != stamp for file, stamp in _collected.items()):
+            _edits += 1
+            _collected.clear()
+
+
+def _stamp_of(file: Path) -> tuple[int, int]:
+    try:
+        status = file.stat()
+    except OSError:
+        return 0, 0
+    return status.st_mtime_ns, status.st_size
 
 
 def message_of(name: str) -> cb.Function:
@@ -160,6 +189,8 @@ def _collect(folder: str) -> Sources:
     files, origins, left_out = _files_of_modules(tops)
     if UNKNOWN_MODULE in tops and not origins:  # the next run must import it anew
         origins = {UNKNOWN_MODULE: folder}
+    _collected.clear()
+    _collected.update({file: _stamp_of(file) for file in files.values() if file.suffix == ".py"})
     python = "{}.{}".format(*sys.version_info)
     packed = pack(Manifest(folder, origins, [*own_path()], python), files)
     return packed._replace(left_out=tuple(sorted(left_out)))

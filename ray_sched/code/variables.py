@@ -14,9 +14,11 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from ray_sched import pickling
+from ray_sched.code import sources
 from ray_sched.code.captured import CONSTANTS, Captured, Place, is_code, is_defined_at
+from ray_sched.code.changed_code import with_changed_code
 from ray_sched.code.hashes import hash_of
-from ray_sched.code.large_variables import Piece, Pieces
+from ray_sched.code.large_variables import Piece, Pieces, is_large_array
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import PROTOCOL
 
@@ -30,6 +32,8 @@ NOT_SENT: Final = b"!"
 """The value cannot be sent. The name of its type follows, and its hash if it is only too large."""
 
 MAX_BYTES: Final = 100_000_000
+MAX_PIECE_BYTES: Final = 2_000_000_000
+"""The limit for the large arrays of a variable. Above it, executors rely on their own import."""
 MAX_ARGUMENT_BYTES: Final = 1 << 16
 """The limit for a variable that travels with an argument, and therefore with each call."""
 
@@ -78,7 +82,7 @@ def pickle_variables(
             sent[place] = _pickled(value, large, max_bytes)
     for function in captured.cached:
         if (cached := pickling.home_of(function)) and "." not in cached[1]:
-            used = sorted(Captured(function).variables.keys() & sent.keys())
+            used = sorted(with_changed_code(Captured(function)).variables.keys() & sent.keys())
             pickles = [sent[homes.get(id(captured.variables.get(place)), place)] for place in used]
             values = b"".join(each for each in pickles if each[:1] != DEFINED)
             sent[Place(cached[0], "", cached[1])] = DEFINED + hashlib.sha256(values).digest()[:8]
@@ -91,8 +95,10 @@ def _pickled(value: Any, large: list[Piece] | None, max_bytes: int) -> bytes:
     not_sent = NOT_SENT + type(value).__name__.encode()
     try:
         file = None if large is None else Pieces(own)
-        body, _ = pickling.dumps_by_name(pickling.installed_variable(value) or value, PROTOCOL, file=file)
-        if len(body) + sum(len(piece.content) for piece in own) > max_bytes:
+        on_buffer = file.on_buffer if file and is_large_array(value) else None
+        sent = pickling.installed_variable(value) or value
+        body, _ = pickling.dumps_by_name(sent, 5 if on_buffer else PROTOCOL, on_buffer, file)
+        if len(body) > max_bytes or sum(len(piece.content) for piece in own) > MAX_PIECE_BYTES:
             return not_sent + b" " + hash_of(value).encode()
     except Exception:  # for example, a lock
         return not_sent
@@ -115,6 +121,7 @@ class _ArgumentVariables:
         reached = {id(value) for _, value in captured.values}
         if modules := [each for each in self._code if not callable(each) and id(each) not in reached]:
             captured = Captured(*captured.roots, *modules)
+        captured = with_changed_code(captured)
         sent = pickle_variables(captured, max_bytes=MAX_ARGUMENT_BYTES)
         mutable = [
             (value, sent[str(place)])
@@ -122,12 +129,14 @@ class _ArgumentVariables:
             if type(value) not in CONSTANTS and not is_code(value) and sent[str(place)][:1] == pickle.PROTO
         ]
         prefix = pickling.call_before(_set, pickle.dumps(sent, PROTOCOL))
+        self._version = sources.version()
         self._latest = captured, mutable, (prefix, references_of(captured, sent))
 
     def current(self) -> tuple[bytes, pickling.References]:
         """Return the start of a pickle that sets the variables, and the references to them."""
         captured, mutable, _ = self._latest
-        if not captured.is_same() or any(_pickled(value, None, MAX_BYTES) != sent for value, sent in mutable):
+        is_same = captured.is_same() and self._version == sources.version()
+        if not is_same or any(_pickled(value, None, MAX_BYTES) != sent for value, sent in mutable):
             self._read()
         return self._latest[2]
 

@@ -155,6 +155,9 @@ class ExecutorConfig:
         {}, "[Kinds of executors](kinds.md) by name. In a variable, give them as JSON."
     )
     max_async_calls: int = setting(100, "Calls of async functions that an executor runs at once.", minimum=1)
+    max_extra_processes: int = setting(
+        4, "[Extra processes](executors.md#one-program-at-a-time) for each executor.", minimum=0
+    )
     functions_per_executor: int = setting(
         0,
         "Functions that may be pinned on one executor; 0: one with a management node, else any number.",

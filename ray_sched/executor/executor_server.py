@@ -5,7 +5,7 @@
 | `parts` | creates what the threads share |
 | `run_thread` | receives calls, runs functions, and reports their outcomes |
 | `io_thread` | does what must not wait for functions |
-| `running` | what runs while a function waits for another call |
+| `occupancy` | which calls may run in the process at the same time |
 | `time_limits` | how functions are stopped |
 """
 
@@ -53,6 +53,8 @@ class ExecutorServer:
         on_release: Called in the run thread when the state of the executor's release changes.
         owns_process: Whether programs may change the process's modules, paths and working directory.
             Otherwise functions use those of this process.
+        can_restart: Whether a new process follows `on_stuck`.
+        is_extra: Whether the executor is only for calls that others have refused.
     """
 
     def __init__(
@@ -66,16 +68,20 @@ class ExecutorServer:
         on_departed: Callable[[], None] = lambda: None,
         on_release: Callable[[ReleaseLoad], None] = lambda release: None,
         owns_process: bool = False,
+        can_restart: bool = True,
+        is_extra: bool = False,
     ) -> None:
         self.ip = ip or config.host
         self.tid = tid
         self.kind = kind
+        self.is_extra = is_extra
         self.history = History(config.constants.remembered)
         self.history.report_to(entry_logger(logger, logging.DEBUG))
         self._config = config
         self._on_stuck = on_stuck
         self._on_departed = on_departed
         self._owns_process = owns_process
+        self._can_restart = can_restart
         self._release: LoadedRelease | LoadedNamelessRelease | None = None
         if is_nameless(kind):
             key = nameless_releases.table_key(config)
@@ -91,8 +97,10 @@ class ExecutorServer:
         Raises PortTakenError or ConfigError if a port or the journal's folder cannot be used.
         """
         self._parts = parts = Components(
-            self._config, self.ip, self.tid, self.kind, self.history, self._owns_process, self._release
-        )
+            self._config, self.ip, self.tid, self.kind, self.history, self._owns_process, self._release,
+            can_restart=self._can_restart,
+        )  # fmt: skip
+        parts.reports.is_extra = self.is_extra
         self._run_thread = RunThread(parts, self._on_departed)
         io_thread = IoThread(parts, self.ip, self._run_thread, self._on_stuck)
         for name, target in (("io", io_thread.run), ("run", self._run_thread.run)):
@@ -124,6 +132,7 @@ class ExecutorServer:
             "ip": self.ip,
             "tid": self.tid,
             "type": self.kind,
+            "extra": self.is_extra,
             "functions": list(parts.reports.functions),
             "utilization": parts.reports.last_utilization,
             "running": parts.reports.running,

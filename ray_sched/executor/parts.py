@@ -13,7 +13,6 @@ from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.runs.events import Event, KeysExist, PinArrived, TriggerArrived
 from ray_sched.core.runs.load import ExecutorLoad
-from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.cloudburst.original_answers import OriginalAnswers
@@ -21,18 +20,25 @@ from ray_sched.executor.code.loaded_functions import PREFIX, Functions
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.code.release import LoadedRelease
+from ray_sched.executor.code.script_module import ScriptModule
 from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.io.prints import Prints
+from ray_sched.executor.io.program_notices import ProgramNotices
 from ray_sched.executor.io.receiver import Receiver
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.process import alarm, memory_guard, previous_process
+from ray_sched.executor.process.left_threads import left_running
+from ray_sched.executor.process.thread_settings import ThreadSettings
 from ray_sched.executor.run.argument_reader import ArgumentReader
 from ray_sched.executor.run.async_calls import AsyncCalls
 from ray_sched.executor.run.call_history import History
+from ray_sched.executor.run.call_stack import CallStack
 from ray_sched.executor.run.endings import Endings
+from ray_sched.executor.run.event_loop import EventLoop
 from ray_sched.executor.run.function_runner import FunctionRunner
 from ray_sched.executor.run.generators import Generators
 from ray_sched.executor.run.missing_keys import MissingKeys
+from ray_sched.executor.run.occupancy import Occupancy
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.user_library import OriginalLibrary, UserLibrary
 from ray_sched.executor.state.value_cache import ValueCache
@@ -104,8 +110,8 @@ class EventQueue:
 class Components:
     """The parts of an executor. Raises PortTakenError or ConfigError if a port cannot be bound.
 
-    Only the thread that holds `lock` may use `queue`, `functions`, `endings` and `runner`. It releases the
-    lock while it runs user code or waits for messages.
+    Only the thread that holds `lock` may use `queue`, `stack`, `functions`, `endings` and `runner`. It
+    releases the lock while it runs user code or waits for messages.
     """
 
     def __init__(
@@ -117,6 +123,8 @@ class Components:
         history: History,
         owns_process: bool,
         release: LoadedRelease | LoadedNamelessRelease | None = None,
+        *,
+        can_restart: bool = True,
     ) -> None:
         executor, constants = config.executor, config.constants
         journal_path = runtime_file(config, f"{ip}-{tid}.journal")
@@ -212,6 +220,11 @@ class Components:
         self.functions = Functions(
             self.cache.function, self.library, self.programs, OriginalLibrary(self.library)
         )
+        self.notices = ProgramNotices(self.reports, self.programs, self.functions)
+        self.prints.source_at = self.functions.source_at
+        if owns_process:
+            self.notices.install()
+            ScriptModule(self.functions.script_of).install()
         self.functions.on_stateless = self.reports.set_stateless
         self.queue = ExecutorQueue(
             max_functions=config.functions_per_executor,
@@ -222,10 +235,23 @@ class Components:
             depart_linger_s=constants.depart_linger_s,
             limit=MAX_WAITING,
         )
+        self.thread_settings = ThreadSettings()
+        self.stack = CallStack(self.load, self._set_alarm)
+        self.loop = EventLoop(self.thread_settings.apply)
         self.async_calls = AsyncCalls(
-            self.lock, self.load, self.programs, executor.max_async_calls, self._on_async_change,
-            self.queue.resume,
-        )  # fmt: skip
+            self.lock, self.load, self.loop, executor.max_async_calls, self._on_async_change
+        )
+        self.occupancy = Occupancy(
+            self.stack,
+            self.async_calls,
+            self.load,
+            self.programs,
+            self._left_running,
+            can_restart=can_restart,
+        )
+        if self.programs is not None:
+            self.programs.check_switch = self.occupancy.check_switch
+            self.programs.check_variables = self.occupancy.check_variables
         missing_keys = MissingKeys(self.kvs, self._resume, self.stopping, executor.reference_timeout_s)
         self.argument_reader = ArgumentReader(
             self.cache, self.blobs, self.functions, missing_keys, self.unlocked, self.kvs
@@ -245,7 +271,7 @@ class Components:
             missing_keys=missing_keys,
             history=history,
             shows_arguments=config.web.arguments != "hidden",
-            postpone=self._postpone,
+            occupancy=self.occupancy,
             on_start=lambda request: self.reports.progress(request, cb.Progress(is_start=True)),
             unlocked=self.unlocked,
         )
@@ -259,19 +285,18 @@ class Components:
             if self.programs is not None and not self._guarded_path.exists() and not self._closing.locked():
                 previous_process.take_over(self._guarded_path)
 
-    def _postpone(self, request: RunRequest) -> None:
-        if request.owner is not None:
-            self.reports.postpone(request)
-        self.history.request(request, "{} waits for the end of async calls")
-        self.async_calls.postpone(request)
+    def _left_running(self) -> list[str]:
+        return left_running(self.loop.tasks(), [each.thread for each in self.stack.all.copy()])
 
-    def set_alarm(self, limits: list[float]) -> None:
+    def _set_alarm(self, limits: list[float]) -> None:
         """Set the alarm for the times at which the limits of the plain functions are over."""
         if self._owns_process:
             of_tasks = [call.ends_at for call in self.async_calls.all]
             alarm.set_for(limits, of_tasks, self.config.scheduler.silent_call_timeout_s)
 
     def _on_async_change(self) -> None:
+        self.stack.update_alarm()
+        self.occupancy.update(time.monotonic())
         self.reports.status()
         if self.queue.queued:
             self.receiver.wake()

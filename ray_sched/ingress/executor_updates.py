@@ -237,7 +237,7 @@ class ExecutorUpdates:
             utilization = 1.0 if utilization > 1.0 else 0.0  # NaN becomes 0
         return Status(
             ip, tid, functions, utilization, message.running or message.serves_ours, kinds.of_status(message),
-            message.process, bool(message.session),
+            message.process, bool(message.session), message.is_extra,
         )  # fmt: skip
 
     def _apply_status(self, status: Status, now: float) -> bool:
@@ -253,7 +253,7 @@ class ExecutorUpdates:
         if not status.running and (changed or not self._startup.is_restored):
             self._out.give_up(status.address, DEPART_FLUSH_MS)
             self._on_ended(status.address, now)
-        if changed:
+        if changed and not status.is_extra:  # the Policy must not pin functions there
             self._events.add(StatusReceived(status, now), urgent=not status.running)
         self._counts["statuses"] += 1
         return True
@@ -466,6 +466,7 @@ def _describe(executor: Executor, now: float) -> dict[str, Any]:
         "functions": sorted(executor.functions),
         "free": executor.free or executor.has_room,
         "overloaded": executor.overloaded,
+        "extra": executor.is_extra,
         "open_runs": _open_runs(executor),
         "utilization": round(executor.utilization, 3),
         "recent_calls": executor.recent,

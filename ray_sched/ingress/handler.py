@@ -390,6 +390,7 @@ class CallHandler:
     def _report_needed(self, now: float, *, repeats: bool = True) -> None:
         """Send the Policy how many executors the calls can use, for as long as there are calls."""
         needed = needed_by_calls(self._dispatcher.waiting, self.table, self._dispatcher.plans, now)
+        needed = {**needed, **self._dispatcher.displaced.needed()}
         self._sent_before = self._dispatcher.sent
         if needed != self._reported or (needed and repeats):
             self._events.add(CallsWaiting(needed), urgent=not self._reported)

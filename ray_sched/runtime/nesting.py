@@ -50,6 +50,10 @@ class Home(NamedTuple):
 
 home: Home | None = None
 """The group of this executor; None if this process is not an executor."""
+on_variable_read: Callable[[str], None] | None = None
+"""On an executor: tells the program of the running function that an environment variable was read."""
+on_warning: Callable[[str], None] | None = None
+"""On an executor: sends a warning to the function's program."""
 
 
 @dataclass(eq=False)
@@ -70,6 +74,8 @@ class Caller:
     """Whether it runs in the executor's event loop, beside other calls."""
     has_called: bool = field(default=False, init=False)
     """Whether it has made a call or asked for one, so that it may wait for calls."""
+    read_variables: frozenset[str] = field(default=frozenset(), init=False)
+    """The environment variables that it has read, and that were reported to its program."""
     polled_at: float = field(default=math.inf, init=False)
     """When it first asked whether an open call is done, or last made room for one."""
 

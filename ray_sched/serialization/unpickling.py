@@ -3,6 +3,7 @@
 cloudpickle makes a new class for such an object if another process sent it, and otherwise writes the sent
 attributes into the program's class. So an object that a program stored the day before would come back as one
 of another class, and `isinstance` and `except` would fail. Here the program's own class is used, as it is.
+So is a function of the program's script, if it has the same code.
 
 Byte code of another version of Python would end this process. So functions with such code raise an error when
 they are called.
@@ -18,18 +19,32 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from types import CodeType, ModuleType
+from dataclasses import dataclass, field
+from operator import attrgetter
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from ray_sched import pickling
 
-_has_sent_class: Final = re.compile(b"_make_skeleton_(class|enum)").search
+_has_sent_class: Final = re.compile(b"_make_skeleton_(class|enum|of_script)").search
 _has_code: Final = re.compile(b"CodeType").search
 
 program_modules: frozenset[str] | None = None
 """The top-level modules of the program whose function an executor runs; None if this process is no
 executor."""
+
+
+def _in_main(path: str) -> Any:
+    with contextlib.suppress(AttributeError):
+        return attrgetter(path)(sys.modules["__main__"])
+    return None
+
+
+find_in_script: Callable[[str], Any] = _in_main
+"""Returns the function of the script that has a qualified name, or None. Executors replace this."""
+add_to_script: Callable[[str, Any], None] | None = None
+"""Gets the script's functions and classes that were made from their code, except during `recording`."""
 
 
 class _ClassState(NamedTuple):
@@ -45,18 +60,27 @@ _names_of: Final[WeakKeyDictionary[type, list[str]]] = WeakKeyDictionary()
 """For each class that was sent with its code, the attributes that were set last."""
 
 
+@dataclass
+class SentCode:
+    """What some pickles have brought with its code."""
+
+    classes: SentClasses = field(default_factory=list)
+    of_script: dict[str, Any] = field(default_factory=dict)
+    """The functions and classes of the program's script, by their qualified names."""
+
+
 class _Thread(threading.local):
-    recorded: SentClasses | None = None
+    recorded: SentCode | None = None
 
 
 _thread: Final = _Thread()
 
 
 @contextlib.contextmanager
-def recording() -> Iterator[SentClasses]:
-    """Yield a list that collects the classes which this thread unpickles with their code."""
+def recording() -> Iterator[SentCode]:
+    """Collect what this thread unpickles with its code."""
     before = _thread.recorded
-    _thread.recorded = recorded = SentClasses()
+    _thread.recorded = recorded = SentCode()
     try:
         yield recorded
     finally:
@@ -108,15 +132,23 @@ def _set_state(set_state: Callable[[type, Any], type], cls: type, state: Any) ->
     sent = _ClassState(cls, state, set_state, [*state[0]])
     restore([sent])
     if _thread.recorded is not None:
-        _thread.recorded.append(sent)
+        _thread.recorded.classes.append(sent)
     return cls
+
+
+def _on_made(path: str, obj: Any) -> None:
+    """Note a function or class of the script that was made from its code."""
+    if _thread.recorded is not None:
+        _thread.recorded.of_script[path] = obj
+    elif add_to_script is not None:
+        add_to_script(path, obj)
 
 
 class _Unpickler(pickle.Unpickler):
     def __init__(self, *args: Any, **keywords: Any) -> None:
         super().__init__(*args, **keywords)
-        self._own: set[type] = set()
-        """The program's classes in this pickle."""
+        self._own: set[Any] = set()
+        """The program's classes and functions in this pickle."""
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
@@ -132,7 +164,27 @@ class _Unpickler(pickle.Unpickler):
             return lambda kind: _refusing if kind == "CodeType" else found(kind)
         if name == "_class_setstate":
             return lambda cls, state: cls if cls in self._own else _set_state(found, cls, state)
+        if name == "_make_function":
+            return lambda *args: self._function(found, args)
+        if name == "_function_setstate":
+            return lambda function, state: function in self._own or found(function, state)
         return found
+
+    def _function(self, make: Callable[..., FunctionType], args: tuple[Any, ...]) -> FunctionType:
+        """Return the script's own function, or make the one that was sent: see `pickling.SCRIPT_MARK`."""
+        code, _, name, *_ = args
+        if not (name or "").startswith(pickling.SCRIPT_MARK):
+            return make(*args)
+        path = name.removeprefix(pickling.SCRIPT_MARK)
+        own = find_in_script(path) if _thread.recorded is None else None
+        if type(own) is FunctionType and own.__code__ == code:
+            self._own.add(own)
+            return own
+        function = make(*args)
+        if program_modules is not None:
+            pickling.from_script.add(function)
+        _on_made(path, function)
+        return function
 
     def _class(self, module: str, name: str, make: Callable[..., type], args: tuple[Any, ...]) -> type:
         """Return the program's class of this name, or make the one that was sent."""
@@ -140,6 +192,9 @@ class _Unpickler(pickle.Unpickler):
         for part in name.split("."):  # a class may be inside another one, as `Order.DoesNotExist` is
             own = getattr(own, part, None)
         if not isinstance(own, type) or (own.__module__, own.__qualname__) != (module, name):
-            return make(*args)
+            made = make(*args)
+            if module == "__main__":
+                _on_made(name, made)
+            return made
         self._own.add(own)
         return own

@@ -457,7 +457,7 @@ class Answers(_message.Message):
     def __init__(self, caller: _Optional[str] = ..., stream: _Optional[int] = ..., number: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[CallProgress, _Mapping]]] = ..., ids: _Optional[_Iterable[str]] = ..., values: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Run(_message.Message):
-    __slots__ = ("session", "first", "header", "functions", "codes", "ids", "arguments", "receipt", "oldest", "headers", "pin", "failures", "takes_blobs")
+    __slots__ = ("session", "first", "header", "functions", "codes", "ids", "arguments", "receipt", "oldest", "headers", "pin", "failures", "takes_blobs", "is_pinned")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
     HEADER_FIELD_NUMBER: _ClassVar[int]
@@ -471,6 +471,7 @@ class Run(_message.Message):
     PIN_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     TAKES_BLOBS_FIELD_NUMBER: _ClassVar[int]
+    IS_PINNED_FIELD_NUMBER: _ClassVar[int]
     session: int
     first: int
     header: bytes
@@ -484,7 +485,8 @@ class Run(_message.Message):
     pin: str
     failures: _containers.RepeatedScalarFieldContainer[int]
     takes_blobs: bool
-    def __init__(self, session: _Optional[int] = ..., first: _Optional[int] = ..., header: _Optional[bytes] = ..., functions: _Optional[_Iterable[str]] = ..., codes: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., oldest: _Optional[int] = ..., headers: _Optional[_Iterable[bytes]] = ..., pin: _Optional[str] = ..., failures: _Optional[_Iterable[int]] = ..., takes_blobs: bool = ...) -> None: ...
+    is_pinned: bool
+    def __init__(self, session: _Optional[int] = ..., first: _Optional[int] = ..., header: _Optional[bytes] = ..., functions: _Optional[_Iterable[str]] = ..., codes: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[str]] = ..., arguments: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., oldest: _Optional[int] = ..., headers: _Optional[_Iterable[bytes]] = ..., pin: _Optional[str] = ..., failures: _Optional[_Iterable[int]] = ..., takes_blobs: bool = ..., is_pinned: bool = ...) -> None: ...
 
 class BlobOrders(_message.Message):
     __slots__ = ("session", "remove", "keep", "writes")
@@ -511,7 +513,7 @@ class BlobWrite(_message.Message):
     def __init__(self, blob: _Optional[_Union[_cloudburst_pb2.BlobRef, _Mapping]] = ..., key: _Optional[str] = ..., lattice_type: _Optional[int] = ..., ttl_s: _Optional[int] = ...) -> None: ...
 
 class Outcome(_message.Message):
-    __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored", "cannot_load", "is_stored")
+    __slots__ = ("run", "kind", "value", "error", "function", "lattice_type", "stored", "cannot_load", "is_stored", "occupancy")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         DONE: _ClassVar[Outcome.Kind]
@@ -541,6 +543,7 @@ class Outcome(_message.Message):
     STORED_FIELD_NUMBER: _ClassVar[int]
     CANNOT_LOAD_FIELD_NUMBER: _ClassVar[int]
     IS_STORED_FIELD_NUMBER: _ClassVar[int]
+    OCCUPANCY_FIELD_NUMBER: _ClassVar[int]
     run: int
     kind: Outcome.Kind
     value: bytes
@@ -550,7 +553,8 @@ class Outcome(_message.Message):
     stored: bytes
     cannot_load: bool
     is_stored: bool
-    def __init__(self, run: _Optional[int] = ..., kind: _Optional[_Union[Outcome.Kind, str]] = ..., value: _Optional[bytes] = ..., error: _Optional[str] = ..., function: _Optional[str] = ..., lattice_type: _Optional[int] = ..., stored: _Optional[bytes] = ..., cannot_load: bool = ..., is_stored: bool = ...) -> None: ...
+    occupancy: int
+    def __init__(self, run: _Optional[int] = ..., kind: _Optional[_Union[Outcome.Kind, str]] = ..., value: _Optional[bytes] = ..., error: _Optional[str] = ..., function: _Optional[str] = ..., lattice_type: _Optional[int] = ..., stored: _Optional[bytes] = ..., cannot_load: bool = ..., is_stored: bool = ..., occupancy: _Optional[int] = ...) -> None: ...
 
 class Report(_message.Message):
     __slots__ = ("number", "progress", "runs", "values", "outcomes", "missed")

@@ -20,6 +20,7 @@ from ray_sched.client.functions import plain
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.code import sources
+from ray_sched.code.surroundings import SentEnvironment
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.serialization.values import dumps, loads
@@ -27,6 +28,7 @@ from ray_sched.serialization.values import dumps, loads
 _bodies: dict[str, bytes] = {}
 _session: Any = SimpleNamespace(
     peer=Peer(),
+    environment=SentEnvironment(),
     register_program=lambda message: None,
     register_message=lambda message: _bodies.update({message.name: message.body}),
     calls=SimpleNamespace(renewals=SimpleNamespace(number=0)),

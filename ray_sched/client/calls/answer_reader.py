@@ -10,7 +10,7 @@ from typing import Final
 from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.open_block import Answer, block_with, call_of
 from ray_sched.client.calls.open_call import OpenCall, OpenCalls, SentArguments
-from ray_sched.client.calls.printed_lines import PrintedLines
+from ray_sched.client.calls.printed_lines import PrintedLines, show_notice
 from ray_sched.client.calls.sender import Sender
 from ray_sched.client.future import LargeResult
 from ray_sched.client.transport.connection import Connection
@@ -232,6 +232,8 @@ def _on_progress(call: OpenCall, progress: cb.Progress) -> None:
     if progress.HasField("item"):
         if call.items is not None:
             call.items.add(progress)
+    elif not progress.lines:
+        show_notice(progress, call.context)
     elif call.context is not None:
         call.printed = call.printed or {}
         call.printed.setdefault(progress.source, PrintedLines(call.context)).add(progress)

@@ -53,14 +53,17 @@ SLOW_CHECKS: Final = (
 class Snapshot:
     """What a function refers to, and the program's source files, when the function is registered."""
 
-    def __init__(self, function: Callable[..., Any], captured: Captured | None = None) -> None:
+    def __init__(
+        self, client: Session, function: Callable[..., Any], captured: Captured | None = None
+    ) -> None:
         """`captured` is what the function refers to. Whoever gives it checks it before each call."""
-        self._program = sources.version()
+        self._version = client.environment.version
+        self._program = self._version()
         self._is_checked = captured is not None
         self.captured = captured or Captured(function)
 
     def is_current(self) -> bool:
-        return (self._is_checked or self.captured.is_same()) and self._program == sources.version()
+        return (self._is_checked or self.captured.is_same()) and self._program == self._version()
 
     @functools.cached_property
     def fingerprint(self) -> str:
@@ -186,7 +189,7 @@ class Registration:
         return self._snapshot is not None and self._snapshot.is_current()
 
     def _build(self, title: str) -> cb.Function:
-        snapshot = Snapshot(self.function, self._captured)
+        snapshot = Snapshot(self._client, self.function, self._captured)
         is_private = self._public_name is None
         is_brief = is_private and not self._is_lasting
         may_split = is_brief and self._client.peer.splits_code
@@ -194,7 +197,12 @@ class Registration:
         self._is_pickling, self._building = True, snapshot
         try:
             message = build_function(
-                self._wrap(self.function), title, snapshot.captured, expires=is_brief, large=large
+                self._wrap(self.function),
+                title,
+                snapshot.captured,
+                expires=is_brief,
+                large=large,
+                surroundings=self._client.environment.surroundings(),
             )
         finally:
             self._is_pickling, self._building = False, None

@@ -23,6 +23,7 @@ from ray_sched.errors import ConfigError, NotRunningError
 
 if TYPE_CHECKING:
     from ray_sched.client.client import Client
+    from ray_sched.code.surroundings import EnvChoice
 
 
 def start(
@@ -30,6 +31,7 @@ def start(
     *,
     executors: int | None = None,
     prints: bool = True,
+    env: EnvChoice | None = None,
 ) -> Client:
     """Start a group on this machine, and return its client. The group ends with the client or the program.
 
@@ -42,6 +44,7 @@ def start(
         config: [Settings](settings.md): a YAML file, or a dictionary such as `{"web.port": 0}`.
         executors: How many executors it has. Default: one for each core, and at least 3.
         prints: Show what functions print and log on this program's standard error.
+        env: As in `connect`. Executors also inherit the variables that this program has now.
 
     Raises:
         ConfigError: A setting is not allowed.
@@ -76,7 +79,7 @@ def start(
         from ray_sched.client.transport.presence import at_exit
 
         group.wait_for("usable")
-        client = connect(settings.address, prints=prints, timeout_s=settings.start_timeout_s / 4)
+        client = connect(settings.address, prints=prints, env=env, timeout_s=settings.start_timeout_s / 4)
     except BaseException:
         group.stop()
         raise

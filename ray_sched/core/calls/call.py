@@ -22,6 +22,7 @@ from ray_sched.core.calls.states import (
     Transition,
 )
 from ray_sched.core.catalog.dag_ids import DagId
+from ray_sched.core.placement.executor import SharingKey
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.answer_forms import is_blob
@@ -186,6 +187,11 @@ class Header:
             names.append(continuation.name)
             continuation = continuation.call.continuation
         return tuple([DagId(name, self.fields.generations.get(name, 0)) for name in names])
+
+    @cached_property
+    def sharing_key(self) -> SharingKey:
+        """What the calls have in common that can run beside the same other calls."""
+        return self.name, self.is_dag, bool(self.options.time_limit_ms), self.depth
 
     def key_of(self, call_id: str) -> str:
         """Return the store key for a call's result."""

@@ -27,7 +27,8 @@ LOW_PRIORITY_TURN: Final = 8
 MAX_TAKEN_BYTES: Final = 1 << 20
 """`take` adds no further call once the taken calls have this size."""
 MAX_SEARCHED: Final = 16
-"""`first_of` looks at this many of the highest priorities, and at the default one."""
+"""`first_of` looks at this many of the highest priorities, and at the default one. `heads` looks at as many
+priorities, and functions of each client."""
 
 LineKey = tuple[int, int, CallerId, str]
 """The depth, the priority, the client and the name of the calls that wait in one line."""
@@ -219,6 +220,15 @@ class CallQueue:
                 if is_wanted(call := next(iter(functions.values()))[0]):
                     return call
         return None
+
+    def heads(self) -> Iterator[Call]:
+        """Yield the first call of each line, in the order of their turns. Only the first lines count."""
+        if self.deepest >= 0:
+            yield self.first()
+        for _, priorities in sorted(self._order.items(), reverse=True) if self._order is not None else ():
+            for priority in islice(priorities.descending(), MAX_SEARCHED):
+                for functions in priorities[priority].values():
+                    yield from (line[0] for line in islice(functions.values(), MAX_SEARCHED))
 
     def drop_entry(self, call: Call) -> None:
         """Remove a call from its line, by a search.

@@ -1,7 +1,7 @@
 """The releases of functions with `setup` outside apps, and which of them gets the calls of each function.
 
-1. Functions share a release if they come from one run of a program, have the same files, import the same
-   `setup`, and agree on the values of variables. Every other function has a release of its own.
+1. Functions share a release if they come from one run of a program, have the same files and surroundings,
+   import the same `setup`, and agree on the values of variables. Every other function has its own release.
 2. A release has at most one version of a function. So new code of a name always gets new processes.
 3. A function with a name has a release from its registration on. A new version *starts* until an executor has
    loaded it, and the old version serves meanwhile. Only the programs that have registered the function since
@@ -198,7 +198,7 @@ def _origin_of(function: str, body: bytes) -> tuple[str, dict[str, str]]:
     if not value.setup or RUN not in variables:
         return _hash(f"{function} {_hash(body)}".encode()), {}
     files = value.program.rpartition(GENERATED_MARK)[2] or _hash(value.sources)
-    return _hash(f"{variables.pop(RUN)} {files} ".encode() + value.setup), variables
+    return _hash(f"{variables.pop(RUN)} {files} ".encode() + value.setup + value.surroundings), variables
 
 
 def _family(function: str) -> tuple[str, str]:

@@ -39,6 +39,7 @@ from ray_sched.core.dispatch.run_messages import RunMessages, constant_part
 from ray_sched.core.placement import release_switch
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.choice import Choice
+from ray_sched.core.placement.displaced_calls import DisplacedCalls, Found
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.function_queues import FunctionQueues
@@ -62,6 +63,10 @@ They wait at all because an executor may be restarting.
 PIN_PAUSE_S: Final = 0.25
 """Time after which a DAG call looks again where its functions are pinned."""
 NO_PIN: Final = "it keeps state, and is pinned on none of ours; free an executor, or create its DAG again"
+NO_EXTRA: Final = (
+    "cannot share a process with the calls that wait for it, and no extra process has started within "
+    "executor.load_timeout_s: see the group's log, or add executors"
+)
 NEEDS_VALUES: Final = pb.Advice(needs_values=True).SerializeToString()
 SLOW_JSON_BYTES: Final = 1 << 20
 """No call is sent ahead behind a request of this size. While an executor parses JSON, it cannot return it."""
@@ -114,10 +119,13 @@ class Dispatcher:
         self._pacing = pacing
         self._near_data = NearData(self.waiting, executors, inputs.bytes_by_machine)
         self._choice = Choice(executors, policy, rng)
+        self.displaced = DisplacedCalls(
+            config, self.waiting, executors, sessions, self._choice, self._is_short
+        )
         self.functions = FunctionQueues(
             config, self.waiting, executors, self._choice, self.traits, self._messages.bytes_of,
             self._is_short, rules.executor_of,
-            lambda call: self._request_with_references(call, call.header.name),
+            lambda call: self._request_with_references(call, call.header.name), self.displaced.executors_for,
         )  # fmt: skip
         self.routes = Routes(self.plans, self.codes, self.functions)
         self._originals = OriginalExecutors(
@@ -219,9 +227,12 @@ class Dispatcher:
 
     def _has_room_at_once(self, header: Header, queue: CallQueue) -> object:
         """Return whether one of our executors would take a new call from its queue right away."""
-        if self.waiting.count or self._inputs.of or self._executors.originals or header.is_of_map:
+        executors = self._executors
+        if self.waiting.count or self._inputs.of or executors.originals or executors.restricted:
             return False
-        return type(queue) is CallQueue and self._executors.room[queue.kind].available.items
+        return (
+            type(queue) is CallQueue and not header.is_of_map and executors.room[queue.kind].available.items
+        )
 
     def _send_alone(self, queue: CallQueue, call: Call, route: Route, run_us: int, now: float) -> None:
         try:
@@ -302,6 +313,10 @@ class Dispatcher:
         for reserve in self._reserves.values():
             reserve.age(now)
         self._handover.forget_ways()
+        self.displaced.review(now)
+        for call in dict.fromkeys(self.displaced.hopeless(now)):
+            self.waiting.remove(call)
+            yield call, NoResourcesError(f"{call.header.name!r} {NO_EXTRA}")
         queues = self.waiting.queues
         self._no_executor_since = {q: since for q, since in self._no_executor_since.items() if q in queues}
         for queue in queues:
@@ -370,12 +385,15 @@ class Dispatcher:
             self._follow_releases(now)
         if executors.ahead:
             executors.look_ahead(now, waiting.count)
+        if executors.restricted and now >= self.displaced.due_at:
+            self.displaced.review(now)
         for _ in range(MAX_RUNS_AT_ONCE):
-            found: tuple[CallQueue, Call, Executor | None] | None
-            found = self._near_data.next(now) if waiting.near else None
+            found: Found | None = self._near_data.next(now) if waiting.near else None
             if not waiting.count:
                 return False
             found = found or self._next_with_room()
+            if executors.restricted:
+                found = self.displaced.correct(found)
             if waiting.by_function and self._send_of_function(found and found[1], now):
                 continue
             if found is None:
@@ -397,7 +415,7 @@ class Dispatcher:
             except RaySchedError as error:
                 self._notices.append(Unsendable(call, error))
 
-    def _next_with_room(self) -> tuple[CallQueue, Call, Executor | None] | None:
+    def _next_with_room(self) -> Found | None:
         """Return the queue and the call whose turn it is, and the executor if only one can take the call."""
         executors, lanes = self._executors, self.waiting.lanes
         for kind, (for_any, ours) in lanes.items():
@@ -479,17 +497,9 @@ class Dispatcher:
             return executor
         if header.lock and (executor := self._executor_of_lock(call, kind)):
             return executor
-        if header.depth:
-            if header.options.time_limit_ms and (executor := self._executor_without_calls(kind)):
-                return executor
-        elif executor := self._reserves[kind].executor_for(call.turn, run_us, now):
+        if not header.depth and (executor := self._reserves[kind].executor_for(call.turn, run_us, now)):
             return executor
         return self._choice.for_call(header, request, kind, queue is self.waiting.lanes[kind].any)
-
-    def _executor_without_calls(self, kind: str) -> Executor | None:
-        """Return an executor whose process may end. Beside async calls, a nested call is harder to stop."""
-        sessions, with_room = self._sessions.by_address, self._executors.room[kind].available
-        return next((each for each in with_room if not sessions[each.address].calls), None)
 
     def _most_for(self, executor: Executor, call: Call, run_us: int, now: float) -> int:
         """Return how many calls an executor gets at once. A block with more items is split."""
@@ -548,7 +558,7 @@ class Dispatcher:
         header, executors = calls[0].header, self._executors
         session = self._sessions.by_address[executor.address]
         message = self._messages.own_part(calls, executor.ip, is_batch, now)
-        constant = constant_part(None if is_batch else header, route.functions, route.codes)
+        constant = constant_part(None if is_batch else header, route.functions, route.codes, route.is_pinned)
         numbers = self._sessions.send(session, calls, constant, message)
         sent = Sent(executor.address, session.id, (executors.room[executor.kind].sizes,))
         self._table.transition(calls, SEND, now, sent, runs=numbers)

@@ -41,6 +41,8 @@ class Route(NamedTuple):
     """True if one of the `functions` has batches or `setup`, or is deployed."""
     has_original_functions: bool = False
     """True if the DAG has stateless functions of original clients."""
+    is_pinned: bool = False
+    """True if the call may run only where its function is pinned."""
 
 
 class Routes(dict[Target, Route]):
@@ -83,7 +85,8 @@ class Routes(dict[Target, Route]):
             dag = DagId(target.step_of, target.generation)
             if dag in self._plans.draining and name == arguments_of(dag.name):
                 name = kept_arguments_of(dag)
-            return Route(kind, (name,), self._codes_of((name,)), None, is_usual, has_settings)
+            codes, is_pinned = self._codes_of((name,)), self._queues.is_pinned(target)
+            return Route(kind, (name,), codes, None, is_usual, has_settings, is_pinned=is_pinned)
         if (plan := self._plans.of(name, target.generation)) is None:
             raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
         others = [name for name in plan.names if self._stateless.get(name, -1) < self._codes.get(name, 0)]

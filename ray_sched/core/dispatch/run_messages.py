@@ -58,10 +58,16 @@ class RunMessages:
 
 
 @lru_cache(maxsize=256)
-def constant_part(header: Header | None, functions: tuple[str, ...], codes: tuple[int, ...]) -> bytes:
+def constant_part(
+    header: Header | None, functions: tuple[str, ...], codes: tuple[int, ...], is_pinned: bool
+) -> bytes:
     """Return the serialized fields that all calls of a message share. A batch has no common header."""
     return pb.Run(
-        header=header.raw if header else b"", functions=functions, codes=codes, takes_blobs=True
+        header=header.raw if header else b"",
+        functions=functions,
+        codes=codes,
+        takes_blobs=True,
+        is_pinned=is_pinned,
     ).SerializeToString()
 
 

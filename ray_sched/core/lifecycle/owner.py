@@ -366,6 +366,8 @@ class CallOwner:
             return due_at
         if ahead := self._executors.ahead:
             due_at = min(due_at, ahead[0][0])
+        if self._executors.restricted:
+            due_at = min(due_at, self.dispatcher.displaced.due_at)
         return min(due_at, self.dispatcher.functions.due_at) if waiting.by_function else due_at
 
     def decide(self, now: float) -> None:

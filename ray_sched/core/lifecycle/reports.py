@@ -143,12 +143,18 @@ class RunReports:
             del session.calls[outcome.run]
             if outcome.kind == pb.Outcome.RETURNED:
                 returned.append(call)
+                self._note_refusal(session.address, call, outcome.occupancy)
             else:
                 self._on_outcome(call, outcome, now)
         if report.missed:
             returned += self._take_missed(session, report, now)
         for call in reversed(returned):  # each goes to the front of its queue
             self._attempts.give_back(call, now, keeps_turn=_has_waited_behind(call, oldest))
+
+    def _note_refusal(self, address: Address, call: Call, occupancy: int) -> None:
+        executor = self._executors.executors.get(address)
+        if executor is not None and executor.occupancy == occupancy != 0:  # otherwise it is outdated
+            executor.refused.add(call.header.sharing_key)
 
     def _on_answers(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         """End the runs that have succeeded with nothing but an answer. Most runs do."""
@@ -184,14 +190,15 @@ class RunReports:
             self._rules.on_started(whole, now)
             return
         is_item, is_line = progress.HasField("item"), bool(progress.lines)
+        is_notice = progress.HasField("read") or bool(progress.warning)
         if is_item:
             if STREAM not in call.marks:
                 self._table.mark(call, STREAM, now)
             self._table.add_item(call, progress.number, progress.SerializeToString(), now)
-        elif (header.options.detached or not is_line) and not whole.has_ended:
+        elif (header.options.detached or not (is_line or is_notice)) and not whole.has_ended:
             whole.notes = whole.notes or AttemptNotes()
             whole.notes.add(progress)
-        if header.reply_to and (is_item or (is_line and header.fields.prints)):
+        if header.reply_to and (is_item or is_notice or (is_line and header.fields.prints)):
             self._callers.progress((header.caller, header.reply_to), whole.id, progress, now)
 
     def _on_outcome(self, call: Call, outcome: pb.Outcome, now: float) -> None:

@@ -76,9 +76,11 @@ class Availability:
         self.room = defaultdict[str, ExecutorPool](ExecutorPool)
         """Executors that report their load and have room, by kind."""
         self.reporting = defaultdict[str, IndexedSet](IndexedSet)
-        """All executors that report their load, by kind."""
+        """The executors that report their load, by kind, without the extra ones: they add no capacity."""
         self.deep_room: dict[Executor, None] = {}
         """Executors with room only for calls of `Executor.least_depth` or deeper, and reserved ones."""
+        self.restricted: dict[Executor, None] = {}
+        """Extra executors, and those that refuse some calls: see `displaced_calls.py`."""
         self.run_us: dict[str, int] = {}
         """Usual run time of each function, in microseconds."""
         # Dictionaries keep their order, so that the same events lead to the same picks.
@@ -116,12 +118,13 @@ class Availability:
         if executor is None or not executor.takes_runs or not (status.running or status.serves_ours):
             return
         self.reported_at[executor.kind] = now
-        if not executor.reports:
+        if not executor.reports and not executor.is_extra:
             self.reporting[executor.kind].add(executor)
-            executor.reports = True
+        executor.reports = True
         executor.least_depth, executor.takes_any = status.least_depth, status.takes_any
         executor.is_late, executor.utilization = status.is_late, status.busy
         executor.foreign_runs = status.foreign_runs
+        self._set_occupancy(executor, status.occupancy)
         self.on_runs(executor, status, in_flight, now)
         self._update_room(executor)
 
@@ -191,14 +194,31 @@ class Availability:
         executor.is_reserved = is_reserved
         self._update_room(executor)
 
+    def close(self, executor: Executor, below_depth: int) -> None:
+        """Set `Executor.closed_below`."""
+        executor.closed_below = below_depth
+        self._update_room(executor)
+
+    def _set_occupancy(self, executor: Executor, occupancy: int) -> None:
+        if occupancy != executor.occupancy:
+            executor.occupancy = occupancy
+            executor.closed_below = 0
+            executor.refused.clear()
+        if executor.reports and (occupancy or executor.is_extra):
+            self.restricted[executor] = None
+        else:
+            self.restricted.pop(executor, None)
+
     def _update_room(self, executor: Executor) -> None:
-        can_run = (
+        executor.can_run = can_run = (
             executor.reports
             and not executor.overloaded
             and not executor.others
             and not executor.is_late
             and (executor.left_us < ROOM_US or executor.is_ahead or self.room_us(executor) > 0)
         )
+        if executor.closed_below or (executor.is_extra and not executor.least_depth):
+            can_run = False  # it is in no pool, because only `DisplacedCalls` chooses it
         has_room = can_run and not executor.least_depth and not executor.is_reserved
         if has_room != executor.has_room:
             executor.has_room = has_room
@@ -217,6 +237,7 @@ class Availability:
         executor.left_us = executor.others = executor.least_depth = executor.batch_runs = 0
         executor.takes_any, executor.foreign_runs = False, 0
         executor.runs.clear()
+        self._set_occupancy(executor, 0)
         self._update_room(executor)
 
     # --- executors that report no load ---

@@ -73,7 +73,7 @@ class Choice:
         if waiting == 1 or table.limits_calls or not self._prefers_code or executor.least_depth:
             return 1
         run_us = max(1, run_us)
-        share = max(waiting // len(table.reporting[executor.kind]), WAKING_US // run_us)
+        share = max(waiting // (len(table.reporting[executor.kind]) or 1), WAKING_US // run_us)
         return max(1, min(share, -(-table.room_us(executor) // run_us), BATCH_CALLS))
 
     def items_for(self, executor: Executor, header: Header, run_us: int, waiting: int) -> int:
@@ -88,7 +88,7 @@ class Choice:
         if header.chunk_size:
             return header.chunk_size
         run_us = max(1, run_us)
-        share = max(waiting // (2 * len(table.reporting[executor.kind])), WAKING_US // run_us)
+        share = max(waiting // (2 * len(table.reporting[executor.kind]) or 1), WAKING_US // run_us)
         most_us = RESERVED_ROOM_US if executor.is_reserved else BLOCK_US
         return max(1, min(share, most_us // run_us, MAX_ITEMS))
 
@@ -103,6 +103,9 @@ class Choice:
         for executor in candidates:
             pool.add(executor)
         return self._policy.pick(pool, request, self._table, self._rng)
+
+    def last_executor(self, name: str) -> Executor | None:
+        return self._last_executors.get(name)
 
     def set_last(self, name: str, executor: Executor) -> None:
         if len(self._last_executors) >= MAX_LAST_EXECUTORS:

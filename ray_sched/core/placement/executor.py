@@ -11,9 +11,13 @@ from ray_sched.wire.kinds import CPU, GPU
 
 Address = tuple[str, int]
 """IP address and thread number of an executor."""
+SharingKey = tuple[str, bool, bool, int]
+"""A call's name, `is_dag`, whether there is a time limit, and the depth: see `displaced_calls.py`."""
 
 MAX_FUNCTIONS = 10_000
 """The most functions that a scheduler tracks for one executor."""
+NO_CALLS = 2**31
+"""The `least_depth` of an executor whose process ends after its present calls."""
 
 
 class Status(NamedTuple):
@@ -30,6 +34,7 @@ class Status(NamedTuple):
     Cloudburst executors."""
     takes_runs: bool = False
     """True if the executor speaks our protocol for calls, and not only the original one."""
+    is_extra: bool = False
 
     @property
     def address(self) -> Address:
@@ -85,6 +90,8 @@ class Executor:
     """True if the executor is in the table's `free` pool."""
     has_room: bool = False
     """True if the executor is in the table's `room` pool."""
+    can_run: bool = False
+    """True if the executor has the capacity for a further call, although it may take only some."""
     is_reserved: bool = False
     """True if the executor is kept for short calls (see `reserve.py`). Then it is not in `room`."""
     overloaded: bool = False
@@ -125,6 +132,15 @@ class Executor:
     """The executor runs only calls of this depth or deeper, because a function there waits for a call."""
     takes_any: bool = False
     """True if only paused generators wait there. Then any call may go there if no other executor has room."""
+
+    # See `displaced_calls.py`.
+    is_extra: bool = False
+    occupancy: int = 0
+    """As in `ThreadStatus`."""
+    refused: set[SharingKey] = field(default_factory=set)
+    """The calls that the executor has refused during this `occupancy`."""
+    closed_below: int = 0
+    """The executor gets no calls below this depth, so that its process becomes free for another call."""
 
     def __post_init__(self) -> None:
         self.address = (self.ip, self.tid)

@@ -96,6 +96,7 @@ class ExecutorTable(Availability):
         executor.awaiting_status = False
         executor.last_seen = now
         executor.reported = True
+        executor.is_extra = status.is_extra
         executor.process = status.process or executor.process
         executor.utilization = status.utilization
         if (executor.kind, executor.takes_runs) != (status.kind, status.takes_runs):
@@ -390,7 +391,7 @@ class ExecutorTable(Availability):
     # --- copies ---
 
     def statuses(self) -> list[tuple[Status, float]]:
-        """Return a status for each executor that has sent one, and when the last one arrived."""
+        """Return a status for each executor that may get pins, and when the last one arrived."""
         return [
             (
                 Status(
@@ -404,7 +405,7 @@ class ExecutorTable(Availability):
                 e.last_seen,
             )
             for e in self.executors.values()
-            if e.reported
+            if e.reported and not e.is_extra
         ]
 
     def restore(self, statuses: Iterable[tuple[Status, float]]) -> None:

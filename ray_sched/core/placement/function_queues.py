@@ -47,6 +47,7 @@ class FunctionQueues:
     - `is_short` says whether the executor that is reserved for short calls may run a call.
     - `preferred` returns the executor of a call's lock.
     - `request_of` returns what the policy gets for a call.
+    - `unrefused` returns the executors for a call while some executors refuse calls.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class FunctionQueues:
         is_short: Callable[[Call, str], bool],
         preferred: Callable[[Call], Address | None],
         request_of: Callable[[Call], Request],
+        unrefused: Callable[[Call, str], list[Executor]],
     ) -> None:
         self.known = KnownFunctions()
         self.due_at = math.inf
@@ -71,6 +73,7 @@ class FunctionQueues:
         self._is_short = is_short
         self._preferred = preferred
         self._request_of = request_of
+        self._unrefused = unrefused
         self._traits = traits
         self._size_in_dags = config.executor.batch_size
         self._max_bytes = min(MAX_BATCH_BYTES, config.scheduler.max_message_bytes // 2)
@@ -89,8 +92,11 @@ class FunctionQueues:
     def has_queue(self, target: Target) -> bool:
         """Return whether the calls of a function wait in a queue of their own."""
         batch_size = self.known.settings_of(target.name).batch_size
-        is_pinned = target.is_step and self._keeps_state(target.name)
-        return bool(batch_size or target.is_batching or is_pinned)
+        return bool(batch_size or target.is_batching or self.is_pinned(target))
+
+    def is_pinned(self, target: Target) -> bool:
+        """Return whether calls may run only where their function is pinned."""
+        return target.is_step and self._keeps_state(target.name)
 
     def _keeps_state(self, function: str) -> bool:
         return traits_of(function, self._traits).keeps_state
@@ -104,7 +110,7 @@ class FunctionQueues:
         """Return the queue of a call whose function has its own."""
         header = call.header
         settings, is_batching = self.known.settings_of(header.name), header.target.is_batching
-        is_pinned = header.is_step and self._keeps_state(header.name)
+        is_pinned = self.is_pinned(header.target)
         key = FunctionKey(header.name, kind, is_pinned)
         if settings.batch_size or is_batching:
             is_alone = bool(call.failures or header.fields.repetition)
@@ -155,16 +161,19 @@ class FunctionQueues:
         if is_small and settings.batch_wait_s and now < (due_at := queue.oldest_at + settings.batch_wait_s):
             self.due_at = min(self.due_at, due_at)
             return None
-        able = [
+        able = [each for each in self._able(queue) if not (is_small and each.batch_runs)]
+        return self._choose(queue, [each for each in able if not each.takes_any] or able)
+
+    def _able(self, queue: FunctionQueue) -> list[Executor]:
+        table = self._executors
+        if table.restricted and not queue.key.is_pinned:
+            return self._unrefused(queue.first(), queue.kind)
+        return [
             each
             for each in self._candidates(queue)
-            if (
-                each.has_room
-                or (each in table.deep_room and (each.takes_any or queue.deepest >= each.least_depth))
-            )
-            and not (is_small and each.batch_runs)
+            if each.has_room
+            or (each in table.deep_room and (each.takes_any or queue.deepest >= each.least_depth))
         ]
-        return self._choose(queue, [each for each in able if not each.takes_any] or able)
 
     def _candidates(self, queue: FunctionQueue) -> list[Executor]:
         if queue.key.is_pinned:

@@ -71,8 +71,11 @@ class ExecutorLoad:
     def __init__(self) -> None:
         self.waits: list[int] = []
         """The depths of the calls whose functions wait for other calls, or `FOR_READER`."""
-        self.async_depth = 0
-        """Calls below this depth have no room, because async calls are running or the process is to end."""
+        self.required_depth = 0
+        """Calls below this depth have no room for another reason: see `require_depth`."""
+        self._required: dict[object, int] = {}
+        self.occupancy = 0
+        """As in `ThreadStatus`."""
         self.is_late = False
         """True if a function takes much longer than usual."""
         self._run_times: dict[str, _RunTime] = {}
@@ -87,7 +90,12 @@ class ExecutorLoad:
     @property
     def least_depth(self) -> int:
         """How deep a call must be to run now."""
-        return max(max(self.waits) + 1, self.async_depth) if self.waits else self.async_depth
+        return max(max(self.waits) + 1, self.required_depth) if self.waits else self.required_depth
+
+    def require_depth(self, part: object, depth: int) -> None:
+        """Leave no room for calls below a depth, until the same part of the executor requires another."""
+        self._required[part] = depth
+        self.required_depth = max(self._required.values())
 
     def usual_s(self, function: str) -> float:
         return self._run_times.get(function, _UNKNOWN).usual_us / 1e6
@@ -129,7 +137,7 @@ class ExecutorLoad:
     @property
     def state(self) -> tuple[object, ...]:
         """All that `fill_state` reads. If this is unchanged, so is its result."""
-        return self.waits[:], self.async_depth, self.is_late
+        return self.waits[:], self.required_depth, self.is_late, self.occupancy
 
     def fill(self, status: internal.ThreadStatus, runs: Callable[[], int], now: float) -> None:
         """Put the load into a status. `runs` returns how many functions run or are ready to run."""
@@ -145,6 +153,7 @@ class ExecutorLoad:
         if self.waits and not status.least_depth:
             status.least_depth, status.takes_any = 1, True
         status.is_late = self.is_late
+        status.occupancy = self.occupancy
 
     def take_runs(self, open_runs: int, now: float) -> bytes:
         """Return a status with the number of runs and the changed run times, and plan the next report."""

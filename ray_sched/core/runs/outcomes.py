@@ -31,7 +31,7 @@ REPORTS_AHEAD: Final = 1_000_000
 LAST_NUMBER: Final = 2**64 - 1
 
 SESSION, RECEIVED, STARTED, REPORTED, RESULT, POSTPONED = range(6)
-"""The kinds of records. The session's id follows, and then a run's number."""
+"""The kinds of records. The session's id follows, and then a run's number. Only 0.4 writes POSTPONED."""
 Record = tuple[Any, ...]
 
 
@@ -177,7 +177,7 @@ class Outcomes:
         numbers = range(first, first + len(ids))
         if len(ids) != len(arguments) or numbers.stop > LAST_NUMBER:
             raise BadMessageError("a run needs an id and arguments for each call")
-        common = tuple(run.functions[:]), tuple(run.codes[:]), run.takes_blobs
+        common = tuple(run.functions[:]), tuple(run.codes[:]), run.takes_blobs, run.is_pinned
         if run.headers or run.failures:
             headers = (
                 _headers_of_batch(run, common) if run.headers else repeat(run_header(run.header, *common))
@@ -258,12 +258,6 @@ class Outcomes:
         request.is_started, scheduler.saved = True, request.number
         self._save((STARTED, scheduler.session, request.number))
         return request.number in scheduler.open
-
-    def postpone(self, request: RunRequest) -> None:
-        """Undo `start` for a run whose function was not called."""
-        if request.number in request.owner.open:
-            request.is_started = False
-            self._save((POSTPONED, request.owner.session, request.number))
 
     def succeed(self, request: RunRequest, value: bytes, following: RunRequest | None = None) -> None:
         """End a run with a result that needs no write to the store.
@@ -390,7 +384,9 @@ class Outcomes:
             each.has_to_repeat = False
 
 
-def _headers_of_batch(run: pb.Run, common: tuple[tuple[str, ...], tuple[int, ...], bool]) -> list[RunHeader]:
+def _headers_of_batch(
+    run: pb.Run, common: tuple[tuple[str, ...], tuple[int, ...], bool, bool]
+) -> list[RunHeader]:
     if len(run.headers) != len(run.ids):
         raise BadMessageError("a batch needs a header for each call")
     return [run_header(header, *common) for header in run.headers]

@@ -23,12 +23,18 @@ class RunHeader(Header):
     """What the requests of a batch have in common. It is worked out once for all of them."""
 
     def __init__(
-        self, raw: bytes, functions: tuple[str, ...], codes: tuple[int, ...], takes_blobs: bool
+        self,
+        raw: bytes,
+        functions: tuple[str, ...],
+        codes: tuple[int, ...],
+        takes_blobs: bool,
+        is_pinned: bool,
     ) -> None:
         """Parse a header. The other arguments are fields of `Run`. Raises BadMessageError."""
         super().__init__(raw)
         fields = self.fields
         self.functions = functions or (self.name,)
+        self.is_pinned = is_pinned
         self.last_position = len(self.functions) - 1
         self.codes = codes + (0,) * (len(self.functions) - len(codes))
         self.dag = self.name if self.is_dag else fields.step.dag
@@ -68,10 +74,14 @@ _cached_header: Final = lru_cache(maxsize=1024)(RunHeader)
 
 
 def run_header(
-    raw: bytes, functions: tuple[str, ...] = (), codes: tuple[int, ...] = (), takes_blobs: bool = False
+    raw: bytes,
+    functions: tuple[str, ...] = (),
+    codes: tuple[int, ...] = (),
+    takes_blobs: bool = False,
+    is_pinned: bool = False,
 ) -> RunHeader:
     make = _cached_header if len(raw) <= MAX_CACHED_BYTES else RunHeader
-    return make(raw, functions, codes, takes_blobs)
+    return make(raw, functions, codes, takes_blobs, is_pinned)
 
 
 class RunRequest:
@@ -101,8 +111,6 @@ class RunRequest:
     is_cancelled = False
     is_unread = False
     """True if the caller has stopped reading the generator's items."""
-    is_stalled = False
-    """True while an async generator has long waited for its reader."""
     items: int | None = None
     """How many items of the generator were sent; None unless the call is streamed."""
     on_credit: Callable[[int], None] | None = None
@@ -112,6 +120,8 @@ class RunRequest:
     """In a chain: the opened results of other calls, by id."""
     stored_json: Mapping[str, bytes] = MappingProxyType({})
     """For an HTTP call: the JSON of the arguments that came from the store, by name."""
+    of_script: Mapping[str, Any] = MappingProxyType({})
+    """The functions and classes of the program's script that its arguments have brought, by name."""
     _dag_call: cb.DagCall | None = None
 
     def __init__(

@@ -108,7 +108,7 @@ class ExecutorQueue:
         """Triggers without a schedule and when the first one arrived; the oldest first."""
         self._orphan_count = 0
         self._without_keys = 0
-        """The number of requests that wait for `KeysExist`, or for `resume`."""
+        """The number of requests that wait for `KeysExist`."""
         self._departing = False
         self._now = self._leaves_at = 0.0
 
@@ -155,9 +155,8 @@ class ExecutorQueue:
         """Queue a request, as `handle` does."""
         self.ready.append(request)
 
-    def resume(self, requests: Sequence[RunRequest]) -> None:
-        """Queue postponed requests again, ahead of all others."""
-        self._without_keys -= len(requests)
+    def put_back(self, requests: Sequence[RunRequest]) -> None:
+        """Undo `next_work` for requests that cannot start yet."""
         self.ready.extendleft(reversed(requests))
 
     @property

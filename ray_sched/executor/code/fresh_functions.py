@@ -46,7 +46,7 @@ from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of
 from ray_sched.code.captured import CACHED, CONSTANTS, is_code, is_imported
 from ray_sched.code.served import Served
 from ray_sched.executor.code.read_only import read_only_containers
-from ray_sched.pickling import installed_variable
+from ray_sched.pickling import from_script, installed_variable
 from ray_sched.serialization import arrays
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.serialization.own_modules import is_own
@@ -187,7 +187,9 @@ class _Parts(pickle.Pickler):
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) is FunctionType:
             self.can_change |= _assigns(obj.__code__, frozenset(obj.__code__.co_freevars))
-            shared = _Kept((obj.__code__, obj.__globals__, obj.__name__, obj.__qualname__))
+            shared = _Kept(
+                (obj.__code__, obj.__globals__, obj.__name__, obj.__qualname__, obj in from_script)
+            )
             stays = _global_objects(obj)
 
             def kept(value: Any) -> Any:
@@ -294,9 +296,11 @@ def _items(named: dict[str, Any] | None) -> tuple[tuple[str, Any], ...]:
 def _function(
     shared: tuple[Any, ...], defaults: Any, closure: Any, keywords: Any, attributes: Any
 ) -> FunctionType:
-    code, variables, name, qualified_name = shared
+    code, variables, name, qualified_name, is_of_script = shared
     function = FunctionType(code, variables, name, defaults, closure)
     function.__qualname__ = qualified_name
+    if is_of_script:
+        from_script.add(function)
     function.__kwdefaults__ = dict(keywords) or None
     vars(function).update(attributes)
     return function

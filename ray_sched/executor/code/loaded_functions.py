@@ -11,11 +11,13 @@ Elsewhere, its first call runs the `setup`.
 
 from __future__ import annotations
 
+import copy
 import gc
+import math
 import sys
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from types import FunctionType
@@ -24,13 +26,13 @@ from typing import Any, Final
 from ray_sched.code import sources
 from ray_sched.code.function_code import UNAVAILABLE
 from ray_sched.code.served import Served
-from ray_sched.code.source_lines import with_lines
+from ray_sched.code.source_lines import lines_at, with_lines
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.registry import RUN, is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.cloudburst.stateless import is_stateless
 from ray_sched.executor.code.fresh_functions import fresh
-from ray_sched.executor.code.program_modules import LoadedProgram, LoadedPrograms
+from ray_sched.executor.code.program_modules import CannotShareError, LoadedProgram, LoadedPrograms, Obstacle
 from ray_sched.executor.run.invocation import is_plain, served_of
 from ray_sched.executor.run.typed_calls import FunctionTypes, types_of
 from ray_sched.kvs.lattices import Lattice
@@ -95,7 +97,11 @@ class _Loaded:
     """True if it `is_original`, and certainly keeps no state."""
     run: str = ""
     """The run of the program that has sent it; "" if it keeps no state."""
+    run_began: float = 0.0
+    """The Unix time at which that run has started."""
     classes: unpickling.SentClasses = field(default_factory=list)
+    lines: Sequence[cb.SourceLines] = ()
+    of_script: Mapping[str, Any] = field(default_factory=dict)
     annotation_names: Mapping[str, bytes] = field(default_factory=dict)
     """The pickled variables that the function's annotations name, as in its `Value`."""
     types: dict[bool, FunctionTypes | None] = field(default_factory=dict)
@@ -155,14 +161,12 @@ class Functions:
         """Return the function, and switch the process to its program.
 
         The function is loaded if it is missing, or older than the registration `code`. If the call has a
-        `body`, that is used. Raises as `pin` does.
+        `body`, that is used. Raises CannotShareError, and as `pin` does.
         """
         loaded = self._pinned.get(name) or self._others.get(name)
         if loaded is None or loaded.call is None or loaded.code < code:
             loaded = (
-                self._load(name, False, body)
-                if body and is_private(name)
-                else self._renewed(name, loaded, code)
+                self._load(name, body) if body and is_private(name) else self._renewed(name, loaded, code)
             )
             if self._key_in_release is not None:
                 self._add_to_release(name, loaded)
@@ -175,7 +179,13 @@ class Functions:
         elif name in self._others:
             self._others.move_to_end(name)
         if self._programs is not None:
-            self._programs.enter(loaded.program, loaded.variables)
+            try:
+                self._programs.enter(loaded.program, loaded.variables)
+            except CannotShareError as error:
+                can_move = loaded.call is not None and is_plain(loaded.call) and name in self._others
+                if not (can_move and self._joins(error, loaded.program, loaded.run, loaded.run_began)):
+                    raise
+                loaded = self._others[name] = replace(self._load(name, loaded.body), code=loaded.code)
         if loaded.run and sources.given is not None and sources.given.run != loaded.run:
             sources.given = sources.given._replace(run=loaded.run)  # for the functions that this one sends
         if loaded.classes:
@@ -183,6 +193,20 @@ class Functions:
         self._used_s[loaded.run] = time.monotonic()
         assert loaded.call is not None
         return loaded.call
+
+    def _joins(self, error: CannotShareError, program: LoadedProgram | None, run: str, began: float) -> bool:
+        """Let a refused run share the modules of the present one, if both are workers of one application.
+
+        That is so if they have the same code, and the present one has called since the other one started.
+        Otherwise the refused run may be its successor, which must not see its caches.
+        """
+        programs = self._programs
+        assert programs is not None
+        if error.obstacle is not Obstacle.TASKS or programs.current in (None, program) or not began:
+            return False
+        present = [each.run for each in self._others.values() if each.program is programs.current]
+        called_s = max([self._used_s.get(each, -math.inf) for each in present], default=-math.inf)
+        return time.monotonic() - called_s < time.time() - began and programs.join(program, run)
 
     def keep_for_good(self, key_of: Callable[[str], str]) -> None:
         """Read each function from the store key that `key_of` returns. No registration replaces it."""
@@ -265,22 +289,27 @@ class Functions:
         if names:
             gc.collect()  # modules and their functions refer to each other
 
+    def script_of(self, name: str) -> Mapping[str, Any]:
+        """Return what a function has brought from its program's script. Any thread may call this."""
+        loaded = self._pinned.get(name) or self._others.get(name)
+        return {} if loaded is None else loaded.of_script
+
     def library_of(self, name: str) -> object:
         """Return what a loaded function gets as its first argument."""
         return (self._pinned.get(name) or self._others[name]).library
 
-    def pin(self, name: str, *, is_busy: bool = False) -> None:
+    def pin(self, name: str) -> None:
         """Load the current version of the function, and keep it until `unpin`.
 
-        While another function runs (`is_busy`), loading is put off until the first call if the function needs
-        another program or other values of variables. It is also put off if the import may need a `setup`. A
-        function of an original client keeps its state if it has not changed.
+        Loading is put off until the first call if the function cannot share the process with its present
+        calls, or if the import may need a `setup`. A function of an original client keeps its state if it has
+        not changed.
 
         Raises FunctionNotFoundError, LoadError, or an error of the key-value store.
         """
         loaded = self._pinned.get(name) or self._others.get(name)
         if loaded is None or not loaded.is_original or not self._is_current(name, loaded):
-            loaded = self._load_pinned(name, is_busy)
+            loaded = self._load_pinned(name)
         self._set_pinned(name, loaded)
         self._others.pop(name, None)
 
@@ -289,12 +318,16 @@ class Functions:
         stateless = {name: each for name, each in self._pinned.items() if each.is_stateless}
         self.on_stateless({name: max(each.code, each.checked_code) for name, each in stateless.items()})
 
-    def _load_pinned(self, name: str, is_busy: bool) -> _Loaded:
+    def _load_pinned(self, name: str) -> _Loaded:
         body = self._stored(name)
+        put_off = _Loaded(body, None, None, library=self._library)
         with suppress(BadMessageError):  # loading reports it
             if _value_in(body).setup:  # its calls usually go to its release, so it must leave no trace here
-                return _Loaded(body, None, None, library=self._library)
-        return self._load(name, is_busy, body)
+                return put_off
+        try:
+            return self._load(name, body)
+        except CannotShareError:
+            return put_off
 
     def unpin(self, name: str) -> None:
         self._pinned.pop(name, None)
@@ -307,9 +340,14 @@ class Functions:
     def with_source(self, name: str, traceback: str) -> str:
         """Add the source lines that were sent with a function to a traceback."""
         loaded = self._pinned.get(name) or self._others.get(name)
-        with suppress(BadMessageError):  # it is a bare pickle
-            return with_lines(traceback, parse(cb.Value, loaded.body).lines if loaded else ())
-        return traceback
+        return with_lines(traceback, loaded.lines if loaded else ())
+
+    def source_at(self, function: str, line: int) -> cb.SourceLines | None:
+        """Return the source of code that the running call has brought. Any thread may call this."""
+        caller = nesting.current()
+        name = caller.requests[0].function if caller is not None and caller.requests else ""
+        loaded = self._pinned.get(name) or self._others.get(name)
+        return lines_at(loaded.lines if loaded else (), function, line)
 
     def _renewed(self, name: str, loaded: _Loaded | None, code: int) -> _Loaded:
         """Load a function that was registered again. If its body is the same, keep it with its state."""
@@ -318,14 +356,14 @@ class Functions:
             if code <= loaded.code:
                 return self._checked(name, loaded)
         if loaded is None or loaded.call is None or not self._is_current(name, loaded):
-            loaded = self._load(name, is_busy=False)
+            loaded = self._load(name)
         return replace(loaded, code=code)
 
     def _checked(self, name: str, loaded: _Loaded) -> _Loaded:
         """Return the stored version of a function. The loaded one stays if that fails, as in `reload`."""
         with suppress(RaySchedError):
             if (body := self._stored(name)) != loaded.body:
-                return replace(self._load(name, False, body), code=loaded.code)
+                return replace(self._load(name, body), code=loaded.code)
         return loaded
 
     def check_at_next_call(self, names: Iterable[str]) -> None:
@@ -339,13 +377,13 @@ class Functions:
         lattice = self._read(PREFIX + name)
         return lattice is not None and payload_of(lattice) == loaded.body
 
-    def reload(self, name: str, *, is_busy: bool = False) -> None:
+    def reload(self, name: str) -> None:
         """Load a function again that has changed. The old version stays if that fails.
 
         Raises as `pin` does.
         """
         if name in self._pinned:
-            self._set_pinned(name, self._load_pinned(name, is_busy))
+            self._set_pinned(name, self._load_pinned(name))
         elif name in self._others:
             del self._others[name]
 
@@ -355,11 +393,11 @@ class Functions:
             raise FunctionNotFoundError(f"no function {name!r} is registered")
         return payload_of(lattice)
 
-    def _load(self, name: str, is_busy: bool, body: bytes = b"") -> _Loaded:
+    def _load(self, name: str, body: bytes = b"") -> _Loaded:
         body = body or self._stored(name)
         try:
-            return self._loaded_from(body, is_busy)
-        except FunctionNotFoundError:  # a part of it has expired, and the client registers it again
+            return self._loaded_from(body)
+        except (CannotShareError, FunctionNotFoundError):  # after the second, the client registers it again
             raise
         except BaseException as error:
             # Imports, constructors and pickles run user code, which may raise anything.
@@ -367,20 +405,31 @@ class Functions:
         finally:
             self.loading_since = None
 
-    def _loaded_from(self, body: bytes, is_busy: bool) -> _Loaded:
-        """Unpickle a function in its program. While `is_busy`, no other program may be entered."""
-        value, programs = _value_in(body), self._programs
+    def _entered(self, value: cb.Value, run: str) -> LoadedProgram | None:
+        """Switch the process to the program of a function, and return it."""
+        programs = self._programs
+        if programs is None:
+            return None
+        program = programs.of(value, run)
+        try:
+            programs.enter(program, {})
+        except CannotShareError as error:
+            if not self._joins(error, program, run, value.run_began):
+                raise
+        if programs.current is not None:
+            programs.current.settings.use_log_levels(value.log_levels)
+        return programs.current
+
+    def _loaded_from(self, body: bytes) -> _Loaded:
+        """Unpickle a function in its program."""
+        value = _value_in(body)
         is_original = _is_original(value)
         library = self._original_library if is_original else self._library
         variables = {variable.name: variable.value for variable in value.variables}
         run = variables.pop(RUN, b"").decode()
-        program = None if programs is None else programs.of(value, run)
-        if programs is not None and not programs.is_in(program, variables):
-            if is_busy:
-                return _Loaded(body, None, program, library=library)
-            programs.enter(program, {})
+        program = self._entered(value, run)
         self.loading_since = time.monotonic()
-        with unpickling.recording() as classes:
+        with unpickling.recording() as sent_code:
             made = self._object_in(value, program, variables)
         call = self._callable(made, library, is_original)
         if program is not None:  # the program's objects are compared without reading their bytes
@@ -397,7 +446,10 @@ class Functions:
             is_original=is_original,
             is_stateless=is_original and _keeps_no_state(made),
             run=run,
-            classes=classes,
+            run_began=value.run_began,
+            classes=sent_code.classes,
+            lines=[*map(copy.deepcopy, value.lines)],  # a part of a message keeps all of it in memory
+            of_script=sent_code.of_script,
             annotation_names={**value.annotation_names},
         )
 
@@ -433,7 +485,7 @@ class Functions:
                 if self._programs is not None:
                     self._programs.enter(program, variables)
                 return loads_pickle(value.named)
-        except Exception:
+        except (Exception, SystemExit):
             if (setup := _take_setup(value)) is not None:  # as for the models of Django
                 Served(print, setup, NO_SETTINGS).set_up()
                 return self._object_in(value, program, variables)

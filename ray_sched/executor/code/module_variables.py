@@ -10,10 +10,11 @@ import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from operator import attrgetter
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any
 
 from ray_sched.code.captured import CACHED, MISSING, Place, parts_of
+from ray_sched.code.changed_code import CODE
 from ray_sched.code.hashes import hash_of
 from ray_sched.code.variables import DEFINED, MEMBERS, NOT_SENT, SAME_AS
 from ray_sched.serialization import unpickling
@@ -35,10 +36,14 @@ class ModuleVariables:
         return all(self.sent.get(name, value) == value for name, value in variables.items())
 
     def set(self, variables: Mapping[str, bytes], before_change: Callable[[], None] = lambda: None) -> None:
-        """Set the variables whose values have changed. Raises what importing and unpickling raise."""
+        """Set the variables whose values have changed. Raises what importing and unpickling raise.
+
+        `before_change` is called if a value that was sent before is going to be replaced.
+        """
         if variables.items() <= self.sent.items():
             return
-        before_change()
+        if not self.has(variables):
+            before_change()
         for name, value in variables.items():
             if value[:1] == NOT_SENT and b" " in value:
                 self._check_large(Place.parse(name), value)
@@ -69,6 +74,8 @@ class ModuleVariables:
             if mark == NOT_SENT and type(_get(place)).__name__ != rest.decode():
                 _warn(place, "cannot be pickled")
         else:
+            if place.name == CODE:
+                _define_if_missing(place, loads_pickle(sent))
             value, imported = loads_pickle(sent), self._imported.get(place, _get(place))
             self._replace(place, imported if _is_equal(imported, value) else value)
 
@@ -120,6 +127,16 @@ def _hash(value: Any) -> str:
     return ""
 
 
+def _define_if_missing(place: Place, code: CodeType) -> None:
+    """Create a function that the program has, and the source file lacks."""
+    outer, _, name = place.owner.rpartition(".")
+    parent = _owner(place._replace(owner=outer))
+    if name not in getattr(parent, "__dict__", (name,)) and name == code.co_name:
+        function = FunctionType(code, vars(_owner(place._replace(owner=""))))
+        function.__qualname__ = place.owner
+        setattr(parent, name, function)
+
+
 def _owner(place: Place) -> Any:
     module = unpickling.module_of(place.module)
     if module is None:
@@ -129,6 +146,8 @@ def _owner(place: Place) -> Any:
 
 def _get(place: Place) -> Any:
     owner = _owner(place)
+    if place.name == CODE:
+        return owner.__code__
     return (parts_of(owner) if type(owner) is FunctionType else vars(owner)).get(place.name, MISSING)
 
 
@@ -138,9 +157,11 @@ def _put(place: Place, value: Any) -> None:
     if part == "cell":
         owner.__closure__[owner.__code__.co_freevars.index(name)].cell_contents = value
     elif part == "default" and name.isdigit():
-        owner.__defaults__ = (*owner.__defaults__[: int(name)], value, *owner.__defaults__[int(name) + 1 :])
+        before, new = owner.__defaults__ or (), () if value is MISSING else (value,)
+        owner.__defaults__ = (*before[: int(name)], *new, *before[int(name) + 1 :])
     elif part == "default":
-        owner.__kwdefaults__[name] = value
+        defaults = {**(owner.__kwdefaults__ or {}), name: value}
+        owner.__kwdefaults__ = {key: each for key, each in defaults.items() if each is not MISSING}
     elif value is MISSING:
         delattr(owner, name)
     else:

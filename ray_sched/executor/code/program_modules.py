@@ -1,8 +1,7 @@
 """The modules, folders and package paths of the programs whose functions run in this process.
 
 Two programs may have a module of the same name. So `sys.modules` and `sys.path` belong to one program at a
-time, and so do settings like `os.environ`. Only functions of one program run at the same time (see
-`running.py`).
+time, and so do settings like `os.environ`. `run/occupancy.py` says when the process may switch.
 
 A program's modules follow the rules of a release (`release_finder.py`). Their code comes from a copy. All
 their paths name the program's own folder if this machine has it.
@@ -20,6 +19,7 @@ import tempfile
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path, PurePosixPath
 from types import CodeType, ModuleType
@@ -29,6 +29,7 @@ from weakref import WeakValueDictionary
 from ray_sched import reference
 from ray_sched.code import sources, variables
 from ray_sched.code.sources import MANIFEST, Manifest, Sources
+from ray_sched.code.surroundings import ProcessSurroundings
 from ray_sched.executor.code.module_variables import ModuleVariables
 from ray_sched.executor.code.release_finder import ReleaseFinder
 from ray_sched.executor.process.process_settings import ProgramSettings
@@ -41,8 +42,24 @@ logger = logging.getLogger(__name__)
 PYTHON: Final = "{}.{}".format(*sys.version_info)
 
 
+class Obstacle(Enum):
+    """What keeps a call from running in this process."""
+
+    FUNCTIONS = auto()
+    TASKS = auto()
+    THREADS = auto()
+
+
+class CannotShareError(BaseException):
+    """A call cannot start in this process now. Imports and pickles must not catch this as an `Exception`."""
+
+    def __init__(self, obstacle: Obstacle) -> None:
+        super().__init__("the variables in this value differ from those of other calls in the process")
+        self.obstacle = obstacle
+
+
 class LoadedProgram:
-    """One version of a program. If it has modules, each run of it is a program of its own."""
+    """One version of a program, with its surroundings. If it has modules, each run has its own."""
 
     def __init__(self, files: Sources, folder: Path) -> None:
         """Unpack the files into `folder`. Raises OSError."""
@@ -50,7 +67,7 @@ class LoadedProgram:
         """Where the files are unpacked."""
         self.files = files
         self.unpack()
-        self.settings = ProgramSettings()
+        self.settings = ProgramSettings(ProcessSurroundings.parse(files.surroundings))
         self.manifest = Manifest(**json.loads((folder / MANIFEST).read_text()))
         self.tops = frozenset(self.manifest.origins)
         self.files = files._replace(has_modules=bool(self.tops))
@@ -62,6 +79,11 @@ class LoadedProgram:
         self.copies = self._copies_by_original()
         """The copy of each file and folder in the top-level modules that this machine has."""
         self.originals = {copy: original for original, copy in self.copies.items()}
+
+    @property
+    def origin(self) -> tuple[str, bytes]:
+        """What the runs of this program have in common."""
+        return self.files.digest, self.files.surroundings
 
     def _copies_by_original(self) -> dict[str, str]:
         with zipfile.ZipFile(io.BytesIO(self.files.archive)) as archive:
@@ -144,19 +166,21 @@ class LoadedPrograms:
 
     def __init__(self, folder: Path, fetch: Callable[[str], bytes]) -> None:
         self.current: LoadedProgram | None = None
-        self.before_change: Callable[[], None] = lambda: None
-        """Waits until no task uses the present program."""
+        self.check_switch: Callable[[], None] = lambda: None
+        """Raises CannotShareError unless the process may get another program."""
+        self.check_variables: Callable[[], None] = lambda: None
+        """Raises CannotShareError unless variables may get other values."""
         self.warns_of_unsent = False
         """Whether to log imports from the program's own folders. A release must not change unnoticed."""
         self._folder = folder
         self._fetch = fetch
-        self._known: WeakValueDictionary[tuple[str, str], LoadedProgram] = WeakValueDictionary()
+        self._known: WeakValueDictionary[tuple[str, bytes, str], LoadedProgram] = WeakValueDictionary()
         """The programs of the functions that are loaded."""
         self._hidden: dict[str, ModuleType] = {}
         """Modules of this process that are hidden by the current program's modules of the same names."""
         self._searched: set[str] = set()
         """The top-level modules outside of its archive that the current program has tried to import."""
-        self._settings = self._without_program = ProgramSettings()
+        self._settings = self._without_program = ProgramSettings(ProcessSurroundings())
         """The settings that the process has now."""
         self._home = os.getcwd()
         self._path = sys.path.copy()
@@ -172,12 +196,21 @@ class LoadedPrograms:
         if not value.program and not value.sources:
             return None
         digest = sources.digest_in(value.program) or hashlib.sha256(value.sources).hexdigest()[:16]
-        program = self._known.get((digest, run)) or self._known.get((digest, ""))
-        if program is None or (program.tops and program.files.run != run):
+        origin = digest, value.surroundings
+        program = self._known.get((*origin, run)) or self._known.get((*origin, ""))
+        if program is None:
             archive = value.sources or self._fetch(value.program)
-            program = LoadedProgram(Sources(digest, archive, run=run), self._folder / digest)
-            self._known[digest, run if program.tops else ""] = program
+            files = Sources(digest, archive, run=run, surroundings=value.surroundings)
+            program = LoadedProgram(files, self._folder / digest)
+            self._known[(*origin, run if program.tops else "")] = program
         return program
+
+    def join(self, program: LoadedProgram | None, run: str) -> bool:
+        """Let a run use the present program from now on, if that is another run of its own `program`."""
+        if program is None or self.current is None or program.origin != self.current.origin:
+            return False
+        self._known[(*program.origin, run)] = self.current
+        return True
 
     @property
     def state(self) -> ProcessState:
@@ -191,28 +224,40 @@ class LoadedPrograms:
     def enter(self, program: LoadedProgram | None, variables: Mapping[str, bytes]) -> None:
         """Switch the process to a program; with None, to functions that come without one.
 
-        For `variables` see `code/variables.py`. Raises what importing and unpickling raise.
+        For `variables` see `code/variables.py`. Raises CannotShareError, and what importing and unpickling
+        raise.
         """
         if program is not self.current:  # no system call for each call
-            self.before_change()
-            self._settings.save()
+            self.check_switch()
             self._switch(program)
-            try:
-                os.chdir(self._home if program is None else program.manifest.folder or self._home)
-            except OSError:  # this machine does not have the program's folder
-                os.chdir(self._home)
-            self._settings = self._without_program if program is None else program.settings
-            self._settings.restore()
         self._settings.restore_in_context()
         if variables and program is not None:
-            program.variables.set(variables, self.before_change)
+            program.variables.set(variables, self.check_variables)
+
+    def resume(self, program: LoadedProgram | None, variables: Mapping[str, bytes]) -> None:
+        """Return to an earlier `state`, without any check."""
+        if program is not self.current:
+            self._switch(program)
+        self._settings.restore_in_context()
+        if program is not None:
+            program.variables.set(variables)
 
     def _set_variables(self, variables: Mapping[str, bytes]) -> None:
         """Set the variables that come with an argument. The thread of its call does not hold the lock."""
         if self.current is not None:
-            self.current.variables.set(variables)
+            self.current.variables.set(variables, self.check_variables)
 
     def _switch(self, program: LoadedProgram | None) -> None:
+        self._settings.save()
+        self._switch_modules(program)
+        try:
+            os.chdir(self._home if program is None else program.manifest.folder or self._home)
+        except OSError:  # this machine does not have the program's folder
+            os.chdir(self._home)
+        self._settings = self._without_program if program is None else program.settings
+        self._settings.restore()
+
+    def _switch_modules(self, program: LoadedProgram | None) -> None:
         if self.current is not None:
             self._leave(self.current)
         self.current = program

@@ -48,7 +48,7 @@ class IoThread:
         self._ip = ip
         self._run_thread = run_thread
         self._exit_process = exit_process
-        self._time_limits = TimeLimits(parts, run_thread, exit_process)
+        self._time_limits = TimeLimits(parts, run_thread.return_calls, exit_process)
         self._cached_keys: list[str] = []
         """The cached store keys that were published last."""
         self._timestamps: dict[str, int] = {}
@@ -82,7 +82,6 @@ class IoThread:
                     parts.stopping.wait(IDLE_PAUSE_S if is_idle else BUSY_S)
                 now = time.monotonic()
                 self._time_limits.check(now)
-                parts.async_calls.check_postponed(now)
                 self._return_calls(now)
                 parts.reports.tick(now)
                 if now >= next_report:
@@ -116,7 +115,7 @@ class IoThread:
             if now - each.began >= parts.load.late_after_s(each.function, len(each.requests))
         ]
         is_new = not parts.load.is_late and any(not each.waiting_threads for each in late)
-        is_stuck = late or parts.load.async_depth or parts.queue.has_late_block(now - LATE_BLOCK_S)
+        is_stuck = late or parts.load.required_depth or parts.queue.has_late_block(now - LATE_BLOCK_S)
         has_queued = is_stuck and (parts.queue.queued or parts.events.queued)
         if (is_new or has_queued) and parts.lock.acquire(blocking=False):
             try:

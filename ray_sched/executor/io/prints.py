@@ -2,6 +2,9 @@
 
 Each line is sent at once, because the process may end right after it. The Ingress also gets the lines and the
 arguments of each job, and keeps them if the job fails.
+
+A record of `logging` is sent with the lines that it has produced, so that the program can show either. It
+stays here if it has a handler with another destination: the program's copy of that would repeat it.
 """
 
 from __future__ import annotations
@@ -12,13 +15,19 @@ import sys
 import threading
 import time
 from collections import OrderedDict, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import PurePath
 from typing import Any, Final, TextIO
 
+from ray_sched.code.source_lines import NO_FILE
+from ray_sched.code.surroundings import is_group_logger
 from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.process.process_settings import set_callers_log_level
+from ray_sched.observe import log_records
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -73,13 +82,22 @@ class _Output:
         number, self._left_out = self._left_out, 0
         return [f"... {number:,} {'line' if number == 1 else 'lines'} left out"] if number else []
 
-    def message(self, lines: list[str]) -> cb.Progress:
-        return cb.Progress(source=self.source, number=self.count - len(lines), lines=lines)
+    def end_line(self) -> list[str]:
+        """Return the unfinished line, and the note on dropped lines if that is due."""
+        return self.write("\n" if self._rest else "")
+
+    def message(self, lines: list[str], record: cb.LoggedRecord | None = None) -> cb.Progress:
+        return cb.Progress(source=self.source, number=self.count - len(lines), lines=lines, record=record)
 
 
 def _shown(line: str) -> str:
     line = line.rstrip("\r").rpartition("\r")[2]
     return line[:MAX_LINE].encode(errors="replace").decode() + (" ..." if len(line) > MAX_LINE else "")
+
+
+class _Logging(threading.local):
+    text: list[str] | None = None
+    """While this thread handles a record: what the handlers print."""
 
 
 class Prints:
@@ -94,6 +112,9 @@ class Prints:
         self._kept_bytes = 0
         self._lock = threading.RLock()
         self._pid = os.getpid()
+        self.source_at: Callable[[str, int], cb.SourceLines | None] = lambda function, line: None
+        """See `Functions.source_at`."""
+        self._logging = _Logging()
         self._level = 0
         """The log level of this process; 0 if callers cannot change it."""
 
@@ -104,6 +125,41 @@ class Prints:
         if logging.lastResort is not None:  # it writes to `sys.stderr` unless functions add handlers
             logging.lastResort.setLevel(logging.NOTSET)
             logging.lastResort.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
+        # A handler of our own at the root would make `logging.basicConfig` do nothing.
+        call_handlers = logging.Logger.callHandlers
+
+        def handle(logger: logging.Logger, record: logging.LogRecord) -> None:
+            if self._is_for_program(logger):
+                self._send_record(record, partial(call_handlers, logger, record))
+            else:
+                call_handlers(logger, record)
+
+        logging.Logger.callHandlers = handle  # type: ignore[method-assign, assignment]
+
+    def _is_for_program(self, logger: logging.Logger) -> bool:
+        if not self._level or self._logging.text is not None or is_group_logger(logger.name):
+            return False
+        request = self._request()
+        return (
+            request is not None and bool(request.header.prints) and all(map(_is_console, _handlers(logger)))
+        )
+
+    def _send_record(self, record: logging.LogRecord, call_handlers: Callable[[], None]) -> None:
+        if record.pathname == NO_FILE and (source := self.source_at(record.funcName, record.lineno)):
+            path = PurePath(source.file)
+            record.pathname, record.filename, record.module = source.file, path.name, path.stem
+        printed: list[str] = []
+        self._logging.text = printed
+        try:
+            call_handlers()
+        finally:
+            self._logging.text = None
+        text, sent = "".join(printed), None
+        with suppress(Exception):  # the arguments do not fit the message, which a handler has reported
+            sent = cb.LoggedRecord(attributes=log_records.to_json(record), is_silent=not text)
+            text = text or f"{record.levelname}:{record.name}:{record.getMessage()}\n"
+        if (request := self._request()) is not None:
+            self.write_for(request, text, sent)
 
     def keep_level(self) -> None:
         """Ignore the levels of callers from now on: an app configures its own logging."""
@@ -123,20 +179,29 @@ class Prints:
 
     def write(self, text: str) -> None:
         """Add text to the lines of the call for which this thread works."""
-        function = nesting.current()
-        if function is not None and function.requests and os.getpid() == self._pid:
-            self.write_for(function.requests[0], text)
+        if self._logging.text is not None:
+            self._logging.text.append(text)
+        elif (request := self._request()) is not None:
+            self.write_for(request, text)
 
-    def write_for(self, request: RunRequest, text: str) -> None:
-        """Add text to the lines of a call that has not ended."""
+    def _request(self) -> RunRequest | None:
+        function = nesting.current()
+        is_known = function is not None and function.requests and os.getpid() == self._pid
+        return function.requests[0] if function is not None and is_known else None
+
+    def write_for(self, request: RunRequest, text: str, record: cb.LoggedRecord | None = None) -> None:
+        """Add text to the lines of a call that has not ended. `record` is what has produced the text."""
         with self._lock:
             if request not in self.open:
                 if len(self.open) >= MAX_OPEN:
                     self.end(next(iter(self.open)))
                 self.open[request] = _Output(request, self._place)
             output = self.open[request]
-            if lines := output.write(text):
+            # The program may show the record in place of its lines, so these must not include other text.
+            if record is not None and (lines := output.end_line()):
                 self._send(output, output.message(lines))
+            if lines := output.write(text):
+                self._send(output, output.message(lines, record))
 
     def of(self, call_id: str) -> list[str]:
         """Return what a call has printed here, in all its attempts."""
@@ -164,6 +229,17 @@ class Prints:
             self._reports.progress(output.request, progress)
         elif output.request.header.is_for_job:
             self._reports.progress_later(output.request, progress)
+
+
+def _handlers(logger: logging.Logger | None) -> Iterator[logging.Handler]:
+    while logger is not None:
+        yield from logger.handlers
+        logger = logger.parent if logger.propagate else None
+
+
+def _is_console(handler: logging.Handler) -> bool:
+    """Return whether a handler does nothing but print."""
+    return isinstance(handler, logging.NullHandler) or isinstance(getattr(handler, "stream", None), _Copying)
 
 
 class _Copying:

@@ -96,7 +96,7 @@ class Reports:
         self._stateless: dict[str, int] = {}
         self.running = True
         self.origin, self.is_departing = "", False
-        self.is_ending = False
+        self.is_ending = self.is_extra = False
         self.stopping_runs: tuple[int, ...] = ()
         self.on_blob_orders: Callable[[pb.BlobOrders], None] = lambda orders: None
         self.last_utilization = 0.0
@@ -224,11 +224,6 @@ class Reports:
         """Note that a run starts: see `Outcomes.start`."""
         with self._lock:
             return self.outcomes.start(request)
-
-    def postpone(self, request: RunRequest) -> None:
-        """Note that a run has not started after all: see `Outcomes.postpone`."""
-        with self._lock:
-            self.outcomes.postpone(request)
 
     def end(self, request: RunRequest, outcome: pb.Outcome | bytes) -> None:
         """Report an outcome, or a result with nothing to store, with the next status."""
@@ -450,6 +445,7 @@ class Reports:
             origin=self.origin,
             is_departing=self.is_departing,
             is_ending=self.is_ending,
+            is_extra=self.is_extra,
             stopping_runs=self.stopping_runs,
             reads_stored_arguments=True,
             stateless=self._stateless,

@@ -2,9 +2,6 @@
 
 Each program starts with the settings of a new executor. They are saved when the executor changes to another
 program, and restored when it changes back. Between calls of one program nothing is saved.
-
-An installed package is imported only once, for all programs. So all programs get the environment variables
-that its import sets.
 """
 
 from __future__ import annotations
@@ -21,18 +18,17 @@ import socket
 import sys
 import tempfile
 import threading
-import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
-from types import FrameType
 from typing import Any, Final, NamedTuple
 
-from ray_sched.serialization import own_modules
+from ray_sched.code.surroundings import ProcessSurroundings
+from ray_sched.executor.process import environment
 
-_from_imports: Final[dict[str, str]] = {}
-"""The environment variables that installed packages have set while they were imported."""
+_replaced_levels: Final[dict[str, int]] = {}
+"""The levels that named loggers had before they got those of the present program."""
 _callers_log_level = logging.WARNING
 
 
@@ -44,8 +40,17 @@ class _Setting(NamedTuple):
 class ProgramSettings:
     """The settings of one program. Create the first of these objects before a function runs."""
 
-    def __init__(self) -> None:
-        self._of_process, self._of_context = _initial()
+    def __init__(self, surroundings: ProcessSurroundings) -> None:
+        initial, self._of_context = _initial()
+        self._of_process = initial | {"environment": initial["environment"].with_variables(surroundings.env)}
+        if surroundings.argv:
+            self._of_process["sys.argv"] = [*surroundings.argv]
+        self._log_levels: Mapping[str, int] = {}
+
+    def use_log_levels(self, levels: Mapping[str, int]) -> None:
+        """Give the named loggers the levels that they have in the program. It must have the process."""
+        self._log_levels = dict(levels)
+        _set_log_levels(self._log_levels)
 
     def save(self) -> None:
         """Save the settings of the process, before another program gets it."""
@@ -54,6 +59,7 @@ class ProgramSettings:
     def restore(self) -> None:
         """Give the process these settings."""
         _set_all(_OF_PROCESS, self._of_process)
+        _set_log_levels(self._log_levels)
 
     def restore_in_context(self) -> None:
         """Give the current thread or task the settings that each of them has for itself."""
@@ -71,7 +77,7 @@ _context_owner: Final[ContextVar[ProgramSettings | None]] = ContextVar("settings
 @functools.cache
 def _initial() -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the settings with which each program starts. It gets new seeds, and its own folders."""
-    os.environ.__class__ = _Environment
+    environment.watch()
     of_process = _get_all(_OF_PROCESS) | {"random": None, "numpy.random": None}
     of_process.pop("working directory", None)
     del of_process["sys.path"]
@@ -99,36 +105,13 @@ def set_callers_log_level(level: int) -> None:
     logging.root.setLevel(level)
 
 
-class _Environment(os._Environ):  # type: ignore[type-arg]
-    def __setitem__(self, name: str, value: str) -> None:
-        super().__setitem__(name, value)
-        if _is_import_of_package(sys._getframe(1)):
-            _from_imports[name] = value
-
-
-def _is_import_of_package(frame: FrameType | None) -> bool:
-    """Return whether the innermost code of a module on the stack is the import of an installed package."""
-    while frame is not None and frame.f_code.co_name != "<module>":
-        frame = frame.f_back
-    spec = None if frame is None else frame.f_globals.get("__spec__")
-    return spec is not None and getattr(spec, "_initializing", False) and not own_modules.is_own(spec.name)
-
-
-def _get_environment() -> tuple[dict[bytes, bytes], set[str]]:
-    return os.environ._data.copy(), {*_from_imports}  # type: ignore[attr-defined]
-
-
-def _set_environment(saved: tuple[dict[bytes, bytes], set[str]]) -> None:
-    variables, known = saved
-    newer = {os.fsencode(name): os.fsencode(_from_imports[name]) for name in _from_imports.keys() - known}
-    wanted, present = variables | newer, _get_environment()[0]
-    if wanted == present:
-        return
-    for name in present.keys() - wanted.keys():
-        del os.environb[name]
-    os.environb.update(wanted.items() - present.items())
-    if wanted.get(b"TZ") != present.get(b"TZ"):
-        time.tzset()
+def _set_log_levels(levels: Mapping[str, int]) -> None:
+    for name in _replaced_levels.keys() - levels.keys():
+        logging.getLogger(name).setLevel(_replaced_levels.pop(name))
+    for name, level in levels.items():
+        if (logger := logging.getLogger(name)).level != level:
+            _replaced_levels.setdefault(name, logger.level)
+            logger.setLevel(level)
 
 
 def _get_umask() -> int:
@@ -181,7 +164,8 @@ def _variable(module: object, name: str) -> _Setting:
 
 
 _OF_PROCESS: Final = {
-    "environment": _Setting(_get_environment, _set_environment),
+    "environment": _Setting(environment.save, environment.restore),
+    "sys.argv": _Setting(lambda: [*sys.argv], lambda argv: setattr(sys, "argv", [*argv])),
     "working directory": _Setting(os.getcwd, os.chdir),
     "sys.path": _Setting(lambda: [*sys.path], _set_path),
     "umask": _Setting(_get_umask, os.umask),

@@ -17,6 +17,7 @@ from ray_sched.core.runs.run_log import CANCELLED
 from ray_sched.errors import ExecutionError, KvsError, TimedOutError
 from ray_sched.executor.cloudburst.causal_dependencies import Dependencies
 from ray_sched.executor.code.loaded_functions import Functions
+from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.run.argument_hashes import store_hashes
 from ray_sched.executor.run.invocation import Failed, Prepared, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
@@ -48,10 +49,7 @@ class NoInputError(Exception):
 
 
 class KeysMissingError(Exception):
-    """The function did not run, because arguments refer to store keys that do not exist yet.
-
-    If `keys` is empty, the function has to wait for async calls.
-    """
+    """The function did not run, because arguments refer to store keys that do not exist yet."""
 
     def __init__(self, keys: Sequence[str]) -> None:
         self.keys = keys
@@ -93,7 +91,7 @@ class ArgumentReader:
     def read(self, run: Run, spreads: bool) -> list[Prepared]:
         """Return the arguments of each request as objects, with the values of references.
 
-        With `spreads`, the items of a tuple are arguments of their own.
+        With `spreads`, the items of a tuple are arguments of their own. Raises CannotShareError.
         """
         prepared = [*map(self._read, run.requests, repeat(spreads))]
         for each in prepared:
@@ -135,6 +133,8 @@ class ArgumentReader:
                 arguments = spread(arguments, values)
             if request.given:
                 arguments += arguments_for_next(request.given[0], spreads)
+        except CannotShareError:
+            raise
         except BaseException as error:
             return Failed(error)
         return arguments, keywords

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.runs.requests import RunRequest
+from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.function_runner import STARTED
@@ -43,7 +44,7 @@ class BlockRunner:
             return None
         try:
             function = parts.functions.get(header.name, header.codes[0], header.body)
-        except Exception:  # it fails again there, and the call gets the error
+        except (Exception, CannotShareError):  # it fails again there
             return None
         return function if is_plain(function) else None
 

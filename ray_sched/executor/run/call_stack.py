@@ -1,26 +1,20 @@
-"""The functions that run on an executor, and what runs while they wait for other calls.
+"""The synchronous functions that run on an executor.
 
-An executor runs one function at a time. If that function calls another one and waits for the result, a new
-thread takes over until the wait ends. It runs only calls that are deeper than all calls that wait here. So
-the deepest call never waits for a shallower one, and there is no deadlock (see `runtime.nesting`).
-
-A function that has to stop while the process has other calls is *abandoned*: see `time_limits.py`.
+Only one of them works at a time. The others wait for calls that they have made (see `nested_waits.py`).
 """
 
 from __future__ import annotations
 
-import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.load import FOR_READER, ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest
-from ray_sched.executor.code.program_modules import LoadedPrograms, ProcessState
-from ray_sched.runtime import nesting
+from ray_sched.executor.code.program_modules import ProcessState
 
 
 class Abandoned(BaseException):
@@ -42,7 +36,7 @@ class RunningFunction:
     has_returned: bool = field(default=False, init=False)
     """True while its result is being sent. The time limit does not apply to that."""
     is_abandoned: bool = field(default=False, init=False)
-    """True if its calls end with an error, whatever its thread still does."""
+    """True if its calls end with an error, whatever its thread still does: see `time_limits.py`."""
     is_frozen: bool = field(default=False, init=False)
     """True if it never returns from its present wait, because it has lost its lock or limit."""
     waiting_threads: int = field(default=0, init=False)
@@ -51,6 +45,8 @@ class RunningFunction:
     """How often it has begun to wait."""
     waiting_depth: int = field(default=0, init=False)
     """While it waits: only deeper calls may run."""
+    needs: ProcessState | None = field(default=None, init=False)
+    """Until it works again after a wait: the program and the variables with which it continues."""
     on_limit: Callable[[], None] = lambda: None
     """Called when `ends_at` has changed."""
 
@@ -65,43 +61,21 @@ class RunningFunction:
             self.set_limit(math.inf)
 
 
-class RunningFunctions:
-    """The functions that run now. Only the thread that holds `lock` may change them.
+class CallStack:
+    """The functions that run now. Only the thread that holds the executor's lock may change them.
 
-    Args:
-        report: Reports the load to the schedulers.
-        wake: Makes a thread that waits for messages look for other work.
-        work_while: Does the run thread's work while the given condition is true. Called with the lock.
-        set_alarm: Gets the `ends_at` of all functions, whenever the alarm may have to change.
+    `set_alarm` gets the `ends_at` of all functions, whenever the alarm may have to change.
     """
 
-    def __init__(
-        self,
-        lock: threading.Lock,
-        load: ExecutorLoad,
-        report: Callable[[], None],
-        wake: Callable[[], None],
-        work_while: Callable[[Callable[[], bool]], None],
-        programs: LoadedPrograms | None = None,
-        set_alarm: Callable[[list[float]], None] = lambda limits: None,
-    ) -> None:
+    def __init__(self, load: ExecutorLoad, set_alarm: Callable[[list[float]], None]) -> None:
         self.all: list[RunningFunction] = []
-        """All running functions, including those that wait."""
+        """All running functions, including those that wait. The latest is last."""
         self.abandoned: list[RunningFunction] = []
         """The abandoned functions whose threads have not returned yet. They are not in `all`."""
-        self.work_conditions: dict[int, Callable[[], bool]] = {}
-        """The condition of `work_while`, for each thread that is in it."""
-        self._lock = lock
         self._waiting_depths = load.waits
         self._load = load
-        self._report = report
-        self._wake = wake
-        self._work_while = work_while
-        self._programs = programs
         self._set_alarm = set_alarm
         self._has_alarm = False
-        self._changed = threading.Condition(lock)
-        """Notified when a function has ended or begins to wait."""
 
     @property
     def is_busy(self) -> bool:
@@ -109,9 +83,13 @@ class RunningFunctions:
         return len(self.all) > len(self._waiting_depths)
 
     @property
-    def least_depth(self) -> int:
-        """How deep a call must be to run now."""
-        return self._load.least_depth
+    def open_runs(self) -> int:
+        """How many calls run and do not wait for others. Any thread may read it."""
+        return sum([len(each.requests) or 1 for each in self.all.copy() if not each.waiting_threads])
+
+    def of_this_thread(self) -> RunningFunction | None:
+        """Return the function that the present thread runs."""
+        return next((each for each in self.all.copy() if each.thread == threading.get_ident()), None)
 
     def begin(self, run: Run) -> RunningFunction:
         """Add a function that starts now."""
@@ -129,33 +107,18 @@ class RunningFunctions:
             self._on_limit()
         return function
 
-    def _on_limit(self) -> None:
-        limits = [each.ends_at for each in self.all]
-        self._has_alarm = min(limits, default=math.inf) < math.inf
-        self._set_alarm(limits)
-
-    def update_alarm(self) -> None:
-        """Set the alarm again, because a call has left the process."""
-        if self._has_alarm:
-            self._on_limit()
-
     def begin_setup(self, function: str) -> RunningFunction:
         """Add the `setup` of a function, which starts now."""
-        self.all.append(
-            RunningFunction(f"setup of {function}", (), self.least_depth, time.monotonic(), math.inf)
+        setup = RunningFunction(
+            f"setup of {function}", (), self._load.least_depth, time.monotonic(), math.inf
         )
-        return self.all[-1]
-
-    @property
-    def open_runs(self) -> int:
-        """How many calls run and do not wait for others. Any thread may read it."""
-        return sum([len(each.requests) or 1 for each in self.all.copy() if not each.waiting_threads])
+        self.all.append(setup)
+        return setup
 
     def end(self, function: RunningFunction) -> None:
         """Remove a function that has returned."""
         if function.is_abandoned:
             self.abandoned.remove(function)
-            self._wake()  # the thread that took over
             return
         self.all.remove(function)
         if not function.has_returned:
@@ -163,70 +126,41 @@ class RunningFunctions:
         self._load.is_late = False
         if self.all:
             self.update_alarm()
-            self._changed.notify_all()
         if function.waiting_threads:  # it has started threads that still wait
             self._waiting_depths.remove(function.waiting_depth)
 
     def abandon(self, function: RunningFunction) -> None:
-        """Remove a function that still runs. A new thread does the work of its thread until it returns."""
+        """Remove a function that still runs."""
         self.end(function)
         function.is_abandoned = True
         self.abandoned.append(function)
-        nesting.disregard(function.requests)
-        condition = self.work_conditions[function.thread]
-        self._start_thread(lambda: function in self.abandoned and condition())
-        self._wake()  # if the function waits, a thread has taken over for that
 
-    @contextlib.contextmanager
-    def waiting(self, function: RunningFunction, for_reader: bool = False) -> Iterator[None]:
-        """Run other calls while a thread of this function waits for a call, or for its reader."""
-        with self._lock:
-            function.waiting_threads += 1
-            if function.waiting_threads == 1 and function in self.all:
-                function.waits = wait = function.waits + 1
-                self._start_thread(
-                    lambda: function.waiting_threads > 0 and function.waits == wait and function in self.all
-                )
-                function.waiting_depth = FOR_READER if for_reader else function.depth
-                self._waiting_depths.append(function.waiting_depth)
-                self._load.is_late = False
-                self._report()
-            self._changed.notify_all()
-            before = None if self._programs is None else self._programs.state
-        try:
-            yield
-        finally:
-            with self._lock:
-                function.waiting_threads -= 1
-                if not function.waiting_threads and function in self.all:
-                    self._waiting_depths.remove(function.waiting_depth)
-                    self._report()
-                    self._wake()  # the thread that took over
-                    self._take_back(function, before)
-            if function.is_frozen and function.thread == threading.get_ident():
-                nesting.freeze()
-        if function.is_abandoned and function.thread == threading.get_ident():
-            raise Abandoned
+    def begin_wait(self, function: RunningFunction, needs: ProcessState | None, *, for_reader: bool) -> bool:
+        """Note that a thread of a function waits. Return whether other calls may run because of that."""
+        function.waiting_threads += 1
+        if function.waiting_threads > 1 or function not in self.all:
+            return False
+        function.waits += 1
+        function.needs = needs
+        function.waiting_depth = FOR_READER if for_reader else function.depth
+        self._waiting_depths.append(function.waiting_depth)
+        self._load.is_late = False
+        return True
 
-    def _take_back(self, function: RunningFunction, before: ProcessState | None) -> None:
-        """Switch the process back to the program and variables of a function that has waited.
+    def end_wait(self, function: RunningFunction) -> bool:
+        """Undo `begin_wait`. Return whether the function works again."""
+        function.waiting_threads -= 1
+        if function.waiting_threads or function not in self.all:
+            return False
+        self._waiting_depths.remove(function.waiting_depth)
+        return True
 
-        If other functions need another program or other variables, this first waits until they end or wait.
-        """
-        programs = self._programs
-        if programs is not None and before is not None and not programs.is_in(*before):
-            self._changed.wait_for(
-                lambda: all(other is function or other.waiting_threads for other in self.all)
-            )
-            programs.enter(*before)
+    def update_alarm(self) -> None:
+        """Set the alarm again, because a call has left the process."""
+        if self._has_alarm:
+            self._on_limit()
 
-    def _start_thread(self, condition: Callable[[], bool]) -> None:
-        """Run other calls in a new thread while the condition is true."""
-        threading.Thread(
-            target=self._run_others, args=(condition,), name="executor-nested", daemon=True
-        ).start()
-
-    def _run_others(self, condition: Callable[[], bool]) -> None:
-        with self._lock:
-            self._work_while(condition)
-        self._wake()  # events that this thread has received may be for another one now
+    def _on_limit(self) -> None:
+        limits = [each.ends_at for each in self.all]
+        self._has_alarm = min(limits, default=math.inf) < math.inf
+        self._set_alarm(limits)

@@ -1,6 +1,7 @@
 """Runs functions: reads their arguments, calls them, and gives their results to `endings.py`.
 
 No exception of user code leaves `FunctionRunner.run`, not even SystemExit. Pickles run user code, too.
+It raises CannotShareError if a function has not started, because the process has other calls.
 """
 
 from __future__ import annotations
@@ -8,16 +9,17 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
 from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.load import ExecutorLoad
-from ray_sched.core.runs.requests import DagRequest, RunRequest
+from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code.loaded_functions import Functions
+from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.process.forks import end_if_child
 from ray_sched.executor.run.argument_reader import ArgumentReader, KeysMissingError
@@ -39,6 +41,7 @@ from ray_sched.executor.run.invocation import (
     served_of,
 )
 from ray_sched.executor.run.missing_keys import MissingKeys
+from ray_sched.executor.run.occupancy import Occupancy
 from ray_sched.executor.run.typed_calls import of_generator
 from ray_sched.runtime import spans
 
@@ -50,7 +53,6 @@ class FunctionRunner:
     """Runs requests. Only the thread that holds the executor's lock may use it.
 
     Args:
-        postpone: Takes a request that has to wait for async calls.
         on_start: Reports that the function of a call with a limit begins.
         unlocked: Releases the executor's lock while user code runs.
     """
@@ -68,7 +70,7 @@ class FunctionRunner:
         missing_keys: MissingKeys,
         history: History,
         shows_arguments: bool,
-        postpone: Callable[[RunRequest], None],
+        occupancy: Occupancy,
         on_start: Callable[[RunRequest], None],
         unlocked: AbstractContextManager[object],
     ) -> None:
@@ -82,7 +84,7 @@ class FunctionRunner:
         self._missing_keys = missing_keys
         self._history = history
         self._shows_arguments = shows_arguments
-        self._postpone = postpone
+        self._occupancy = occupancy
         self._on_start = on_start
         self._unlocked = unlocked
 
@@ -138,6 +140,8 @@ class FunctionRunner:
             prepared = self._arguments.read(run, not is_plain(function))
             if header.as_json:
                 self._convert(run, running, function, prepared)
+        except CannotShareError:
+            raise
         except BaseException as error:
             return Failed(error)
         if running.is_abandoned:
@@ -163,9 +167,11 @@ class FunctionRunner:
         try:
             function, library = self._load_function(first)
             if not _takes_batches(function, first):  # it was registered again without them
-                return [self._result(Run((request,), False), request, running) for request in run.requests]
+                return [self._result_in_batch(request, running) for request in run.requests]
             prepared = self._arguments.read(run, False)
             self._convert(run, running, function, prepared)
+        except CannotShareError:
+            raise
         except BaseException as error:
             return [Failed(error)] * len(run.requests)
         if running.is_abandoned:
@@ -180,21 +186,33 @@ class FunctionRunner:
                     self._prints.note_arguments(request, in_short(*each))
             return call_batch(function, library, prepared, [each.header.as_json for each in run.requests])
 
+    def _result_in_batch(self, request: RunRequest, running: RunningFunction) -> Any:
+        try:
+            return self._result(Run((request,), False), request, running)
+        except CannotShareError as error:  # the batch cannot start again, because earlier requests have run
+            return Failed(error)
+
     def _load_function(self, request: RunRequest) -> tuple[Callable[..., Any], object]:
-        """Return a request's function, and its library. Raises KeysMissingError if it has to wait."""
+        """Return a request's function, and its library."""
         header = request.header
         name = request.function
+        is_shared = self._load.waits or self._async_calls.all
+        if is_shared and not request.position:
+            self._check_later_functions(request)
         try:
             function = self._functions.get(name, header.codes[request.position], header.body)
         except FunctionNotFoundError as error:
             raise NotRegisteredError(str(error)) from error
-        if self._async_calls.all and self._waits_for_async_calls(request, function):
-            raise KeysMissingError(())
+        if is_shared:
+            self._occupancy.check_start(request, is_async=_runs_in_loop(request, function))
         return function, self._functions.library_of(name)
 
-    def _waits_for_async_calls(self, request: RunRequest, function: Callable[..., Any]) -> bool:
-        may_wait = not _runs_in_loop(request, function) and _may_wait(request)
-        return may_wait and not self._async_calls.admits(request)
+    def _check_later_functions(self, request: RunRequest) -> None:
+        """Check that all functions of a chain can run here, while the chain can still go elsewhere."""
+        header = request.header
+        for name, code in zip(header.functions[1:], header.codes[1:], strict=False):
+            with suppress(Exception):  # the error comes when it is this function's turn
+                self._functions.get(name, code)
 
     def settled(self, request: RunRequest, unfinished: Any) -> Any:
         """Return what a generator or a coroutine gives, a `Failed`, or `STARTED`."""
@@ -286,9 +304,6 @@ class FunctionRunner:
 
     def _wait_for_keys(self, request: RunRequest, keys: Sequence[str]) -> None:
         """Let a request run again when these store keys exist."""
-        if not keys:
-            self._postpone(request)
-            return
         if not request.missed_at:
             request.missed_at = time.monotonic()
             self._history.request(request, "{} waits for the store key {}", keys[0])
@@ -306,9 +321,3 @@ def _takes_batches(function: Callable[..., Any], request: RunRequest) -> bool:
 
 def _runs_in_loop(request: RunRequest, function: Callable[..., Any]) -> bool:
     return not request.header.dag and getattr(function, "is_async", False)
-
-
-def _may_wait(request: RunRequest) -> bool:
-    """Return whether a request can go back to the queue."""
-    is_multiexec = isinstance(request, DagRequest) and request.is_multiexec
-    return not (is_multiexec or request.given)

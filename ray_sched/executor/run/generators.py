@@ -83,15 +83,8 @@ class Generators:
                 async for item in items:
                     self._add(stream, item)
                     await asyncio.sleep(0)  # the generator may never wait
-                    if not self._may_go_on(stream):
-                        await self._pause_async(stream)
-
-    async def _pause_async(self, stream: _ItemStream) -> None:
-        stalls_at = time.monotonic() + STALLED_S
-        while not self._may_go_on(stream):
-            stream.request.is_stalled = time.monotonic() >= stalls_at
-            await asyncio.sleep(PAUSE_S)
-        stream.request.is_stalled = False
+                    while not self._may_go_on(stream):
+                        await asyncio.sleep(PAUSE_S)
 
     @contextlib.contextmanager
     def _stream(self, request: RunRequest) -> Iterator[_ItemStream]:

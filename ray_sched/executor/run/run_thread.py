@@ -2,7 +2,7 @@
 
 One thread does all this, because handing a call over to another thread takes longer than most functions.
 While a function runs, the I/O thread receives instead. While a function waits for another call, a further
-thread does the same work as this one (see `running`).
+thread does the same work as this one (see `nested_waits.py`).
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import signal
-import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -40,11 +39,13 @@ from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
 from ray_sched.executor.code.loaded_functions import LoadError
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
+from ray_sched.executor.code.program_modules import CannotShareError, Obstacle
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components, FunctionsChanged, FunctionsUnchecked
 from ray_sched.executor.run import saved_runs
 from ray_sched.executor.run.block_runner import BlockRunner
-from ray_sched.executor.run.call_stack import RunningFunctions
+from ray_sched.executor.run.nested_waits import NestedWaits
+from ray_sched.executor.run.occupancy import is_bound
 from ray_sched.observe.logs import fields
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import kind_of
@@ -68,8 +69,6 @@ SHORT_S: Final = 0.001
 """If runs usually take less time, their outcomes wait for the next ones, to share a status."""
 STORE_S: Final = 0.1
 """A long function waits up to this time until earlier results of the original protocol are stored."""
-SEND_S: Final = 0.1
-"""ZeroMQ usually sends the outcomes within this time. Otherwise the next process does."""
 RECEIPT_S: Final = 5.0
 """Time that a leaving executor waits until its outcomes are confirmed. An Ingress may be restarting."""
 
@@ -81,10 +80,7 @@ class RunThread:
     """
 
     def __init__(self, parts: Components, on_departed: Callable[[], None]) -> None:
-        self.running = RunningFunctions(
-            parts.lock, parts.load, self._report, parts.receiver.wake, self._work_while, parts.programs,
-            parts.set_alarm,
-        )  # fmt: skip
+        self.running = parts.stack
         self.counts = {"dropped": 0, "expired": 0, "recovered": 0}
         self.last_work = time.monotonic()
         self.busy_since: float | None = time.monotonic()
@@ -107,8 +103,7 @@ class RunThread:
         if parts.config.shares_executors:
             store = internal.StoreName(address=parts.config.kvs_host)
             self._reports.sharing = SchedulerTurns(store, self._foreign_runs)
-        parts.async_calls.is_busy = lambda: self.running.is_busy
-        parts.async_calls.on_end = self.running.update_alarm
+        self._waits = NestedWaits(parts, self._work_while, self._report)
         self._blocks = BlockRunner(parts)
         self._history = parts.history
         self._release = parts.release if isinstance(parts.release, LoadedRelease) else None
@@ -163,19 +158,19 @@ class RunThread:
         self.last_work = time.monotonic()
 
     def _update_nameless(self, release: LoadedNamelessRelease) -> None:
-        if release.is_behind and not self.running.all:
+        if release.is_behind and not self.running.all and not self._parts.occupancy.restart_reason:
             self._as_setup(release.kind, partial(release.update, self._parts.functions, self._parts.unlocked))
 
     def _as_setup(self, kind: str, load: Callable[[], T]) -> T:
         """Load a release in this thread, because a `setup` may open connections that belong to it."""
         setup = self.running.begin_setup(kind)
-        caller = nesting.Caller(
-            setup.depth, partial(self.running.waiting, setup), library=self._parts.library
-        )
+        caller = nesting.Caller(setup.depth, partial(self._waits.waiting, setup), library=self._parts.library)
         try:
             return nesting.run(caller, load)
         finally:
             self.running.end(setup)
+            self._parts.thread_settings.capture()
+            self._parts.loop.prepare_again()
 
     def _is_worn(self, run: Run) -> bool:
         """Count the calls of an app's executor. If it has to be replaced, let it leave and return True."""
@@ -189,7 +184,6 @@ class RunThread:
 
     def _work_while(self, condition: Callable[[], bool]) -> None:
         """Receive messages and run functions. The caller holds the lock."""
-        self.running.work_conditions[threading.get_ident()] = condition
         while condition() and not self._parts.stopping.is_set():
             try:
                 if not self._events:
@@ -204,6 +198,8 @@ class RunThread:
                     self._next_tick = now + TICK_S
                     self._handle(Tick())
                     self._parts.original_answers.retry()
+                    if self._parts.occupancy.update(now):
+                        self._reports.status()
                     if self._nameless is not None:
                         self._update_nameless(self._nameless)
                 while (work := self._next_work()) is not None:
@@ -219,7 +215,6 @@ class RunThread:
                     logger.exception(
                         "The run thread of executor %s goes on after an error", self._parts.place
                     )
-        del self.running.work_conditions[threading.get_ident()]
 
     # --- messages and events ---
 
@@ -260,7 +255,7 @@ class RunThread:
     def handle_events(self) -> None:
         """Handle the events that have arrived. The caller holds the lock."""
         events = self._events
-        if events and (self._load.waits or self._load.async_depth):
+        if events and (self._load.waits or self._load.required_depth):
             self._load.due_at = time.monotonic()  # fewer calls may be able to run than were reported
         most = MAX_QUEUED
         while events and (most := most - 1) >= 0:
@@ -387,6 +382,8 @@ class RunThread:
             parts.original_answers.await_writes(STORE_S)
         caller = nesting.Caller(0, contextlib.nullcontext, parts.library, report_work=self._reports.work_done)
         is_done = nesting.run(caller, partial(self._run_batch, run, caller, is_long))
+        if self._load.occupancy and parts.occupancy.update(time.monotonic()):
+            is_done = False  # so that a status follows
         if self._events:
             self.handle_events()
         # Original schedulers expect a status after each one-shot call. A call that waits leaves room.
@@ -413,14 +410,19 @@ class RunThread:
             function = running.begin(run)
             if is_long and self._outcomes.has_news:
                 self._reports.status()
-            caller.depth, caller.make_room = function.depth, partial(running.waiting, function)
+            caller.depth, caller.make_room = function.depth, partial(self._waits.waiting, function)
             caller.requests = run.requests
+            if parts.notices.read_by_setup:
+                parts.notices.report_setup()
             try:
                 is_item = first.header.is_plain_item and len(running.all) == 1 and not run.batched
                 if is_item and (of_items := self._blocks.function_of(first)) is not None:
                     self._blocks.run(first, of_items, function, caller, partial(self._ends_block, run))
                     return True
                 ended = parts.runner.run(run, function)
+            except CannotShareError as error:
+                self._refuse(run, error.obstacle)
+                return False
             finally:
                 running.end(function)
             is_worn = self._release is not None and self._is_worn(run)
@@ -433,7 +435,7 @@ class RunThread:
                 or is_worn
                 or load.is_due
                 or running.all
-                or load.async_depth
+                or load.required_depth
                 or self._events
                 or parts.inbox
                 or parts.argument_reader.has_used
@@ -442,6 +444,19 @@ class RunThread:
             if parts.stopping.is_set() or (following := self._queue.next_alike(first)) is None:
                 return True
             run = following
+
+    def _refuse(self, run: Run, obstacle: Obstacle) -> None:
+        """Return a run that cannot share this process, or let it wait if it cannot go elsewhere."""
+        first = run.requests[0]
+        self._parts.occupancy.on_refused(first, obstacle, time.monotonic())
+        if is_bound(first):
+            self._history.request(first, "{} waits for the calls of another program")
+            self._queue.put_back(run.requests)
+            return
+        for request in run.requests:
+            self._history.request(request, "{} cannot share this process, and goes back to the scheduler")
+            self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED, occupancy=self._load.occupancy))
+        self.return_calls()  # the rest of a block would be refused item by item
 
     def _ends_block(self, run: Run) -> object:
         """Return whether something else is due before the next item of a block."""
@@ -461,7 +476,7 @@ class RunThread:
         error, name, reason = cb.NO_CLOUDBURST_ERROR, load.pin.name, ""
         self.loading = load.pin
         try:
-            self._parts.functions.pin(name, is_busy=self.running.is_busy)
+            self._parts.functions.pin(name)
         except FunctionNotFoundError:
             error = cb.FUNC_NOT_FOUND
         except RaySchedError as failure:
@@ -474,7 +489,7 @@ class RunThread:
     def _reload(self, names: tuple[str, ...]) -> None:
         for name in names:
             try:
-                self._parts.functions.reload(name, is_busy=self.running.is_busy)
+                self._parts.functions.reload(name)
             except RaySchedError as error:
                 logger.warning(
                     "a function stays as it was", extra=fields(function=name, error=kind_of(error))

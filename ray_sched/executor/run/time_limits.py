@@ -5,17 +5,15 @@ Before that, the run gets an error, and the queued ones are returned.
 For functions that hold the GIL, see `process/alarm.py`. An async function is cancelled first (see
 `async_calls.py`). These rules apply to it only if its task goes on.
 
-The process waits for its other calls, such as the one that waits for this function. If there are
-any, the function is *abandoned*:
+A function with a time limit usually has its process to itself (see `occupancy.py`). If the process has other
+calls, it takes no further ones, and ends after them. Until then, the function is *abandoned*:
 
 1. Its run gets the error at once, and `Abandoned` is raised in its thread. A thread that is blocked in C code
-   gets that exception when it returns to Python.
-2. The executor takes only nested calls, because the other calls may need them. The process ends when it has
-   no call left.
-3. A call keeps its lock or limit until it has stopped. Its error waits for that, but only for `STOP_S`. After
+   gets that exception when it returns to Python. If that thread runs the event loop, a new one takes over.
+2. A call keeps its lock or limit until it has stopped. Its error waits for that, but only for `STOP_S`. After
    that, the status names the run, and the Ingress keeps the lock. A function that waits for a call is frozen
    instead, because that call may need the lock.
-4. The other calls may wait for a call that needs this lock, such as the function's own retry. Only the end of
+3. The other calls may wait for a call that needs this lock, such as the function's own retry. Only the end of
    the process breaks that cycle. So it ends if all of them have waited for calls for `DEADLOCK_S`.
 """
 
@@ -31,17 +29,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from ray_sched.core.runs.load import FOR_READER
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_log import ALL, CANCELLED
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run import saved_runs
-from ray_sched.executor.run.async_calls import STOP_S, AsyncCall
+from ray_sched.executor.run.async_calls import BLOCKED_S, STOP_S, AsyncCall
 from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.executor.run.failure_log import traceback_of
 from ray_sched.executor.run.generators import UNREAD
 from ray_sched.executor.run.invocation import Failed, StoppedError
-from ray_sched.executor.run.run_thread import SEND_S, RunThread
+from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import is_ours
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -50,6 +47,8 @@ logger = logging.getLogger(__name__)
 RAISE_AGAIN_S: Final = 1.0
 """The pause between two exceptions for an abandoned function, which may catch them."""
 DEADLOCK_S: Final = 30.0
+SEND_S: Final = 0.1
+"""ZeroMQ usually sends the outcomes within this time. Otherwise the next process does."""
 
 
 @dataclass(eq=False)
@@ -68,11 +67,18 @@ class _AbandonedFunction:
 
 
 class TimeLimits:
-    """Enforces time limits and cancels. Only the I/O thread may use it. `exit_process` ends the process."""
+    """Enforces time limits and cancels. Only the I/O thread may use it.
 
-    def __init__(self, parts: Components, run_thread: RunThread, exit_process: Callable[[], None]) -> None:
+    `return_calls` returns the queued calls to the Ingress, and `exit_process` ends the process.
+    """
+
+    def __init__(
+        self, parts: Components, return_calls: Callable[[], object], exit_process: Callable[[], None]
+    ) -> None:
         self._parts = parts
-        self._run_thread = run_thread
+        self._stack = parts.stack
+        self._return_calls = return_calls
+        self._has_exited = False
         self._exit_process = exit_process
         self._abandoned: list[_AbandonedFunction] = []
         self._stalled_at = math.inf
@@ -80,7 +86,7 @@ class TimeLimits:
 
     def check(self, now: float) -> None:
         """Stop what was cancelled, and what has run for too long."""
-        for function in self._run_thread.running.all.copy():
+        for function in self._stack.all.copy():
             requests = function.requests  # the next item of a block may take their place
             if requests and all(request.is_cancelled for request in requests):
                 error = StoppedError(f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
@@ -90,13 +96,13 @@ class TimeLimits:
                 self._stop(function, requests, StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT))
         if self._parts.async_calls.all:
             self._check_async(now)
-        if self._abandoned:
+        if self._parts.occupancy.restart_reason and not self._has_exited:
             with self._parts.lock:
                 self._check_abandoned(now)
 
     def _check_async(self, now: float) -> None:
         parts = self._parts
-        held_up = parts.async_calls.excuse_held_up(now)
+        held_up = parts.async_calls.extend_blocked_deadlines(now)
         for call in parts.async_calls.all.copy():
             limit_s = call.request.header.time_limit_s
             if call.request.is_cancelled:
@@ -110,6 +116,7 @@ class TimeLimits:
             with parts.lock:
                 parts.async_calls.stop(call, error)
                 if parts.async_calls.is_stuck(call, now):
+                    parts.occupancy.end_after_calls(f"to stop function {call.request.function}")
                     answer = parts.async_calls.abandon(call)
                     self._abandoned.append(_AbandonedFunction(call, (call.request,), now, answer))
                     self._check_abandoned(now)
@@ -118,17 +125,19 @@ class TimeLimits:
         parts = self._parts
         with parts.lock:
             has_ended = function.has_returned or function.requests is not requests
-            if has_ended or function not in self._run_thread.running.all:
+            if has_ended or function not in self._stack.all:
                 return
             function.on_return()
             failed, now = Failed(error.with_traceback(traceback_of(function.thread))), time.monotonic()
             answer = partial(self._answer, requests, failed, now - function.began)
             abandoned = _AbandonedFunction(function, requests, now, answer)
             self._abandoned.append(abandoned)
-            if len(self._run_thread.running.all) == 1 and not parts.async_calls.all:
+            parts.occupancy.end_after_calls(f"to stop function {function.function}")
+            if len(self._stack.all) == 1 and not parts.async_calls.all:
                 self._exit()
                 return
-            self._run_thread.running.abandon(function)
+            self._stack.abandon(function)
+            nesting.disregard(requests)
             if not any(request.header.is_ruled for request in requests):
                 abandoned.end_calls()
             self._check_abandoned(now)
@@ -137,11 +146,9 @@ class TimeLimits:
     def _check_abandoned(self, now: float) -> None:
         """Stop the abandoned functions, and end the process when that is due. The caller holds the lock."""
         parts = self._parts
-        if not (self._run_thread.running.all or parts.async_calls.all):
+        if not parts.occupancy.has_calls:
             self._exit()
             return
-        # The reader of a generator may wait for a call of any depth.
-        parts.async_calls.set_least_depth(0 if FOR_READER in parts.load.waits else 1)
         going_on = [each for each in self._abandoned if self._goes_on(each)]
         ruled = [request for each in going_on for request in each.requests if request.header.is_ruled]
         runs = tuple([request.number for request in ruled])
@@ -160,7 +167,7 @@ class TimeLimits:
 
     def _may_all_wait(self) -> bool:
         tasks = self._parts.async_calls.all
-        return not self._run_thread.running.is_busy and all(call.needed_depth < math.inf for call in tasks)
+        return not self._stack.is_busy and all(call.caller.has_called for call in tasks)
 
     def _freeze_if_waiting(self, running: RunningFunction | AsyncCall) -> None:
         if isinstance(running, RunningFunction) and running.waiting_threads:
@@ -169,19 +176,25 @@ class TimeLimits:
     def _goes_on(self, function: _AbandonedFunction) -> bool:
         if isinstance(function.running, AsyncCall):
             return function.running.task is None or not function.running.task.done()
-        return function.running in self._run_thread.running.abandoned and not function.running.is_frozen
+        return function.running in self._stack.abandoned and not function.running.is_frozen
 
     def _interrupt(self, function: _AbandonedFunction, now: float) -> None:
         """Raise `Abandoned` in a function. If it still blocks the event loop, the loop gets a new thread."""
         running, tasks = function.running, self._parts.async_calls
         if now - function.raised_at < RAISE_AGAIN_S or not self._goes_on(function):
             return
-        state = running.state if isinstance(running, AsyncCall) else tasks.awaited.get(running.thread)
-        thread = tasks.thread_blocked_by(state, now)
-        if thread is not None and now - function.since >= RAISE_AGAIN_S:
-            tasks.replace_thread()
-        if thread is None and isinstance(running, RunningFunction):
-            thread = running.thread
+        caller = running.caller if isinstance(running, AsyncCall) else tasks.awaited.get(running.thread)
+        thread = running.thread if isinstance(running, RunningFunction) else None
+        step = self._parts.loop.step
+        if (
+            step is not None
+            and caller is not None
+            and step.caller is caller
+            and now - step.began >= BLOCKED_S
+        ):
+            thread = step.thread
+            if now - function.since >= RAISE_AGAIN_S:
+                self._parts.loop.replace_thread(step)
         if thread is not None and _raise_in(thread):
             function.raised_at = now
 
@@ -190,17 +203,18 @@ class TimeLimits:
             self._parts.endings.end(request, failed, run_s, run_s)
 
     def _exit(self) -> None:
-        """End the process to stop a function. The caller holds the lock, so that nothing else starts."""
-        parts, function = self._parts, self._abandoned[-1].requests[0].function
+        """End the process. The caller holds the lock, so that nothing else starts."""
+        parts = self._parts
+        self._has_exited = True
         parts.reports.is_ending = True
         while self._abandoned:
             self._abandoned.pop(0).end_calls()
         saved_runs.save(parts.runs_path, parts.endings.runs.after(ALL))
-        self._run_thread.return_calls()
+        self._return_calls()
         parts.load.is_late = True
         parts.reports.status()
         parts.original_answers.await_writes(parts.config.kvs.timeout_s)
-        logger.warning("executor %s ends to stop function %s", parts.place, function)
+        logger.warning("executor %s ends %s", parts.place, parts.occupancy.restart_reason)
         parts.endings.failure_log.flush()
         parts.stopping.wait(SEND_S)
         self._exit_process()

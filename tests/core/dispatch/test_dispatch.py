@@ -308,11 +308,3 @@ def test_a_call_that_skips_the_queue_goes_where_it_would_have_gone(seed, monkeyp
     monkeypatch.setattr(Dispatcher, "_has_room_at_once", lambda *_: False)
     assert sent_in_a_random_run() == without_queue
     assert sum(len(each) for each, _ in without_queue) > 15
-
-
-def test_a_nested_call_with_a_time_limit_prefers_an_executor_without_async_calls() -> None:
-    group = Group(2)
-    (task,) = group.call()
-    group.report(group.tid(task), open=0)
-    (run,) = group.call(depth=1, time_limit_ms=1000)
-    assert group.tid(run) != group.tid(task)

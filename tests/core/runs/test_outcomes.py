@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_sched.core.calls.numbering import Incoming
-from ray_sched.core.runs.outcomes import LAST_NUMBER, MAX_SAVED_BYTES, QUIET_S, Outcomes, Record
+from ray_sched.core.runs.outcomes import LAST_NUMBER, MAX_SAVED_BYTES, POSTPONED, QUIET_S, Outcomes, Record
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import calls_pb2 as pb
@@ -265,14 +265,9 @@ def test_reports_count_on_although_the_clock_was_set_back() -> None:
     assert after.schedulers[0].reports.oldest > before.outcomes.schedulers[0].reports.last
 
 
-@pytest.mark.parametrize("compacts", [False, True])
-def test_a_postponed_run_has_not_started(compacts: bool) -> None:
+def test_a_run_that_an_earlier_version_has_postponed_has_not_started() -> None:
     process = Process()
-    requests = process.run(1, 2)
-    for request in requests:
+    for request in process.run(1, 2):
         process.outcomes.start(request)
-        process.outcomes.postpone(request)
-    process.outcomes.start(requests[0])
-    if compacts:
-        process.compact()
+    process.journal.append((POSTPONED, request.owner.session, 2))
     assert values_in(Process(process).reports(), range(1, 3)) == {1: DIED.value, 2: MISSED}

@@ -6,32 +6,28 @@ import json
 import pickle
 import shutil
 import sys
-import threading
 import zipfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from ray_sched.code import served, sources, variables
 from ray_sched.core.catalog.registry import RUN
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
-from ray_sched.core.runs.events import Run
-from ray_sched.core.runs.load import ExecutorLoad
-from ray_sched.core.runs.requests import RunRequest, run_header
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code import loaded_functions
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
-from ray_sched.executor.code.program_modules import LoadedPrograms
-from ray_sched.executor.run.call_stack import RunningFunctions
+from ray_sched.executor.code.program_modules import CannotShareError, LoadedPrograms, Obstacle
 from ray_sched.kvs.lattices import LWW
 from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.executor.bench import Bench
-from tests.waiting import WAIT_S, eventually
+from tests.waiting import eventually
 
 
 def loaded_body(number: int) -> bytes:
@@ -298,24 +294,7 @@ def test_each_function_has_the_variables_with_which_it_was_registered(
     assert [functions.get(name)() for name in ("one", "ten", "one", "ten", "ten")] == [1, 10, 1, 10, 10]
     running = functions.get("one")
     register_scaled(bench, hundred=100)
-    functions.pin("hundred", is_busy=True)
+    programs.check_variables = mock.Mock(side_effect=[CannotShareError(Obstacle.FUNCTIONS), None])
+    functions.pin("hundred")
     assert running() == 1, "another function is pinned while this one runs"
     assert functions.get("hundred")() == 100
-
-
-def test_a_function_that_has_waited_has_its_variables_again(bench: Bench, programs: LoadedPrograms) -> None:
-    register_scaled(bench, one=1, ten=10)
-    functions, lock, results = Functions(bench.kvs.get, None, programs), threading.Lock(), list[int]()
-    has_run = threading.Event()
-
-    def work_while(is_waiting: Callable[[], bool]) -> None:
-        results.append(functions.get("ten")())
-        has_run.set()
-
-    running = RunningFunctions(lock, ExecutorLoad(), lambda: None, lambda: None, work_while, programs)
-    request = RunRequest("id", run_header(b"", ("one",)), b"")
-    with lock:
-        function, scaled = running.begin(Run((request,), False)), functions.get("one")
-    with running.waiting(function):
-        assert has_run.wait(WAIT_S)
-    assert [*results, scaled()] == [10, 1]

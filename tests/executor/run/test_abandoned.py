@@ -14,6 +14,7 @@ import pytest
 
 import ray_sched
 from ray_sched.client.functions import plain
+from ray_sched.core.placement.executor import NO_CALLS
 from ray_sched.executor.run import async_calls, time_limits
 from ray_sched.runtime import nesting
 from ray_sched.wire import calls_pb2 as pb
@@ -94,35 +95,39 @@ def start_waiting(bench: Bench) -> int:
     return run
 
 
-@pytest.mark.parametrize("outer", ["wait", "task"])
+def is_ending(status: Any) -> bool:
+    return status.least_depth == NO_CALLS and status.occupancy > 0
+
+
 def test_the_process_ends_after_the_call_that_waits_for_an_overdue_one(
-    bench: Bench, tmp_path: Path, ended: threading.Event, outer: str
+    bench: Bench, tmp_path: Path, ended: threading.Event
 ) -> None:
     ingress = bench.ingress
-    waiting = start_waiting(bench) if outer == "wait" else ingress.run("task")
-    eventually(lambda: outer == "wait" or (tmp_path / "started").exists())
+    waiting = ingress.run("wait", options=pb.CallOptions(time_limit_ms=600_000))
+    bench.statuses(lambda status: status.least_depth == 1)
     assert failure(ingress.result(start_nested(bench, tmp_path, "spin", LIMITED)))[0] == TOO_LONG
-    assert ingress.result(start_nested(bench, tmp_path, "quick")) == 7
-    assert ingress.outcome(ingress.run("quick")).kind == pb.Outcome.RETURNED
-    eventually(lambda: not bench.executors[0]._run_thread.running.abandoned, "the function has stopped")
+    bench.statuses(is_ending)
+    assert ingress.outcome(ingress.run("quick", depth=1)).kind == pb.Outcome.RETURNED
+    eventually(lambda: not bench.executors[0]._parts.stack.abandoned, "the function has stopped")
     assert not ended.is_set()
-    (tmp_path / outer).touch()
+    (tmp_path / "wait").touch()
     assert ingress.result(waiting) == "waited"
     assert ended.wait(WAIT_S)
 
 
-def test_nested_calls_run_while_a_cancelled_function_does_not_stop(
-    bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("outer", ["wait", "task"])
+def test_the_process_does_not_wait_for_a_cancelled_function_that_does_not_stop(
+    bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch, outer: str
 ) -> None:
     monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)  # as if it were blocked in C code
-    ingress, waiting = bench.ingress, start_waiting(bench)
-    for _ in range(2):
-        blocked = start_nested(bench, tmp_path, "spin")
-        ingress.cancel(blocked)
-        assert ingress.outcome(blocked).kind == pb.Outcome.CANCELLED
-    assert ingress.result(start_nested(bench, tmp_path, "quick")) == 7
+    ingress = bench.ingress
+    waiting = start_waiting(bench) if outer == "wait" else ingress.run("task")
+    eventually(lambda: outer == "wait" or (tmp_path / "started").exists())
+    ingress.cancel(blocked := start_nested(bench, tmp_path, "spin"))
+    assert ingress.outcome(blocked).kind == pb.Outcome.CANCELLED
+    assert ingress.outcome(ingress.run("quick", depth=1)).kind == pb.Outcome.RETURNED
     assert not ended.is_set()
-    (tmp_path / "wait").touch()
+    (tmp_path / outer).touch()
     assert ingress.result(waiting) == "waited"
     assert ended.wait(WAIT_S) and not (tmp_path / "stopped").exists()
 
@@ -136,7 +141,7 @@ def test_a_stopped_function_that_waits_spares_the_deeper_call_and_does_not_go_on
     ingress.cancel(waiting)
     assert ingress.outcome(waiting).kind == pb.Outcome.CANCELLED
     (tmp_path / "wait").touch()
-    eventually(lambda: not bench.executors[0]._run_thread.running.abandoned, "the function has stopped")
+    eventually(lambda: not bench.executors[0]._parts.stack.abandoned, "the function has stopped")
     assert not ended.is_set() and not (tmp_path / "went on").exists()
     (tmp_path / "spin").touch()
     assert ingress.result(deeper) is None
@@ -149,12 +154,13 @@ def test_a_call_keeps_its_lock_until_it_has_stopped(
 ) -> None:
     monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
     monkeypatch.setattr(time_limits, "STOP_S", WAIT_S)
-    ingress, running = bench.ingress, bench.executors[0]._run_thread.running
+    ingress, running = bench.ingress, bench.executors[0]._parts.stack
     start_waiting(bench)
     locked = start_nested(bench, tmp_path, "spin", pb.CallOptions(lock="a"))
     ingress.cancel(locked)
     eventually(lambda: running.abandoned)
-    assert ingress.result(start_nested(bench, tmp_path, "quick")) == 7 and locked not in ingress.outcomes
+    bench.statuses(lambda status: locked in status.stopping_runs)
+    assert locked not in ingress.outcomes
     if not stops:  # the caller gets the error, and the Ingress keeps the lock
         monkeypatch.setattr(time_limits, "STOP_S", 0.0)
         ingress.outcome(locked)
@@ -192,8 +198,8 @@ def test_a_stopped_function_that_waits_for_a_call_gives_up_its_lock(
     assert ingress.outcome(locked).kind == pb.Outcome.CANCELLED and not ended.is_set()
     (tmp_path / "wait").touch()
     assert ingress.result(waiting) == "waited"
-    assert ended.wait(WAIT_S) and bench.executors[0]._run_thread.running.abandoned
-    [frozen] = bench.executors[0]._run_thread.running.abandoned
+    assert ended.wait(WAIT_S) and bench.executors[0]._parts.stack.abandoned
+    [frozen] = bench.executors[0]._parts.stack.abandoned
     eventually(lambda: all(each.requests != frozen.requests for each in nesting._running))
 
 
@@ -218,14 +224,14 @@ def test_a_function_that_goes_on_after_its_cancel_spares_the_tasks_beside_it(
 ) -> None:
     monkeypatch.setattr(async_calls, "STOP_S", 0.0)
     if name == "blocking":
-        monkeypatch.setattr(async_calls, "BLOCKED_S", 0.0)
+        monkeypatch.setattr(time_limits, "BLOCKED_S", 0.0)
         monkeypatch.setattr(time_limits, "STOP_S", WAIT_S)
     else:
         monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
         monkeypatch.setattr(time_limits, "STOP_S", -1.0)
     ingress = bench.ingress
     bystander, cancelled = cancel_beside_a_task(bench, tmp_path, name, lock)
-    bench.statuses(lambda status: status.least_depth == 1 and bool(status.stopping_runs) == bool(lock))
+    bench.statuses(lambda status: is_ending(status) and bool(status.stopping_runs) == bool(lock))
     assert not ended.is_set()
     (tmp_path / "task").touch()
     assert ingress.result(bystander) == "spared"
@@ -237,12 +243,13 @@ def test_tasks_go_on_while_a_stopped_one_blocks_the_thread_of_their_loop(
     bench: Bench, tmp_path: Path, ended: threading.Event, monkeypatch: pytest.MonkeyPatch, wakes: bool
 ) -> None:
     monkeypatch.setattr(time_limits, "_raise_in", lambda thread: True)
-    for module, name in (time_limits, "RAISE_AGAIN_S"), (async_calls, "STOP_S"), (async_calls, "BLOCKED_S"):
+    for module, name in (time_limits, "RAISE_AGAIN_S"), (async_calls, "STOP_S"), (time_limits, "BLOCKED_S"):
         monkeypatch.setattr(module, name, 0.0)
     first = start_nested(bench, tmp_path, "bystander")
-    blocked_thread = bench.executors[0]._parts.async_calls._thread
-    bench.ingress.cancel(start_nested(bench, tmp_path, "blocking"))
+    blocked_thread = bench.executors[0]._parts.loop._thread
     later = start_nested(bench, tmp_path, "bystander")
+    bench.ingress.cancel(start_nested(bench, tmp_path, "blocking"))
+    eventually(lambda: bench.executors[0]._parts.loop._thread is not blocked_thread)
     if wakes:
         (tmp_path / "spin").touch()
         eventually(lambda: not blocked_thread.is_alive())

@@ -1,4 +1,4 @@
-"""Stopping functions. `test_running.py` and `tests/system` have the cases with real executors."""
+"""Stopping functions. `test_call_stack.py` and `tests/system` have the cases with real executors."""
 
 import threading
 from math import inf
@@ -12,7 +12,8 @@ from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest, run_header
 from ray_sched.executor.process import alarm
 from ray_sched.executor.run.async_calls import AsyncCall, AsyncCalls
-from ray_sched.executor.run.call_stack import RunningFunction, RunningFunctions
+from ray_sched.executor.run.call_stack import CallStack, RunningFunction
+from ray_sched.executor.run.event_loop import TaskStep
 from ray_sched.executor.run.time_limits import TimeLimits
 from ray_sched.wire import calls_pb2 as pb
 
@@ -21,6 +22,7 @@ from ray_sched.wire import calls_pb2 as pb
 def parts(tmp_path):
     parts = MagicMock(runs_path=tmp_path / "runs")
     parts.async_calls.all, parts.endings.runs.after.return_value = [], []
+    parts.occupancy.restart_reason = ""
     return parts
 
 
@@ -30,9 +32,10 @@ def overdue():
 
 def test_the_call_after_an_overdue_one_is_not_stopped_in_its_place(parts):
     running, exited = SimpleNamespace(all=[overdue()]), threading.Event()
+    parts.stack = running
     # The next call begins while the I/O thread waits for the lock.
     parts.lock.__enter__.side_effect = lambda: setattr(running, "all", [overdue()])
-    TimeLimits(parts, MagicMock(running=running), exited.set).check(2.0)
+    TimeLimits(parts, MagicMock(), exited.set).check(2.0)
     assert parts.lock.__enter__.called
     assert not exited.is_set() and not parts.endings.end.called
 
@@ -41,8 +44,8 @@ def test_no_call_can_start_between_the_error_and_the_end_of_the_process(parts):
     events = []
     parts.lock.__exit__.side_effect = lambda *error: events.append("unlocked")
     parts.endings.end.side_effect = lambda *ending: events.append("error")
-    run_thread = MagicMock(running=SimpleNamespace(all=[overdue()]))
-    TimeLimits(parts, run_thread, lambda: events.append("exit")).check(2.0)
+    parts.stack = SimpleNamespace(all=[overdue()])
+    TimeLimits(parts, MagicMock(), lambda: events.append("exit")).check(2.0)
     assert events == ["error", "exit", "unlocked"]
 
 
@@ -63,25 +66,24 @@ def limited(limit_s):
 
 
 def test_the_alarm_follows_the_functions_that_begin_and_end():
-    alarms, mock = [], MagicMock()
-    lock = threading.Lock()
-    running = RunningFunctions(lock, ExecutorLoad(), mock, mock, mock, set_alarm=alarms.append)
-    with lock:
-        running.end(running.begin(Run((limited(0),), False)))
-        outer = running.begin(Run((limited(5),), False))
-        running.end(running.begin(Run((limited(0),), False)))
+    alarms = []
+    running = CallStack(ExecutorLoad(), alarms.append)
+    running.end(running.begin(Run((limited(0),), False)))
+    outer = running.begin(Run((limited(5),), False))
+    running.end(running.begin(Run((limited(0),), False)))
     assert alarms == [[outer.ends_at], [outer.ends_at, inf], [outer.ends_at]]
 
 
 def test_tasks_get_the_time_back_for_which_a_stopped_one_has_blocked_them():
-    tasks = AsyncCalls(threading.Lock(), ExecutorLoad(), None, 100, MagicMock(), MagicMock())
+    loop = MagicMock()
+    tasks = AsyncCalls(threading.Lock(), ExecutorLoad(), loop, 100, MagicMock())
     blocker, other, urgent = (
-        AsyncCall(limited(limit_s), (None, {}), began, None, MagicMock())
+        AsyncCall(limited(limit_s), began, MagicMock(), MagicMock())
         for limit_s, began in [(10, 2), (10, 0), (1, 2)]
     )
     tasks.all = dict.fromkeys([blocker, other, urgent])
-    tasks._stepping, tasks._step_began = blocker.state, 2
-    assert tasks.excuse_held_up(11) == [other] and other.ends_at == 10
+    loop.step = TaskStep(blocker.caller, 2, 0)
+    assert tasks.extend_blocked_deadlines(11) == [other] and other.ends_at == 10
     for now in 12, 18:
-        assert other in tasks.excuse_held_up(now) and other.ends_at == now + 8
+        assert other in tasks.extend_blocked_deadlines(now) and other.ends_at == now + 8
     assert blocker.ends_at == 12

@@ -1,0 +1,52 @@
+"""Makes the functions and classes of a program's script attributes of `__main__`, as in the pool's workers.
+
+So `pickle` finds them by their names. They come with each function and argument, and have the global
+variables of that moment. So the module has no attributes of its own: it asks the running call.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from types import ModuleType
+from typing import Any
+
+from ray_sched.runtime import nesting
+from ray_sched.serialization import unpickling
+
+
+class ScriptModule(ModuleType):
+    """`of_function` returns the script's objects that a loaded function has brought, by their names."""
+
+    def __init__(self, of_function: Callable[[str], Mapping[str, Any]]) -> None:
+        super().__init__("__main__")
+        self.__of_function = of_function
+
+    def install(self) -> None:
+        """Take the place of Ray's main module."""
+        replaced = self.__replaced = sys.modules["__main__"]
+        vars(self).update({name: getattr(replaced, name, None) for name in ("__file__", "__spec__")})
+        sys.modules["__main__"] = self
+        unpickling.find_in_script = self.__find_in_function
+        unpickling.add_to_script = _add_to_call
+
+    def __getattr__(self, name: str) -> Any:
+        function = nesting.current()
+        found = self.__find_in_function(name)
+        if found is None and function is not None and function.requests:
+            found = function.requests[0].of_script.get(name)
+        if found is None:
+            raise AttributeError(f"module '__main__' has no attribute {name!r}")
+        return found
+
+    def __find_in_function(self, name: str) -> Any:
+        function = nesting.current()
+        if function is None or not function.requests:
+            return None
+        return self.__of_function(function.requests[0].function).get(name)
+
+
+def _add_to_call(name: str, obj: Any) -> None:
+    function = nesting.current()
+    for request in function.requests[:1] if function is not None else ():
+        request.of_script = {**request.of_script, name: obj}

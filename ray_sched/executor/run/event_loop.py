@@ -1,0 +1,116 @@
+"""The event loop of an executor's async functions, which has a thread of its own.
+
+If a stopped task blocks that thread, a new thread runs the loop. The other tasks need the same loop, because
+their futures, timers and connections belong to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from ray_sched.runtime import nesting
+
+
+class TaskStep(NamedTuple):
+    """What a task does between two waits."""
+
+    caller: nesting.Caller | None
+    """The function that has started the task."""
+    began: float
+    thread: int
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    run_step: Callable[..., None]
+    _thread_id: int | None
+
+    def leave_thread(self) -> None:
+        """Let another thread run this loop, although the present one is in the middle of a step."""
+        if (task := asyncio.current_task(self)) is not None:
+            with contextlib.suppress(RuntimeError):  # from Python 3.14, each thread has its own current task
+                asyncio._leave_task(self, task)
+        self._thread_id = None
+
+    def on_former_thread_ended(self) -> None:
+        """Undo the end of `run_forever` in a former thread, and run the callbacks that it has added."""
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self.call_soon_threadsafe(lambda: setattr(self, "_thread_id", threading.get_ident()))
+
+    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
+        """Tasks take each step through this method."""
+        return super().call_soon(self.run_step, callback, *args, context=context)
+
+
+class EventLoop:
+    """A loop that starts at its first use. `prepare_thread` is called in each thread that runs it."""
+
+    def __init__(self, prepare_thread: Callable[[], None]) -> None:
+        self.step: TaskStep | None = None
+        """The step that runs now."""
+        self._prepare_thread = prepare_thread
+        self._loop: _Loop | None = None
+        self._thread: threading.Thread | None = None
+        self._replacing = threading.Lock()
+
+    @property
+    def is_this_thread(self) -> bool:
+        return threading.current_thread() is self._thread
+
+    def started(self) -> asyncio.AbstractEventLoop:
+        """Return the running loop. The caller holds the executor's lock."""
+        if self._loop is None:
+            self._loop = _Loop()
+            self._loop.run_step = self._run_step
+            self._start_thread(self._loop)
+        return self._loop
+
+    def tasks(self) -> set[asyncio.Task[Any]]:
+        return set() if self._loop is None else asyncio.all_tasks(self._loop)
+
+    def prepare_again(self) -> None:
+        """Call `prepare_thread` in the present thread of the loop, if it has one."""
+        if self._loop is not None:
+            self._loop.call_soon_threadsafe(self._prepare_thread, context=contextvars.Context())
+
+    def replace_thread(self, step: TaskStep) -> None:
+        """Run the loop in a new thread if a step still blocks it. The blocked thread ends after that step."""
+        with self._replacing:
+            if self._loop is not None and self.step is step:
+                self._loop.leave_thread()
+                self.step = None
+                self._start_thread(self._loop)
+
+    def close(self) -> None:
+        loop, self._loop = self._loop, None
+        if loop is not None:
+            loop.call_soon_threadsafe(loop.stop)
+
+    def _start_thread(self, loop: _Loop) -> None:
+        self._thread = threading.Thread(target=self._run, args=(loop,), name="executor-async", daemon=True)
+        self._thread.start()
+
+    def _run(self, loop: _Loop) -> None:
+        self._prepare_thread()
+        while self._loop is loop:
+            with contextlib.suppress(SystemExit, KeyboardInterrupt):  # the task has them as its error, too
+                loop.run_forever()
+            if not self.is_this_thread:
+                loop.on_former_thread_ended()
+                return
+        loop.close()
+
+    def _run_step(self, callback: Callable[..., None], *args: Any) -> None:
+        self.step = step = TaskStep(nesting.caller.get(), time.monotonic(), threading.get_ident())
+        try:
+            callback(*args)
+        finally:
+            with self._replacing:
+                if self.step is not step:
+                    raise SystemExit  # asyncio would catch other errors, and run further steps here
+                self.step = None
