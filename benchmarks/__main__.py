@@ -47,7 +47,7 @@ def main() -> int:
                 starts.measure(options.only, options.rounds),
                 maps.measure(options.only),
                 sweeps.measure(options.only),
-                grid_search.measure(options.only),
+                grid_search.measure(options.only, options.rounds),
                 users.measure(options.only),
                 graphs.measure(options.only),
                 two_machines.measure(options.only),

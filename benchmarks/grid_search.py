@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, ExitStack
@@ -21,16 +20,13 @@ import joblib
 import numpy as np
 import psutil
 
-import ray_sched
 from benchmarks.bench import Check, Result, is_chosen
-from benchmarks.scheduler import Scheduler
-from benchmarks.users import EXECUTORS, IP, SETTLE_S, compare, start_ray, total_ms
+from benchmarks.users import EXECUTORS, ROUNDS, compare, start_group, start_ray, total_ms
 from ray_sched.blobs import shared_files
 
 NAME: Final = "GridSearchCV on 200 MB"
 DATA_BYTES: Final = 200_000_000
 FEATURES: Final = 100
-ROUNDS: Final = 3
 SAMPLE_S: Final = 0.05
 MOST_TIMES_MEMORY: Final = 1.5
 
@@ -62,13 +58,11 @@ def ray_backend() -> AbstractContextManager[Any]:
     return context
 
 
-def measure(only: str) -> Iterator[Result]:
+def measure(only: str, rounds: int | None = None) -> Iterator[Result]:
     if not is_chosen(NAME, only):
         return
     with ExitStack() as running:
-        running.enter_context(Scheduler(IP, EXECUTORS)).await_executors(EXECUTORS)
-        time.sleep(SETTLE_S)
-        client = running.enter_context(ray_sched.connect(IP))
+        client = start_group(running)
         running.callback(start_ray().shutdown)
         backends: dict[str, Backend] = {
             "ours": client.joblib,
@@ -85,7 +79,10 @@ def measure(only: str) -> Iterator[Result]:
         for backend in backends.values():
             search(backend, new_data(DATA_BYTES // 100))
         yield compare(
-            f"{NAME}: time", {name: partial(search_ms, name) for name in backends}, {"loky": 1}, ROUNDS
+            f"{NAME}: time",
+            {name: partial(search_ms, name) for name in backends},
+            {"loky": 1},
+            rounds or ROUNDS,
         )
         check = Check("times loky", peaks["ours"] / peaks["loky"], MOST_TIMES_MEMORY, at_least=False)
         note = ", ".join(f"{name} {peak / 1e6:.0f} MB" for name, peak in peaks.items())

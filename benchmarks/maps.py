@@ -26,8 +26,9 @@ from benchmarks.users import EXECUTORS, IP, ROUNDS, SETTLE_S, compare, start_ray
 from ray_sched.client.client import Client
 
 TINY_ITEMS: Final = 200_000
-RAY_ITEMS: Final = 10_000
+RAY_ITEMS: Final = 2_000
 """Ray would need minutes for all tiny items. Its time for this many is scaled up."""
+LIST_ITEMS: Final = 1000
 SHORT_ITEMS: Final = 5_000
 UNEVEN_ITEMS: Final = 2_000
 CHUNK_SIZES: Final = (1, 10, 100, None)
@@ -75,6 +76,10 @@ def tiny(row: str, on: Contenders) -> Result:
     def ours(count: int) -> list[int]:
         return list(on.client.map(increment, range(count)))
 
+    def in_lists(count: int) -> list[list[int]]:
+        lists = [range(start, start + LIST_ITEMS) for start in range(0, count, LIST_ITEMS)]
+        return list(on.client.map(lambda items: [*map(increment, items)], lists))
+
     def with_joblib(count: int) -> Any:
         return joblib.Parallel(EXECUTORS)(joblib.delayed(increment)(x) for x in range(count))
 
@@ -82,13 +87,14 @@ def tiny(row: str, on: Contenders) -> Result:
         return ray.get([task.remote(x) for x in range(count)])
 
     try:
-        for warm_up in (ours, with_joblib, with_ray):
+        for warm_up in (ours, in_lists, with_joblib, with_ray):
             warm_up(1000)
         return compare(
             row,
             {
                 "ours": lambda: total_ms(partial(ours, TINY_ITEMS)),
                 "joblib": lambda: total_ms(partial(with_joblib, TINY_ITEMS)),
+                "ours in lists": lambda: total_ms(partial(in_lists, TINY_ITEMS)),
                 "Pool.map": lambda: total_ms(lambda: on.pool.map(increment, range(TINY_ITEMS))),
                 "Ray tasks": lambda: total_ms(partial(with_ray, RAY_ITEMS)) * TINY_ITEMS / RAY_ITEMS,
             },

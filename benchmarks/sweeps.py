@@ -10,10 +10,8 @@ from typing import Any, Final
 
 import cloudpickle
 
-import ray_sched
 from benchmarks.bench import Result, is_chosen
-from benchmarks.scheduler import Scheduler
-from benchmarks.users import EXECUTORS, IP, SETTLE_S, compare, results, total_ms
+from benchmarks.users import compare, results, start_group, total_ms
 from ray_sched.client.client import Client
 
 WORDS: Final = 50_000
@@ -94,8 +92,6 @@ def measure(only: str) -> Iterator[Result]:
     if not rows:
         return
     with ExitStack() as running:
-        running.enter_context(Scheduler(IP, EXECUTORS)).await_executors(EXECUTORS)
-        time.sleep(SETTLE_S)
-        client = running.enter_context(ray_sched.connect(IP))
+        client = start_group(running)
         for name, row in rows:
             yield row(name, client)

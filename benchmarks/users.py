@@ -97,13 +97,18 @@ def measure(only: str) -> Iterator[Result]:
     if not rows:
         return
     with ExitStack() as running:
-        running.enter_context(Scheduler(IP, EXECUTORS)).await_executors(EXECUTORS)
-        time.sleep(SETTLE_S)
-        client = running.enter_context(ray_sched.connect(IP))
+        client = start_group(running)
         ray = start_ray()
         running.callback(ray.shutdown)
         for name, row in rows:
             yield row(name, client, ray)
+
+
+def start_group(running: ExitStack) -> Client:
+    """Start a group that ends with `running`, and return its client."""
+    running.enter_context(Scheduler(IP, EXECUTORS)).await_executors(EXECUTORS)
+    time.sleep(SETTLE_S)
+    return running.enter_context(ray_sched.connect(IP))
 
 
 def start_ray() -> Any:

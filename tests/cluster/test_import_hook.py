@@ -25,6 +25,10 @@ import requests
 assert type(requests) is type(sys) and requests.mark == 1 and proxy.get is requests.get
 assert pickle.loads(pickle.dumps(proxy)) is requests
 
+assert "tqdm.std" not in sys.modules
+import tqdm.auto as bars
+assert [*bars.tqdm([1], disable=True)] == [1] and type(sys.modules["tqdm"]) is type(sys)
+
 from ray_sched.cluster.launch.import_hook.sitecustomize import remove_proxies
 remove_proxies()
 import yaml

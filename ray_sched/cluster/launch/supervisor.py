@@ -59,7 +59,7 @@ OnEvent = Callable[[Mapping[str, Any]], None]
 
 INTERRUPTED: Final = 130
 FIRST_CALL_S: Final = 0.2
-"""Time for a program to connect before further processes start, and take all cores."""
+"""Time for a program to connect before Ray's helpers and further actors start, and take all cores."""
 CALLS_FIRST_S: Final = 3.0
 """Time in which the first calls of `start()` may keep all cores, before the remaining actors start."""
 MAX_LOG_BYTES: Final = 50_000_000
@@ -150,8 +150,8 @@ def start_group(
     def on_usable() -> None:
         on_event({"usable": config.host})
         gc.enable()
-        time.sleep(FIRST_CALL_S)
         if with_helpers:
+            time.sleep(FIRST_CALL_S)
             with processes.sigterm_blocked():
                 start_helpers()
 

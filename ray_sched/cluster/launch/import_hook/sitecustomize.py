@@ -1,7 +1,7 @@
-"""Imports Ray without the packages that it needs only for TPUs, usage statistics and tables.
+"""Imports Ray without its packages for TPUs, usage statistics, tables and progress bars.
 
 A group has a dozen processes that import Ray. These packages and the garbage collector take a third of that
-time, and 6 MB in each process.
+time, and 7 MB in each process.
 
 Python runs a module of this name at its start (see the module `site`). So this one also reaches the processes
 that Ray starts. They may have another Python environment, so it imports only the standard library and Ray.
@@ -20,7 +20,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, Final
 
-POSTPONED: Final = ("requests", "wcwidth", "yaml")
+POSTPONED: Final = {"requests": (), "tqdm": ("auto",), "wcwidth": (), "yaml": ()}
+"""The packages, each with the submodules that Ray imports."""
 _FOLDER: Final = os.path.dirname(__file__)
 _SEARCH_PATH: Final = "PYTHONPATH"
 
@@ -33,9 +34,12 @@ def hook_variables() -> dict[str, str]:
 
 def import_ray() -> None:
     """Import Ray. Each package of `POSTPONED` is a proxy until one of its attributes is used."""
-    for name in POSTPONED:
-        if name not in sys.modules and (spec := importlib.util.find_spec(name)) is not None:
-            sys.modules[name] = _PackageProxy(spec)
+    for package, submodules in POSTPONED.items():
+        if package not in sys.modules and (spec := importlib.util.find_spec(package)) is not None:
+            sys.modules[package] = proxy = _ModuleProxy(spec)
+            for name in submodules:
+                vars(proxy)[name] = _ModuleProxy(ModuleSpec(f"{package}.{name}", None))
+                sys.modules[f"{package}.{name}"] = vars(proxy)[name]
     was_collecting = gc.isenabled()
     gc.disable()
     try:
@@ -48,34 +52,38 @@ def import_ray() -> None:
 
 def remove_proxies() -> None:
     """Let further imports get the real packages. Ray imports some of its modules only when it connects."""
-    for name in POSTPONED:
-        if type(sys.modules.get(name)).__name__ == _PackageProxy.__name__:  # this module has two names
+    for package in POSTPONED:
+        _remove_proxies_of(package)
+
+
+def _remove_proxies_of(package: str) -> None:
+    for name in (package, *(f"{package}.{submodule}" for submodule in POSTPONED[package])):
+        if type(sys.modules.get(name)).__name__ == _ModuleProxy.__name__:  # this module has two names
             sys.modules.pop(name, None)
 
 
-class _PackageProxy(ModuleType):
+class _ModuleProxy(ModuleType):
     def __init__(self, spec: ModuleSpec) -> None:
         super().__init__(spec.name)
         super().__setattr__("__spec__", spec)
 
-    def _package(self) -> ModuleType:
-        if sys.modules.get(self.__name__) is self:
-            sys.modules.pop(self.__name__, None)
+    def _module(self) -> ModuleType:
+        _remove_proxies_of(self.__name__.partition(".")[0])
         return importlib.import_module(self.__name__)
 
     def __getattr__(self, name: str) -> Any:
         if name == "__file__":  # `inspect` asks all modules for it
             return self.__spec__ and self.__spec__.origin
-        return getattr(self._package(), name)
+        return getattr(self._module(), name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self._package(), name, value)
+        setattr(self._module(), name, value)
 
     def __delattr__(self, name: str) -> None:
-        delattr(self._package(), name)
+        delattr(self._module(), name)
 
     def __dir__(self) -> list[str]:
-        return dir(self._package())
+        return dir(self._module())
 
     def __reduce__(self) -> tuple[Any, ...]:
         return importlib.import_module, (self.__name__,)
