@@ -80,7 +80,10 @@ def measure(version: Path, folder: Path, seconds: float) -> dict[str, Figures]:
         host = line_of(group)
         for case, projects in CASES.items():
             with ExitStack() as stack:
-                started = [python(version, project(folder, each), "worker.py", host) for each in projects]
+                started = [
+                    python(version, project(folder, each), "worker.py", host, f"--port={8000 + place}")
+                    for place, each in enumerate(projects)
+                ]
                 workers = [*map(stack.enter_context, started)]
                 [*map(line_of, workers)]
                 if len({*projects}) > 1:

@@ -15,6 +15,9 @@
       - tests/system/test_one_port.py::test_a_client_finds_out_that_it_needs_the_relay
     it reads the outbox's table, whose sent rows are now deleted a moment after the commit:
       - tests/apps/test_django_transactions.py::test_the_outbox_has_a_task_until_the_group_has_it
+  corrected:
+    records of logging go to the program's handlers, which pytest has, instead of standard error: &log-records
+      - tests/system/test_prints.py::test_prints_and_logs_are_there_before_the_result
 
 0.3.0:
   commit: 4967ebc7
@@ -38,6 +41,7 @@
       - tests/system/web_page/test_page.py::test_pages_fit_the_screen
       - tests/system/web_page/test_page.py::test_the_releases_of_apps_are_listed_with_their_errors
   corrected:
+    records of logging go to the program's handlers, which pytest has, instead of standard error: *log-records
     multipart forms are accepted now, so one without a boundary gets status 400 instead of 415:
       - tests/system/test_http_connections.py::test_a_good_request_admits_no_other_one[headers2-415]
     a call after the interpreter's shutdown raises the same RuntimeError, now with the standard pool's text:

@@ -16,7 +16,7 @@ def lines(capsys):
     return [line for line in capsys.readouterr().err.splitlines() if line.startswith("[")]
 
 
-def test_prints_and_logs_are_there_before_the_result(client, capsys, caplog):
+def test_prints_and_logs_are_there_before_the_result(client, capsys, caplog, monkeypatch):
     def talk():
         print("one", 2)
         print("10 %\r100 %", file=sys.stderr)
@@ -28,7 +28,12 @@ def test_prints_and_logs_are_there_before_the_result(client, capsys, caplog):
     caplog.set_level(logging.INFO)
     with pytest.raises(KeyError):
         client.submit(talk).result(60)
-    assert lines(capsys) == ["[talk] one 2", "[talk] 100 %", "[talk] INFO:shop:sold", "[talk] no end"]
+    assert lines(capsys) == ["[talk] one 2", "[talk] 100 %", "[talk] no end"]
+    assert caplog.record_tuples == [("shop", logging.INFO, "sold")]
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [])
+        client.submit(talk).exception(60)
+    assert "[talk] INFO:shop:sold" in lines(capsys)
     with ray_sched.connect(HOST, prints=False) as quiet:
         assert isinstance(quiet.submit(talk).exception(60), KeyError)
     assert lines(capsys) == []

@@ -97,8 +97,6 @@ class _Loaded:
     """True if it `is_original`, and certainly keeps no state."""
     run: str = ""
     """The run of the program that has sent it; "" if it keeps no state."""
-    run_began: float = 0.0
-    """The Unix time at which that run has started."""
     classes: unpickling.SentClasses = field(default_factory=list)
     lines: Sequence[cb.SourceLines] = ()
     of_script: Mapping[str, Any] = field(default_factory=dict)
@@ -183,7 +181,7 @@ class Functions:
                 self._programs.enter(loaded.program, loaded.variables)
             except CannotShareError as error:
                 can_move = loaded.call is not None and is_plain(loaded.call) and name in self._others
-                if not (can_move and self._joins(error, loaded.program, loaded.run, loaded.run_began)):
+                if not (can_move and self._joins(error, loaded.program, _value_in(loaded.body))):
                     raise
                 loaded = self._others[name] = replace(self._load(name, loaded.body), code=loaded.code)
         if loaded.run and sources.given is not None and sources.given.run != loaded.run:
@@ -194,19 +192,20 @@ class Functions:
         assert loaded.call is not None
         return loaded.call
 
-    def _joins(self, error: CannotShareError, program: LoadedProgram | None, run: str, began: float) -> bool:
+    def _joins(self, error: CannotShareError, program: LoadedProgram | None, value: cb.Value) -> bool:
         """Let a refused run share the modules of the present one, if both are workers of one application.
 
         That is so if they have the same code, and the present one has called since the other one started.
-        Otherwise the refused run may be its successor, which must not see its caches.
+        Otherwise the refused run may be its successor, which must not see the caches in its modules.
         """
         programs = self._programs
         assert programs is not None
-        if error.obstacle is not Obstacle.TASKS or programs.current in (None, program) or not began:
+        if error.obstacle is not Obstacle.TASKS or program is None or program is programs.current:
             return False
         present = [each.run for each in self._others.values() if each.program is programs.current]
         called_s = max([self._used_s.get(each, -math.inf) for each in present], default=-math.inf)
-        return time.monotonic() - called_s < time.time() - began and programs.join(program, run)
+        has_overlapped = value.run_began and time.monotonic() - called_s < time.time() - value.run_began
+        return bool(has_overlapped or not program.tops) and programs.join(program, value, _run_of(value))
 
     def keep_for_good(self, key_of: Callable[[str], str]) -> None:
         """Read each function from the store key that `key_of` returns. No registration replaces it."""
@@ -414,7 +413,7 @@ class Functions:
         try:
             programs.enter(program, {})
         except CannotShareError as error:
-            if not self._joins(error, program, run, value.run_began):
+            if not self._joins(error, program, value):
                 raise
         if programs.current is not None:
             programs.current.settings.use_log_levels(value.log_levels)
@@ -425,8 +424,8 @@ class Functions:
         value = _value_in(body)
         is_original = _is_original(value)
         library = self._original_library if is_original else self._library
-        variables = {variable.name: variable.value for variable in value.variables}
-        run = variables.pop(RUN, b"").decode()
+        variables = {each.name: each.value for each in value.variables if each.name != RUN}
+        run = _run_of(value)
         program = self._entered(value, run)
         self.loading_since = time.monotonic()
         with unpickling.recording() as sent_code:
@@ -446,7 +445,6 @@ class Functions:
             is_original=is_original,
             is_stateless=is_original and _keeps_no_state(made),
             run=run,
-            run_began=value.run_began,
             classes=sent_code.classes,
             lines=[*map(copy.deepcopy, value.lines)],  # a part of a message keeps all of it in memory
             of_script=sent_code.of_script,
@@ -508,6 +506,10 @@ def _annotation_names(loaded: _Loaded) -> dict[str, Any]:
 def _value_in(body: bytes) -> cb.Value:
     # A pickle starts with 0x80, and a serialized `Value` never does.
     return cb.Value(named=body) if body[:1] == b"\x80" else parse(cb.Value, body)
+
+
+def _run_of(value: cb.Value) -> str:
+    return next((each.value.decode() for each in value.variables if each.name == RUN), "")
 
 
 def _is_original(value: cb.Value) -> bool:

@@ -14,12 +14,14 @@ import io
 import json
 import logging
 import os
+import re
 import sys
 import tempfile
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
+from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path, PurePosixPath
 from types import CodeType, ModuleType
@@ -40,6 +42,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 logger = logging.getLogger(__name__)
 
 PYTHON: Final = "{}.{}".format(*sys.version_info)
+_names_argv: Final = re.compile(rb"argv|parse_(known_)?args|absl|docopt").search
 
 
 class Obstacle(Enum):
@@ -67,7 +70,8 @@ class LoadedProgram:
         """Where the files are unpacked."""
         self.files = files
         self.unpack()
-        self.settings = ProgramSettings(ProcessSurroundings.parse(files.surroundings))
+        self.surroundings = ProcessSurroundings.parse(files.surroundings)
+        self.settings = ProgramSettings(self.surroundings)
         self.manifest = Manifest(**json.loads((folder / MANIFEST).read_text()))
         self.tops = frozenset(self.manifest.origins)
         self.files = files._replace(has_modules=bool(self.tops))
@@ -80,10 +84,11 @@ class LoadedProgram:
         """The copy of each file and folder in the top-level modules that this machine has."""
         self.originals = {copy: original for original, copy in self.copies.items()}
 
-    @property
-    def origin(self) -> tuple[str, bytes]:
-        """What the runs of this program have in common."""
-        return self.files.digest, self.files.surroundings
+    @cached_property
+    def reads_argv(self) -> bool:
+        """Whether a module of the program may read the command line."""
+        with zipfile.ZipFile(io.BytesIO(self.files.archive)) as archive:
+            return any(_names_argv(archive.read(name)) for name in archive.namelist() if name.endswith(".py"))
 
     def _copies_by_original(self) -> dict[str, str]:
         with zipfile.ZipFile(io.BytesIO(self.files.archive)) as archive:
@@ -198,18 +203,26 @@ class LoadedPrograms:
         digest = sources.digest_in(value.program) or hashlib.sha256(value.sources).hexdigest()[:16]
         origin = digest, value.surroundings
         program = self._known.get((*origin, run)) or self._known.get((*origin, ""))
-        if program is None:
+        if program is None or (program.files.surroundings != value.surroundings and _reads_argv(value)):
             archive = value.sources or self._fetch(value.program)
             files = Sources(digest, archive, run=run, surroundings=value.surroundings)
             program = LoadedProgram(files, self._folder / digest)
             self._known[(*origin, run if program.tops else "")] = program
         return program
 
-    def join(self, program: LoadedProgram | None, run: str) -> bool:
-        """Let a run use the present program from now on, if that is another run of its own `program`."""
-        if program is None or self.current is None or program.origin != self.current.origin:
+    def join(self, program: LoadedProgram, value: cb.Value, run: str) -> bool:
+        """Let a function's run use the present program from now on, if that has the same files.
+
+        Their command lines may differ, as in a port number, unless the code may read them.
+        """
+        own, present = program.files, self.current
+        if present is None or present.files.digest != own.digest:
             return False
-        self._known[(*program.origin, run)] = self.current
+        if present.surroundings.env != program.surroundings.env:
+            return False
+        if present.surroundings != program.surroundings and (program.reads_argv or _reads_argv(value)):
+            return False
+        self._known[own.digest, value.surroundings, run if program.tops else ""] = present
         return True
 
     @property
@@ -332,6 +345,10 @@ class LoadedPrograms:
                 original = program.original_of(PurePosixPath(copy.relative_to(program.folder)))
                 spec.loader = _Loader(name, spec.loader.path, original)
         return spec
+
+
+def _reads_argv(function: cb.Value) -> bool:
+    return bool(_names_argv(function.named or function.body))
 
 
 def _is_own(top: str) -> bool:

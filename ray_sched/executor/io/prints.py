@@ -35,6 +35,8 @@ BURST: Final = 500
 """How many lines a call may print at once."""
 LINES_PER_S: Final = 100
 """How many further lines a call may print each second. The other lines are only counted."""
+FREE_RECORDS: Final = 10_000
+"""How many records of `logging` a call may send before their lines count for these limits."""
 MAX_LINE: Final = 2000
 KEPT_LINES: Final = 1000
 """How many of a call's latest lines are kept."""
@@ -55,6 +57,7 @@ class _Output:
         self._rest = ""
         self._allowed, self._counted_at = BURST, time.monotonic()
         self._left_out = 0
+        self._records = 0
 
     def write(self, text: str, *, is_last: bool = False) -> list[str]:
         """Add text, and return the new lines."""
@@ -62,8 +65,9 @@ class _Output:
         self._rest = rest[rest.rfind("\r", 0, -1) + 1 :][: MAX_LINE + 1]  # a progress bar overwrites its line
         if is_last and rest:
             lines.append(rest)
+            self._rest = ""
         if seconds := int(time.monotonic() - self._counted_at):
-            self._allowed = min(BURST, self._allowed + seconds * LINES_PER_S)
+            self._allowed = max(self._allowed, min(BURST, self._allowed + seconds * LINES_PER_S))
             self._counted_at += seconds
         new = self._gap() if self._allowed else []
         taken = lines[: self._allowed]
@@ -82,9 +86,16 @@ class _Output:
         number, self._left_out = self._left_out, 0
         return [f"... {number:,} {'line' if number == 1 else 'lines'} left out"] if number else []
 
+    def write_record(self, text: str) -> list[str]:
+        """Add the text of a record, and return the new lines."""
+        self._records += 1
+        if self._records <= FREE_RECORDS:
+            self._allowed += text.count("\n")
+        return self.write(text)
+
     def end_line(self) -> list[str]:
-        """Return the unfinished line, and the note on dropped lines if that is due."""
-        return self.write("\n" if self._rest else "")
+        """Return the unfinished line, and the note on dropped lines."""
+        return self.write("", is_last=True)
 
     def message(self, lines: list[str], record: cb.LoggedRecord | None = None) -> cb.Progress:
         return cb.Progress(source=self.source, number=self.count - len(lines), lines=lines, record=record)
@@ -200,7 +211,7 @@ class Prints:
             # The program may show the record in place of its lines, so these must not include other text.
             if record is not None and (lines := output.end_line()):
                 self._send(output, output.message(lines))
-            if lines := output.write(text):
+            if lines := output.write(text) if record is None else output.write_record(text):
                 self._send(output, output.message(lines, record))
 
     def of(self, call_id: str) -> list[str]:

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from ray_sched.code import sources
+from ray_sched.code.surroundings import ProcessSurroundings
 from ray_sched.core.catalog.registry import RUN
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -39,7 +40,7 @@ class Process:
     def __init__(self, bench: Bench, folder: Path, process: subprocess.Popen[bytes]) -> None:
         self.bench, self.ingress, self.folder, self.process = bench, bench.ingress, folder, process
 
-    def register(self, program: str, function: str, scale: int = 1, run: str = "", began: float = 1.0) -> str:
+    def register(self, program, function, scale=1, run="", began=1.0, env=()) -> str:
         folder = self.folder / program
         folder.mkdir(exist_ok=True)
         archive, manifest = io.BytesIO(), sources.Manifest(str(folder), {"occupants": "/"}, [], "")
@@ -50,6 +51,7 @@ class Process:
             )
         named = f"coccupants\n{function}\n.".encode()
         value = cb.Value(named=named, sources=archive.getvalue(), run_began=began)
+        value.surroundings = ProcessSurroundings(("serve", run), env).serialized()
         value.variables.add(name="occupants:scale", value=pickle.dumps(scale))
         value.variables.add(name=RUN, value=(run or program).encode())
         self.bench.kvs.put_bytes(
@@ -124,6 +126,7 @@ def test_the_workers_of_an_application_share_a_process_but_a_later_run_does_not(
     first = executor.occupy("task")
     for worker in (loaded_before, {"run": "third worker"}):
         assert ingress.result(executor.run("a", registered=worker)) == ("a", 1)
+    assert executor.is_refused(executor.run("a", registered={"run": "test", "env": (("MODE", "test"),)}))
     assert executor.is_refused(executor.run("a", registered={"run": "later", "began": time.time()}))
     assert executor.end(first) == ("a", 1)
 

@@ -148,6 +148,8 @@ def log_file():
     client.submit(lambda: client.submit(log_some).result()).result()
     assert path.read_text().count("DEBUG shop.orders") == 3
     records = [line for line in path.read_text().splitlines() if not line.startswith(" ")]
+    client.submit(lambda: [logging.warning("one of many") for _ in range(2000)]).result()
+    assert path.read_text().count("one of many") == 2000
     assert records == 3 * [line for line in expected.splitlines() if not line.startswith(" ")], records
 
 
