@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import NamedTuple
 
 
@@ -20,6 +21,7 @@ class Membership(NamedTuple):
     """The name of the primary's group."""
 
     @classmethod
+    @lru_cache(maxsize=64)  # a client asks several times for each job
     def parse(cls, about: str) -> Membership:
         """Read the words `NAME=VALUE` of a connect reply."""
         values = {name: value for name, _, value in (word.partition("=") for word in about.split())}

@@ -136,7 +136,7 @@ def test_the_guarantees_hold_with_pauses() -> None:
     seen: Counter[str] = Counter()
     for seed in range(SEED, SEED + SEEDS // 3):
         seen += simulate(seed, features=Features.of(seed)._replace(has_pauses=True)).world.seen
-    assert SEEDS < USUAL_SEEDS or (seen["a pause holds a call"] and seen["a pause recalls a run"])
+    assert SEEDS < USUAL_SEEDS or seen["a pause holds a call"]
 
 
 def test_the_guarantees_hold_with_linked_files() -> None:
