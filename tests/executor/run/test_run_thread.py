@@ -9,7 +9,7 @@ import pytest
 
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import ports
+from ray_sched.wire import message_types, ports
 from tests.executor.bench import Bench
 from tests.waiting import WAIT_S, eventually
 
@@ -128,3 +128,21 @@ def test_a_second_close_leaves_the_file_for_the_next_process(bench: Bench, go: P
     go.touch()
     following = bench.start()
     assert following.status()["recovered"] == 1
+
+
+def test_a_recalled_run_never_starts_and_a_started_one_is_reported(
+    bench: Bench, go: Path, tmp_path: Path
+) -> None:
+    began, ran = tmp_path / "began", tmp_path / "ran"
+    bench.register("begin", lambda library: began.touch() or eventually(go.exists))
+    bench.register("touch", lambda library: ran.touch())
+    bench.start()
+    ingress = bench.ingress
+    running, queued = ingress.run("begin"), ingress.run("touch")
+    eventually(began.exists)
+    ingress.push(pb.Recall(session=ingress.sessions[0], runs=[running, queued]), message_types.RECALL)
+    ingress.until(lambda: any(each.is_start for each in ingress.progress[running]))
+    assert ingress.outcome(queued).kind == pb.Outcome.RETURNED
+    go.touch()
+    assert ingress.result(ingress.run("one")) == 1
+    assert ingress.outcome(running).kind == pb.Outcome.DONE and not ran.exists()
