@@ -1,6 +1,6 @@
 """The main rows, compared with the last release or another commit. The limit is 10 % more.
 
-    python -m benchmarks.commits [COMMIT] [--starts N] [--bursts N]
+    python -m benchmarks.commits [COMMIT] [--starts N] [--bursts N] [--only TEXT]
 
 The two versions take turns, and each goes first in half of the rounds. Only one group runs during a start.
 For the other rows, both groups run, and each gets a short burst of calls in its turn (`commit_program.py`).
@@ -26,7 +26,7 @@ from typing import Final
 import yaml
 
 from benchmarks import commit_program
-from benchmarks.bench import Check
+from benchmarks.bench import Check, is_chosen
 from benchmarks.starts import SETTLE_S, cpu_s, memory_mb
 
 ROOT: Final = Path(__file__).parents[1]
@@ -71,7 +71,7 @@ def measure_starts(versions: Sequence[Path], rounds: int) -> Iterator[tuple[str,
     yield "its processor time, s", processor_times
 
 
-def measure_calls(versions: Sequence[Path], rounds: int) -> Iterator[tuple[str, Pairs]]:
+def measure_calls(versions: Sequence[Path], rounds: int, only: str) -> Iterator[tuple[str, Pairs]]:
     def burst_ms(version: Path, row: str) -> float:
         print(row, file=programs[version].stdin, flush=True)
         return next_figure(programs[version]) * 1e3
@@ -83,7 +83,7 @@ def measure_calls(versions: Sequence[Path], rounds: int) -> Iterator[tuple[str, 
             burst_ms(version, commit_program.ROWS[0])
         time.sleep(SETTLE_S)
         yield "memory, MB", [{version: memory_mb(programs[version].pid) for version in versions}]
-        for row in commit_program.ROWS:
+        for row in [each for each in commit_program.ROWS if is_chosen(each, only)]:
             pairs = [
                 {each: burst_ms(each, row) for each in order} for order in in_turns(versions, 1 + rounds)
             ]
@@ -114,6 +114,7 @@ def main() -> int:
     parser.add_argument("commit", nargs="?", default=last_release())
     parser.add_argument("--starts", type=int, default=5, help="rounds for the start; 0 for none")
     parser.add_argument("--bursts", type=int, default=40, help="rounds for the other rows")
+    parser.add_argument("--only", default="", help="only the bursts whose name contains this; a|b for either")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         earlier = Path(folder)
@@ -122,7 +123,9 @@ def main() -> int:
         versions = earlier, ROOT
         for version in versions:
             compileall.compile_dir(version / "ray_sched", quiet=1)
-        rows = chain(measure_starts(versions, options.starts), measure_calls(versions, options.bursts))
+        rows = chain(
+            measure_starts(versions, options.starts), measure_calls(versions, options.bursts, options.only)
+        )
         within = [report(what, pairs, earlier) for what, pairs in rows if pairs]
     print(f"load average: {os.getloadavg()[1]:.1f}")
     return 0 if all(within) else 1
