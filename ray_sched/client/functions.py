@@ -99,6 +99,8 @@ def _applying(code: tuple[Any, ...]) -> Callable[..., Any]:
         _ = code
         return function(*args, **keywords)
 
+    if code:  # errors and statistics name the user's function
+        ray_sched_apply.ray_sched_title = qualified_name(code[0])  # type: ignore[attr-defined]
     return by_value(ray_sched_apply, _applying, code)
 
 

@@ -17,6 +17,7 @@ from joblib.parallel import (
     AutoBatchingMixin,
     FallbackToBackend,
     ParallelBackendBase,
+    SequentialBackend,
     parallel_config,
     register_parallel_backend,
 )
@@ -91,6 +92,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return max(LEAST_JOBS, _most_executors(self._client) + 1 + n_jobs)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
+        if n_jobs == 1:  # joblib then warns of options that have no effect
+            raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         if parallel is not self.parallel:  # joblib does not say which of its loops it aborts
             own = type(self)(self._client, nesting_level=self.nesting_level)
             own.parallel = parallel

@@ -72,7 +72,7 @@ def build_function(
         raise
     except Exception as error:
         raise BadMessageError(
-            f"function {_title(name, captured)!r} cannot be pickled: {type(error).__name__}: {error}"
+            f"function {name!r} cannot be pickled: {type(error).__name__}: {error}"
         ) from error
     value.setup = _setup_by_name(body)
     value.lines.extend(lines_of(captured.functions))
@@ -89,20 +89,12 @@ def build_function(
     body = value.SerializeToString(deterministic=True)
     if len(body) > MAX_FUNCTION_BYTES:
         raise BadMessageError(
-            f"function {_title(name, captured)!r} and the objects that it refers to take "
+            f"function {name!r} and the objects that it refers to take "
             f"{len(body) / 1e6:,.0f} MB: pass large objects as arguments, or upload them with client.share"
         )
     process_objects.warn(name)
     message.body = body
     return message
-
-
-def _title(name: str, captured: Captured) -> str:
-    """Return the name for an error. In place of the function that applies others, name one of these."""
-    applied = [each for each in captured.functions if not each.__name__.startswith("ray_sched_")]
-    if not (name.endswith(".ray_sched_apply") and applied):
-        return name
-    return f"{applied[0].__module__}.{applied[0].__qualname__}"
 
 
 def _pickled(body: Any, name: str, captured: Captured, large: list[Piece] | None) -> cb.Value:

@@ -78,9 +78,12 @@ def reduce(array: Any, protocol: int, keeps_files: bool) -> Any:
     whole = _memmap_below(array) if keeps_files and array.size else None
     if whole is not None and writes_to_file(array):
         return _reduce_writable(array, whole)
+    is_large, is_contiguous = array.nbytes >= LARGE_BYTES, array.flags.forc
+    if not (array.dtype.isnative or array.dtype.hasobject) and (protocol < 5 or not is_contiguous):
+        # NumPy would load it with the machine's byte order, and so with another dtype.
+        return numpy.ndarray.view, (array.view(array.dtype.newbyteorder("=")), array.dtype)
     if protocol < 5:
         return NotImplemented
-    is_large, is_contiguous = array.nbytes >= LARGE_BYTES, array.flags.forc
     if type(array) is numpy.memmap:  # NumPy gives no subclass a buffer
         return numpy.ndarray.view, (numpy.asarray(array), numpy.memmap)
     if whole is not None and is_large and is_contiguous:

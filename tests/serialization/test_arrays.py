@@ -102,3 +102,12 @@ def test_a_masked_memmap_keeps_its_mask(tmp_path: Path) -> None:
     sent = np.ma.array(table(tmp_path / "a"), mask=np.eye(300, 200), fill_value=7, hard_mask=True)
     got = pickle.loads(as_argument(sent))
     assert got.hardmask and np.array_equal(got.filled(), 7 * np.eye(300, 200))
+
+
+@pytest.mark.parametrize("protocol", [4, 5])
+@pytest.mark.parametrize("dtype", [">i4", "<i4", [("a", ">i2"), ("b", "<f4")]])
+def test_an_array_keeps_its_byte_order(dtype, protocol):
+    whole = np.arange(12).reshape(3, 4).astype(dtype)
+    for array in (whole, whole[:, ::2], whole[0, 0, ...]):
+        loaded = pickle.loads(pickling.dumps(array, protocol))
+        assert loaded.dtype == array.dtype and loaded.tolist() == array.tolist()

@@ -19,6 +19,7 @@ import time
 import uuid
 from collections import Counter, OrderedDict
 from collections.abc import Callable
+from types import FunctionType
 from typing import Any, Final
 
 from ray_sched.client.peers.peer import Feature
@@ -304,5 +305,7 @@ class LatestFunctions:
 
 
 def qualified_name(function: Callable[..., Any]) -> str:
+    if type(function) is FunctionType and (title := vars(function).get("ray_sched_title")):
+        return str(title)
     named: Any = function if hasattr(function, "__qualname__") else type(function)
     return f"{getattr(named, '__module__', None) or 'builtins'}.{named.__qualname__}"
