@@ -55,6 +55,10 @@ class BadMessageError(RaySchedError, ValueError):
     """A peer sent bytes that cannot be parsed, or a message with invalid content."""
 
 
+class InvalidArgumentError(BadMessageError):
+    """An argument or option has an invalid value, such as `chunksize=0`."""
+
+
 class OtherPythonError(BadMessageError):
     """The executors have another version of Python, so they cannot run this program's byte code."""
 
@@ -144,7 +148,9 @@ class Retry(RaySchedError):
     def __init__(self, reason: str = "", *, after_s: float | None = None) -> None:
         is_number = isinstance(after_s, (int, float)) and not isinstance(after_s, bool)
         if after_s is not None and not (is_number and 0 <= after_s <= 1e9):
-            raise BadMessageError(f"after_s = {after_s!r} is not allowed: give seconds, from 0 to a billion")
+            raise InvalidArgumentError(
+                f"after_s = {after_s!r} is not allowed: give seconds, from 0 to a billion"
+            )
         super().__init__(reason or "the function asks for another attempt, which takes one of its `retries`")
         self.after_s = after_s
 
@@ -157,7 +163,7 @@ class HttpError(RaySchedError):
 
     def __init__(self, status: int, detail: str = "") -> None:
         if not isinstance(status, int) or not 400 <= status <= 599:
-            raise BadMessageError(f"status = {status!r} is not allowed: give a number from 400 to 599")
+            raise InvalidArgumentError(f"status = {status!r} is not allowed: give a number from 400 to 599")
         self.status, self.detail = int(status), str(detail)
         super().__init__(self.status, self.detail)
 

@@ -32,7 +32,7 @@ from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.client.values.aliases import CallableObjects
 from ray_sched.code.captured import Captured
 from ray_sched.code.function_code import build_function
-from ray_sched.errors import BadMessageError, NotRunningError
+from ray_sched.errors import InvalidArgumentError, NotRunningError
 from ray_sched.wire import ports
 from ray_sched.wire.blocks import MAX_ITEMS
 from ray_sched.wire.codec import WANTS_REASON, check_name
@@ -80,7 +80,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
     connected to the executor's scheduler. After a fork, it connects again by itself.
 
     Every method raises `TimedOutError` if the scheduler does not reply in time. It may have carried out the
-    request. Invalid arguments raise `BadMessageError`, or `InvalidDagError`, before anything is sent.
+    request. Invalid arguments raise `InvalidArgumentError`, or `InvalidDagError`, before anything is sent.
 
     Example:
         ```python
@@ -235,7 +235,9 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             ```
         """
         if chunksize is not None and (not isinstance(chunksize, Integral) or chunksize < 1):
-            raise BadMessageError(f"chunksize = {chunksize!r} is not allowed: give a whole number from 1 on")
+            raise InvalidArgumentError(
+                f"chunksize = {chunksize!r} is not allowed: give a whole number from 1 on"
+            )
         remote, blocks = self._remote(fn), None
         title, chunk_size = remote.title, min(int(chunksize or 0), MAX_ITEMS)
         if tracing.current() is not None:
@@ -336,7 +338,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             timeout_s: Seconds to wait for the scheduler's reply. Default: that of `connect`.
 
         Raises:
-            BadMessageError: The object is not a function, or cannot be pickled.
+            InvalidArgumentError: The object is not a function, or cannot be pickled.
             RefusedError: The scheduler cannot store the function.
         """
         check_consistency(consistency)

@@ -55,7 +55,14 @@ from ray_sched.code.hashes import describe_code
 from ray_sched.code.served import Served, with_settings
 from ray_sched.core.catalog.registry import FUNCTIONS, is_private
 from ray_sched.core.catalog.releases import DEPLOYED, REMOVED
-from ray_sched.errors import BadMessageError, InvalidDagError, NotRunningError, RefusedError, TimedOutError
+from ray_sched.errors import (
+    BadMessageError,
+    InvalidArgumentError,
+    InvalidDagError,
+    NotRunningError,
+    RefusedError,
+    TimedOutError,
+)
 from ray_sched.runtime import nesting
 from ray_sched.serialization import own_modules
 from ray_sched.wire.codec import check_name
@@ -145,7 +152,7 @@ def function(function: Any = None, /, **options: Any) -> Any:
         **options: Those of `Client.function`, which include the options of calls.
 
     Raises:
-        BadMessageError: The object is not a function, or a value is not allowed.
+        InvalidArgumentError: The object is not a function, or a value is not allowed.
 
     Example:
         ```python
@@ -170,7 +177,9 @@ def function(function: Any = None, /, **options: Any) -> Any:
     def declare(decorated: Any) -> DeclaredFunction[..., Any]:
         check_callable(decorated, qualified_name(decorated))
         if isinstance(decorated, RemoteFunction):
-            raise BadMessageError(f"{decorated!r} is a remote function already: use its method `options`")
+            raise InvalidArgumentError(
+                f"{decorated!r} is a remote function already: use its method `options`"
+            )
         name = settings.get("name")
         name = _name_of(decorated) if name is None else check_name("a function", name)
         if name is not None and isinstance(handler, RemoteFunction) and not _has_name(handler):

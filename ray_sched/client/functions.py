@@ -21,7 +21,7 @@ from ray_sched.client.uploads.registration import Registration, qualified_name
 from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.code.captured import HasFunction, is_code, is_imported
 from ray_sched.code.function_code import is_async, is_generator
-from ray_sched.errors import BadMessageError, InvalidDagError, RaySchedError
+from ray_sched.errors import InvalidArgumentError, InvalidDagError, RaySchedError
 from ray_sched.pickling import by_value
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import title
@@ -139,7 +139,7 @@ def with_handler(client: Any, options: Options) -> Options:
         return options
     remote = client._remote(handler)
     if not isinstance(remote, RemoteFunction):
-        raise BadMessageError(f"on_failure is {handler!r}: give a function, which may call that")
+        raise InvalidArgumentError(f"on_failure is {handler!r}: give a function, which may call that")
     remote._registered()
     return replace(options, on_failure=remote.as_handler())
 
@@ -147,13 +147,15 @@ def with_handler(client: Any, options: Options) -> Options:
 def header_for_schedule(
     client: Session, name: str, options: Options, needs: ArgumentDependencies
 ) -> pb.CallHeader:
-    """Return the header of a schedule's jobs. Raises BadMessageError."""
+    """Return the header of a schedule's jobs. Raises InvalidArgumentError."""
     if options.key is not None or options.is_delayed:
-        raise BadMessageError(
+        raise InvalidArgumentError(
             f"{title(name)!r}: the jobs of a schedule take neither `key`, `delay_s` nor `at`"
         )
     if needs.futures:
-        raise BadMessageError(f"{title(name)!r}: a schedule takes no future as an argument: give its result")
+        raise InvalidArgumentError(
+            f"{title(name)!r}: a schedule takes no future as an argument: give its result"
+        )
     header = with_handler(client, options.of_job).header(name)
     header.note, header.queue, header.database = options.note, options.queue, options.database
     return header
@@ -252,7 +254,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         [Options of calls](options.md) lists them, for example `retries`, `time_limit_s` and `key`.
 
         Raises:
-            BadMessageError: A value is not allowed.
+            InvalidArgumentError: A value is not allowed.
 
         Example:
             ```python
@@ -344,7 +346,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         try:
             self._in_position([None], {})
         except TypeError as error:
-            raise BadMessageError(f"on_failure gets one argument, the failed job: {error}") from None
+            raise InvalidArgumentError(f"on_failure gets one argument, the failed job: {error}") from None
         return Handler(
             self._handler_name(), replace(self._options, on_failure=None).message().SerializeToString()
         )

@@ -18,6 +18,7 @@ from ray_sched.blobs.shared_files import Content
 from ray_sched.errors import (
     BadMessageError,
     DeadlockError,
+    InvalidArgumentError,
     KeyMissingError,
     NotRunningError,
     RaySchedError,
@@ -254,7 +255,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     def get(self, timeout_s: float = 60.0) -> R:
         """Return the result, as `result` does, but wait for 60 seconds at most by default."""
         if timeout_s is None:
-            raise BadMessageError("timeout_s is None: give a number of seconds, or use result()")
+            raise InvalidArgumentError("timeout_s is None: give a number of seconds, or use result()")
         return self.result(timeout_s)
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
@@ -332,10 +333,10 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         """Return a reference to the result's store key, for use inside lists and other arguments.
 
         Raises:
-            BadMessageError: The call has no key.
+            InvalidArgumentError: The call has no key.
         """
         if self.key is None:
-            raise BadMessageError(
+            raise InvalidArgumentError(
                 f"{self!r} has no result key: name one in the call, or pass the future itself"
             )
         return CloudburstReference(self.key)

@@ -29,7 +29,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.mapping import LEAST_AHEAD
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.private_arrays import with_private_arrays
-from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.errors import InvalidArgumentError, RaySchedError
 from ray_sched.runtime import nesting
 from ray_sched.wire.message_types import ExecutorCounts
 
@@ -78,7 +78,9 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     def _client(self) -> _Client:
         """The client. The constructor needs none, because programs may make all registered backends."""
         if self._given is None:
-            raise BadMessageError(f"the joblib backend {NAME!r} needs a client: use `with client.joblib():`")
+            raise InvalidArgumentError(
+                f"the joblib backend {NAME!r} needs a client: use `with client.joblib():`"
+            )
         return self._given
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -21,7 +21,7 @@ from ray_sched.client.stored_values import StoredValues
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.replies import response_in
 from ray_sched.client.values.arguments import parse_given, store_large_values
-from ray_sched.errors import BadMessageError, RefusedError
+from ray_sched.errors import BadMessageError, InvalidArgumentError, RefusedError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.current_call import Progress, progress_in
 from ray_sched.runtime.remote_errors import title
@@ -125,9 +125,9 @@ class JobRequests:
         self._timeout_s = timeout_s
 
     def page(self, wanted: pb.ListJobs) -> pb.JobPage:
-        """Return one page of jobs. Raises BadMessageError for a state that does not exist."""
+        """Return one page of jobs. Raises InvalidArgumentError for a state that does not exist."""
         if wanted.state and wanted.state not in STATES:
-            raise BadMessageError(f"there is no state {wanted.state[:100]!r}: use {', '.join(STATES)}")
+            raise InvalidArgumentError(f"there is no state {wanted.state[:100]!r}: use {', '.join(STATES)}")
         return self._ask(message_types.LIST_JOBS, wanted, pb.JobPage, "list jobs", READ_ATTEMPTS)
 
     def listed(self, wanted: pb.ListJobs) -> Iterator[pb.Job]:
@@ -312,10 +312,10 @@ class Jobs(StoredValues):
         return any(reply.success for reply in replies)
 
     def _ids_of(self, selection: Selection, *states: str) -> builtins.list[str]:
-        """Return the selected jobs that are in these states, the oldest first. Raises BadMessageError."""
+        """Return the selected jobs in these states, the oldest first. Raises InvalidArgumentError."""
         if selection.state not in (None, *states):
             allowed = " or ".join(sorted({*states}))
-            raise BadMessageError(f"state = {selection.state!r} is not allowed here: give {allowed}")
+            raise InvalidArgumentError(f"state = {selection.state!r} is not allowed here: give {allowed}")
         requests, found = self._job_requests(), {}
         for state in [selection.state] if selection.state else states:
             listed = filter(selection.is_old_enough, requests.listed(selection.message(state)))
@@ -356,7 +356,7 @@ class Jobs(StoredValues):
             timezone: The time zone of the expression, such as "Europe/Berlin".
 
         Raises:
-            BadMessageError: The options or arguments are not allowed.
+            InvalidArgumentError: The options or arguments are not allowed.
             RefusedError: The expression or the time zone is wrong, or the disk is full.
 
         Example:
@@ -370,7 +370,9 @@ class Jobs(StoredValues):
             timezone=check_name("a time zone", timezone),
         )
         if not isinstance(args, (list, tuple)):
-            raise BadMessageError(f"schedule {name!r}: give args as a tuple, not a {type(args).__name__}")
+            raise InvalidArgumentError(
+                f"schedule {name!r}: give args as a tuple, not a {type(args).__name__}"
+            )
         if nesting.is_importing():  # an executor imports the module, perhaps an old one, that has this line
             return
         requests = self._job_requests()
@@ -405,7 +407,7 @@ class Jobs(StoredValues):
     def _function_of_task(self, task: Any, args: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
         backend = task.get_backend()
         if not hasattr(backend, "remote_function"):
-            raise BadMessageError(
+            raise InvalidArgumentError(
                 f"the task {task.module_path} has the backend {task.backend!r}, which is not "
                 "ray_sched.django.Backend: give task.using(backend=...)"
             )
@@ -430,7 +432,7 @@ class Jobs(StoredValues):
                 "1000/h" or "10000/day".
 
         Raises:
-            BadMessageError: Neither is given, or a value is not allowed.
+            InvalidArgumentError: Neither is given, or a value is not allowed.
 
         Example:
             ```python
@@ -482,18 +484,20 @@ def _parts(ids: Sequence[str]) -> Iterator[Sequence[str]]:
 
 
 def limit_message(name: str, concurrency: Any, rate: Any) -> pb.SetLimit:
-    """Return the message that sets a limit. Raises BadMessageError."""
+    """Return the message that sets a limit. Raises InvalidArgumentError."""
     if concurrency is None and rate is None:
-        raise BadMessageError(f"limit {name!r} limits nothing: give concurrency, rate, or both")
+        raise InvalidArgumentError(f"limit {name!r} limits nothing: give concurrency, rate, or both")
     if concurrency is not None and (type(concurrency) is not int or not 0 < concurrency < 2**31):
-        raise BadMessageError(f"concurrency = {concurrency!r} is not allowed: give a whole number from 1 on")
+        raise InvalidArgumentError(
+            f"concurrency = {concurrency!r} is not allowed: give a whole number from 1 on"
+        )
     if rate is None:
         return pb.SetLimit(name=name, concurrency=concurrency)
     parts = (
         re.fullmatch(r" *([1-9][0-9]{0,8}) */ *(s|min|h|d|day) *", rate) if isinstance(rate, str) else None
     )
     if parts is None:
-        raise BadMessageError(
+        raise InvalidArgumentError(
             f'rate = {rate!r} is not allowed: give a whole number per s, min, h or day, such as "100/min"'
         )
     return pb.SetLimit(name=name, concurrency=concurrency, rate=int(parts[1]), window_s=WINDOWS_S[parts[2]])

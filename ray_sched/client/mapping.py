@@ -30,7 +30,7 @@ from ray_sched.client.calls.map_parts import Item, MapParts
 from ray_sched.client.calls.open_block import BlockMaker, OpenBlock
 from ray_sched.client.future import Future
 from ray_sched.code.captured import CONSTANTS
-from ray_sched.errors import BadMessageError, NotRunningError
+from ray_sched.errors import BadMessageError, InvalidArgumentError, NotRunningError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization.small_values import loads_result
@@ -99,9 +99,11 @@ class Mapping:
         title: str = "",
     ) -> None:
         if errors not in ("raise", "return"):
-            raise BadMessageError(f'errors = {errors!r} is not allowed: give "raise" or "return"')
+            raise InvalidArgumentError(f'errors = {errors!r} is not allowed: give "raise" or "return"')
         if ahead is not None and (not isinstance(ahead, int) or ahead < 1):
-            raise BadMessageError(f"buffersize = {ahead!r} is not allowed: give a whole number from 1 on")
+            raise InvalidArgumentError(
+                f"buffersize = {ahead!r} is not allowed: give a whole number from 1 on"
+            )
         self._returns_errors = errors == "return"
         self._until = None if timeout_s is None else time.monotonic() + timeout_s
         self._title = title

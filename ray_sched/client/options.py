@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple, TypedDict, TypeVar
 
 from ray_sched.client.calls.option_values import Errors, Flag, Handlers, Name, Number, Span, Time, Values
-from ray_sched.errors import BadMessageError, InvalidDagError
+from ray_sched.errors import InvalidArgumentError, InvalidDagError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import is_too_long, parse, too_long
 from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES
@@ -75,7 +75,7 @@ class Changes(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class Options:
-    """How a call is run. The constructor raises BadMessageError for a value that is not allowed.
+    """How a call is run. The constructor raises InvalidArgumentError for a value that is not allowed.
 
     Stored functions contain pickles without the newer fields, so each field needs a default.
     """
@@ -212,12 +212,12 @@ class Options:
             if value is default:
                 continue
             if not option.values.allows(value):
-                raise BadMessageError(f"{name} = {value!r} is not allowed: {option.values.advice}")
+                raise InvalidArgumentError(f"{name} = {value!r} is not allowed: {option.values.advice}")
             object.__setattr__(self, name, option.values.normal(value))
         if self.key and is_too_long(self.key, MAX_CALL_KEY_BYTES):
             raise too_long("the idempotency key", self.key, MAX_CALL_KEY_BYTES)
         if self.at is not None and self.delay_s is not None:
-            raise BadMessageError("give delay_s or at, not both")
+            raise InvalidArgumentError("give delay_s or at, not both")
         if self.is_delayed:
             object.__setattr__(self, "detached", True)
 

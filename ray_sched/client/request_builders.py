@@ -9,7 +9,7 @@ from typing import Any, Final, Literal
 from ray_sched.blobs.own_files import Sharing
 from ray_sched.client.values.arguments import ArgumentDependencies, add_arguments
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of, is_private
-from ray_sched.errors import BadMessageError, InvalidDagError
+from ray_sched.errors import InvalidArgumentError, InvalidDagError
 from ray_sched.serialization.values import dumps_small, forms_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
@@ -184,7 +184,7 @@ def build_dag_call(
     call = first = cb.DagCall()
     while True:
         if not isinstance(args, Mapping):
-            raise BadMessageError(f"DAG {name!r}: give arguments as {{function: [argument, ...]}}")
+            raise InvalidArgumentError(f"DAG {name!r}: give arguments as {{function: [argument, ...]}}")
         for function, given in args.items():
             check_name(f"DAG {name!r}: a function", function)
             what = f"DAG {name!r}, function {function!r}"
@@ -192,7 +192,7 @@ def build_dag_call(
         if continuation is None:
             return first
         if not isinstance(continuation, Continuation):
-            raise BadMessageError(
+            raise InvalidArgumentError(
                 f"DAG {name!r}: {continuation!r} is not a Continuation: give Continuation(dag, args)"
             )
         name, args = check_name("a DAG", continuation.name), continuation.args
@@ -204,7 +204,7 @@ def build_dag_call(
 
 def check_consistency(name: str) -> cb.ConsistencyType:
     if name not in CONSISTENCIES:
-        raise BadMessageError(f"consistency {name!r} is not one of {', '.join(CONSISTENCIES)}")
+        raise InvalidArgumentError(f"consistency {name!r} is not one of {', '.join(CONSISTENCIES)}")
     return CONSISTENCIES[name]
 
 

@@ -19,7 +19,7 @@ from collections import Counter as Counts
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, Final
 
-from ray_sched.errors import BadMessageError, LatticeMismatchError
+from ray_sched.errors import BadMessageError, InvalidArgumentError, LatticeMismatchError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
 from ray_sched.kvs.objects import set_lattice
@@ -131,10 +131,10 @@ class Counter:
     def add(self, number: int = 1) -> None:
         """Add a whole number, which may be negative, and wait until it is stored.
 
-        Raises BadMessageError, KvsError.
+        Raises InvalidArgumentError, KvsError.
         """
         if isinstance(number, bool) or not isinstance(number, int):
-            raise BadMessageError(f"counter {self.key!r}: {number!r} is not a whole number")
+            raise InvalidArgumentError(f"counter {self.key!r}: {number!r} is not a whole number")
         self._state.add(self.key, number)
 
     @property
@@ -199,7 +199,9 @@ class SharedDict(MutableMapping[Any, Any]):
         """
         normal = _normalized(entry)
         if not isinstance(normal, (str, int, numbers.Number, bytes, tuple, type(None))):
-            raise BadMessageError(f"dict {self.key!r}: {entry!r} cannot be a key: use a string or a number")
+            raise InvalidArgumentError(
+                f"dict {self.key!r}: {entry!r} cannot be a key: use a string or a number"
+            )
         forms = [normal, entry]
         if with_equal_numbers and isinstance(normal, int) and abs(normal) <= 2**53:
             forms += [form for form in (float(normal), bool(normal)) if form == normal]

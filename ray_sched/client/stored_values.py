@@ -13,7 +13,7 @@ from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.core.catalog.registry import FUNCTIONS
-from ray_sched.errors import BadMessageError, KeyMissingError, OtherPythonError
+from ray_sched.errors import InvalidArgumentError, KeyMissingError, OtherPythonError
 from ray_sched.kvs.fallback_error import is_fallback_error
 from ray_sched.kvs.objects import object_in
 from ray_sched.serialization.values import dumps_for_all
@@ -52,7 +52,7 @@ class StoredValues(Session):
         long as this object, or a call or job that may use it, exists.
 
         Raises:
-            BadMessageError: The value cannot be pickled.
+            InvalidArgumentError: The value cannot be pickled.
             KvsError: The store refused the request.
 
         Example:
@@ -90,7 +90,7 @@ class StoredValues(Session):
         """Store a value at a store key. The last write wins.
 
         Raises:
-            BadMessageError: The value cannot be pickled.
+            InvalidArgumentError: The value cannot be pickled.
             LatticeMismatchError: The key holds a counter or a set.
             KvsError: The store refused the request.
         """
@@ -148,4 +148,4 @@ def _pickled(value: Any, what: str) -> bytes:
     except OtherPythonError:
         raise
     except Exception as error:
-        raise BadMessageError(f"{what} cannot be pickled: {type(error).__name__}: {error}") from error
+        raise InvalidArgumentError(f"{what} cannot be pickled: {type(error).__name__}: {error}") from error

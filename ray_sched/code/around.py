@@ -22,7 +22,7 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, TypeVar
 
 from ray_sched.code.served import Served
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import InvalidArgumentError
 from ray_sched.runtime import nesting
 from ray_sched.serialization.lazy_annotations import read_signature
 
@@ -40,11 +40,11 @@ def outermost(around: A) -> A:
 
 
 def with_around(function: Any, around: Around | None) -> Any:
-    """Return a function whose calls run within `around()`. Raises BadMessageError."""
+    """Return a function whose calls run within `around()`. Raises InvalidArgumentError."""
     if around is None:
         return function
     if not callable(function):
-        raise BadMessageError("around belongs to the code: give the Python function")
+        raise InvalidArgumentError("around belongs to the code: give the Python function")
     _check(around)
     if isinstance(function, Served):
         return Served(with_around(function.__wrapped__, around), function.setup, function.settings)
@@ -71,17 +71,19 @@ def _within(function: Any, around: Around) -> Any:
 def _check(around: Any) -> None:
     advice = "give a function without calling it, as in around=transaction.atomic"
     if not callable(around):
-        raise BadMessageError(f"around is a {type(around).__name__}: {advice}")
+        raise InvalidArgumentError(f"around is a {type(around).__name__}: {advice}")
     if inspect.isgeneratorfunction(around) or inspect.isasyncgenfunction(around):
-        raise BadMessageError("around is a generator: decorate it with contextmanager or asynccontextmanager")
+        raise InvalidArgumentError(
+            "around is a generator: decorate it with contextmanager or asynccontextmanager"
+        )
     if inspect.iscoroutinefunction(around):
-        raise BadMessageError("around is an async function: give one that returns a context manager")
+        raise InvalidArgumentError("around is an async function: give one that returns a context manager")
     try:
         read_signature(around).bind()
     except ValueError:  # some built-in functions have no signature
         return
     except TypeError as error:
-        raise BadMessageError(f"around gets no arguments ({error}): {advice}") from None
+        raise InvalidArgumentError(f"around gets no arguments ({error}): {advice}") from None
 
 
 # Tracebacks leave out the functions whose names begin with `ray_sched_`.

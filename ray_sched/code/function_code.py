@@ -25,7 +25,7 @@ from ray_sched.code.signatures import signature_of
 from ray_sched.code.source_lines import lines_of
 from ray_sched.code.surroundings import log_levels
 from ray_sched.core.catalog.registry import LASTING_PROGRAM, PROGRAM, RUN
-from ray_sched.errors import BadMessageError, InvalidDagError, OtherPythonError
+from ray_sched.errors import InvalidArgumentError, InvalidDagError, OtherPythonError
 from ray_sched.serialization.values import PROTOCOL
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import check_name
@@ -53,7 +53,7 @@ def build_function(
 
     `captured` is what the function refers to, if that is known. Large variables are added to `large` instead
     of the message, if that is given. `annotated` is the function from which this one has its signature.
-    `surroundings` is as in `Value`. Raises BadMessageError.
+    `surroundings` is as in `Value`. Raises InvalidArgumentError.
     """
     check_name("a function", name)
     body = _checked(function, name)
@@ -71,7 +71,7 @@ def build_function(
     except (OtherPythonError, InvalidDagError):  # the second comes from a placeholder of a DAG
         raise
     except Exception as error:
-        raise BadMessageError(
+        raise InvalidArgumentError(
             f"function {name!r} cannot be pickled: {type(error).__name__}: {error}"
         ) from error
     value.setup = _setup_by_name(body)
@@ -88,7 +88,7 @@ def build_function(
         value.program = message.program = (PROGRAM if expires else LASTING_PROGRAM) + program.digest
     body = value.SerializeToString(deterministic=True)
     if len(body) > MAX_FUNCTION_BYTES:
-        raise BadMessageError(
+        raise InvalidArgumentError(
             f"function {name!r} and the objects that it refers to take "
             f"{len(body) / 1e6:,.0f} MB: pass large objects as arguments, or upload them with client.share"
         )
@@ -139,26 +139,28 @@ def _checked(function: Any, name: str) -> Any:
     if isinstance(function, tuple):
         cls, *rest = function
         if not isinstance(cls, type) or not callable(getattr(cls, "run", None)) or len(rest) > 1:
-            raise BadMessageError(
+            raise InvalidArgumentError(
                 f"function {name!r}: a tuple must be (class with a `run` method, its arguments)"
             )
         given = rest[0] if rest else ()
         # Original executors need a tuple here.
         return cls, given if isinstance(given, tuple) else (given,)
     if isinstance(function, type) and callable(getattr(function, "run", None)):
-        raise BadMessageError(
+        raise InvalidArgumentError(
             f"function {name!r}: register a class with a `run` method as (class, its arguments)"
         )
     check_callable(function, name)
     if is_async(function) or is_generator(function):
-        raise BadMessageError(f"function {name!r}: for a generator or an async function, use client.function")
+        raise InvalidArgumentError(
+            f"function {name!r}: for a generator or an async function, use client.function"
+        )
     return function
 
 
 def check_callable(function: Any, name: str) -> None:
-    """Raise BadMessageError if the object is no function."""
+    """Raise InvalidArgumentError if the object is no function."""
     if not callable(function):
-        raise BadMessageError(
+        raise InvalidArgumentError(
             f"function {name!r}: a value of type {type(function).__name__} cannot be called: give a function"
         )
 

@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 from ray_sched.code import secret_files, sources
 from ray_sched.code.ignore_rules import GitError, IgnoreRules, PathPattern, last_match
 from ray_sched.config.sizes import size_text
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import InvalidArgumentError
 from ray_sched.kvs.shared_file import SUFFIXES
 from ray_sched.kvs.store_file import APPLICATION_ID
 from ray_sched.serialization import own_modules
@@ -138,7 +138,7 @@ class Project:
         return lines + self.warnings()
 
     def check_size(self) -> None:
-        """Raise BadMessageError if the project is too large for a release."""
+        """Raise InvalidArgumentError if the project is too large for a release."""
         if sum(self.files.values()) <= MAX_BYTES:
             return
         folders = Counter[str]()
@@ -150,7 +150,7 @@ class Project:
         lines = [
             f"{size_text(size):>10}  {name}" for name, size in heapq.nlargest(8, largest, lambda e: e[1])
         ]
-        raise BadMessageError(
+        raise InvalidArgumentError(
             f"the project has {self.summary()}, and a release may have {size_text(MAX_BYTES)}. Leave files "
             "out with .gitignore or --exclude. The largest files and folders are:\n" + "\n".join(lines)
         )
@@ -162,7 +162,7 @@ def project_of(
     include: Sequence[str] = (),
     exclude: Sequence[str] = (),
 ) -> Project:
-    """Return the project in a folder. Raises BadMessageError.
+    """Return the project in a folder. Raises InvalidArgumentError.
 
     Args:
         settings: The release's settings. They may name modules and a `PYTHONPATH`.
@@ -171,10 +171,10 @@ def project_of(
         exclude: Patterns of files that do not travel.
     """
     if isinstance(include, str) or isinstance(exclude, str):
-        raise BadMessageError("include and exclude take a list of patterns, not one string")
+        raise InvalidArgumentError("include and exclude take a list of patterns, not one string")
     real = os.path.realpath(folder)
     if not os.path.isdir(real):
-        raise BadMessageError(f"the project's folder {os.path.abspath(folder)!r} does not exist")
+        raise InvalidArgumentError(f"the project's folder {os.path.abspath(folder)!r} does not exist")
     project = Project(real, [])
     include = [_as_pattern(each, real) for each in include]
     exclude = [_as_pattern(each, real) for each in exclude]
@@ -184,7 +184,7 @@ def project_of(
     walk.add_root(real)
     for each in outside:
         if not os.path.exists(path := os.path.join(real, each)):
-            raise BadMessageError(f"--include {each} does not exist")
+            raise InvalidArgumentError(f"--include {each} does not exist")
         walk.add_root(os.path.realpath(path))
     given = filter(None, settings.env.get("PYTHONPATH", "").split(os.pathsep))
     project.path = [real, *(os.path.realpath(os.path.join(real, each)) for each in given)]
@@ -192,7 +192,7 @@ def project_of(
     _add_imported(project, walk, {*map(_top, [*settings.modules, settings.django])}, {*map(_top, hints)})
     if unused := [each.description for each in wanted if not each.is_used]:
         hint = ", or only files in a folder that --exclude names" if exclude else ""
-        raise BadMessageError(f"{unused[0]} matches no file in {real}{hint}")
+        raise InvalidArgumentError(f"{unused[0]} matches no file in {real}{hint}")
     return project
 
 
@@ -215,7 +215,7 @@ def _patterns(option: str, lines: Sequence[str]) -> list[PathPattern]:
     try:
         return [PathPattern("/" + line[2:] if line.startswith("./") else line, option) for line in lines]
     except ValueError as error:
-        raise BadMessageError(f"{option}: write a pattern as in .gitignore ({error})") from None
+        raise InvalidArgumentError(f"{option}: write a pattern as in .gitignore ({error})") from None
 
 
 # --- the files below a root ---

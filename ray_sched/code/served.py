@@ -19,7 +19,7 @@ from ray_sched.core.catalog.function_settings import (
     MAX_REPLICAS,
     FunctionSettings,
 )
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import BadMessageError, InvalidArgumentError
 from ray_sched.runtime import nesting
 from ray_sched.serialization.lazy_annotations import read_signature
 
@@ -144,12 +144,12 @@ def with_settings(
 ) -> Any:
     """Return a function with these settings of `Client.function`, or as it is without any.
 
-    Raises BadMessageError.
+    Raises InvalidArgumentError.
     """
     if batch_size is None and batch_wait_s is None and setup is None and replicas is None:
         return function
     if not callable(function):
-        raise BadMessageError(
+        raise InvalidArgumentError(
             "batch_size, batch_wait_s, setup and replicas belong to the code: give the Python function"
         )
     if isinstance(function, Served):  # these settings take the place of its others
@@ -160,13 +160,13 @@ def with_settings(
     if batch_wait_s is not None:
         _check_number("batch_wait_s", batch_wait_s, (int, float), 0, MAX_BATCH_WAIT_S)
         if batch_size is None:
-            raise BadMessageError("batch_wait_s is the time to fill a batch: give batch_size, too")
+            raise InvalidArgumentError("batch_wait_s is the time to fill a batch: give batch_size, too")
     if setup is not None:
         _check_setup(setup)
     if replicas is not None:
         _check_number("replicas", replicas, int, 1, MAX_REPLICAS)
         if setup is None:
-            raise BadMessageError("replicas is the number of executors that run setup: give setup, too")
+            raise InvalidArgumentError("replicas is the number of executors that run setup: give setup, too")
     replicas = 0 if setup is None else replicas or 1
     return Served(function, setup, FunctionSettings(batch_size or 0, float(batch_wait_s or 0), replicas))
 
@@ -174,7 +174,7 @@ def with_settings(
 def _check_number(name: str, value: Any, kind: Any, least: int, most: int) -> None:
     if isinstance(value, bool) or not isinstance(value, kind) or not least <= value <= most:
         number = "a whole number" if kind is int else "seconds"
-        raise BadMessageError(f"{name} = {value!r} is not allowed: give {number} from {least} to {most}")
+        raise InvalidArgumentError(f"{name} = {value!r} is not allowed: give {number} from {least} to {most}")
 
 
 def _is_generator(function: Any) -> bool:
@@ -183,13 +183,15 @@ def _is_generator(function: Any) -> bool:
 
 def _check_takes_batches(function: Callable[..., Any]) -> None:
     if _is_generator(function):
-        raise BadMessageError("a generator cannot have batch_size: return a list with a result for each item")
+        raise InvalidArgumentError(
+            "a generator cannot have batch_size: return a list with a result for each item"
+        )
     try:
         parameters = read_signature(function).parameters.values()
     except ValueError:  # some built-in functions have no signature
         parameters = {}.values()
     if not parameters or any(each.kind in _VARIADIC for each in parameters):
-        raise BadMessageError(
+        raise InvalidArgumentError(
             "a function with batch_size gets a list for each parameter: give it at least one, and neither "
             "*args nor **kwargs"
         )
@@ -197,11 +199,11 @@ def _check_takes_batches(function: Callable[..., Any]) -> None:
 
 def _check_setup(setup: Any) -> None:
     if not callable(setup):
-        raise BadMessageError(
+        raise InvalidArgumentError(
             f"setup is a {type(setup).__name__}: give a function without calling it, as in setup=load_model"
         )
     if _is_generator(setup):
-        raise BadMessageError(
+        raise InvalidArgumentError(
             "setup is a generator, so its code would not run: give a function without yield"
         )
     try:
@@ -209,4 +211,4 @@ def _check_setup(setup: Any) -> None:
     except ValueError:  # some built-in functions have no signature
         return
     except TypeError as error:
-        raise BadMessageError(f"setup gets no arguments ({error}): use functools.partial") from None
+        raise InvalidArgumentError(f"setup gets no arguments ({error}): use functools.partial") from None

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ray_sched.code import sources
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import InvalidArgumentError
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
@@ -53,7 +53,9 @@ class SentEnvironment:
 
     def __init__(self, choice: EnvChoice | None = None) -> None:
         if choice is not None and not isinstance(choice, Iterable):
-            raise BadMessageError(f"env must be a list of names or a mapping, got {type(choice).__name__}")
+            raise InvalidArgumentError(
+                f"env must be a list of names or a mapping, got {type(choice).__name__}"
+            )
         self._fixed = dict(choice) if isinstance(choice, Mapping) else {}
         self._names: list[str] = []
         """The variables whose values are read at each call."""
@@ -79,14 +81,16 @@ class SentEnvironment:
 
 def _check(name: Any, value: Any) -> None:
     if not isinstance(name, str):
-        raise BadMessageError(f"a name in env must be a str, got {type(name).__name__}")
+        raise InvalidArgumentError(f"a name in env must be a str, got {type(name).__name__}")
     if not name or "=" in name or "\0" in name:
         shown = name.partition("=")[0]  # a value may be a secret
-        raise BadMessageError(
+        raise InvalidArgumentError(
             f"env has an invalid name, {shown!r}: pass names, or a mapping of names to values"
         )
     if not isinstance(value, str | None) or "\0" in (value or ""):
-        raise BadMessageError(f"env[{name!r}] must be None or a str without NUL, got {type(value).__name__}")
+        raise InvalidArgumentError(
+            f"env[{name!r}] must be None or a str without NUL, got {type(value).__name__}"
+        )
 
 
 def log_levels() -> dict[str, int]:

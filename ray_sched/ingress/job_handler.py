@@ -27,7 +27,7 @@ from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.limits import ALL_JOBS, MAX_LIMITS, LimitSettings
 from ray_sched.core.slices import LongWork
-from ray_sched.errors import BadMessageError, KvsError, RaySchedError
+from ray_sched.errors import BadMessageError, InvalidArgumentError, KvsError, RaySchedError
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer
 from ray_sched.observe.logs import fields
@@ -313,7 +313,9 @@ class JobHandler:
     def on_list(self, body: bytes, peer: Peer, now: float) -> None:
         request = parse(pb.ListJobs, body)
         if request.state not in ("", *rows.STATES):
-            raise BadMessageError(f"{request.state!r} is no state of a job: give {', '.join(rows.STATES)}")
+            raise InvalidArgumentError(
+                f"{request.state!r} is no state of a job: give {', '.join(rows.STATES)}"
+            )
 
         def page(unix_s: float) -> pb.JobPage:
             found, next_page = self.file.page(request, unix_s)

@@ -20,7 +20,7 @@ from typing import Final, TypeGuard, TypeVar
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.core.calls.destination import GIVEN, ONCE, RESULTS, SHARED_VALUES
 from ray_sched.core.catalog.registry import FUNCTIONS
-from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
+from ray_sched.errors import InvalidArgumentError, KvsError, LatticeMismatchError
 from ray_sched.kvs.large_values import LargeValues
 from ray_sched.kvs.lattices import LWW, Lattice, type_name
 from ray_sched.kvs.store_file import Batch, DiskFullError, StoreFile
@@ -204,7 +204,7 @@ class Store:
         value = self._values.get(key)
         if value is None and is_too_long(key, MAX_STORE_KEY_BYTES):
             self._discard_unless(None, lattice)
-            raise BadMessageError(f"a new key may have {MAX_STORE_KEY_BYTES} bytes at most")
+            raise InvalidArgumentError(f"a new key may have {MAX_STORE_KEY_BYTES} bytes at most")
         if value is None or value.kind.type == lattice.type:
             return value
         if replaces and lattice.type == anna.SET and value.kind.type == anna.LWW:

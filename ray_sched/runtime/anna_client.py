@@ -6,7 +6,7 @@ import importlib
 from types import SimpleNamespace
 from typing import Any
 
-from ray_sched.errors import BadMessageError, LatticeMismatchError
+from ray_sched.errors import InvalidArgumentError, LatticeMismatchError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import parse_lattice
 from ray_sched.kvs.objects import object_in, set_lattice
@@ -59,7 +59,7 @@ class AnnaClient:
         lattices = {}
         for key, value in zip(keys_in(keys), values if isinstance(values, list) else [values], strict=False):
             if not hasattr(value, "serialize"):
-                raise BadMessageError(
+                raise InvalidArgumentError(
                     f"a {type(value).__name__} is not a lattice of Anna: store it with `put` or `put_object`"
                 )
             message, lattice_type = value.serialize()

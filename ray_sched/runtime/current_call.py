@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import Final, SupportsFloat
 
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import InvalidArgumentError
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -58,10 +58,10 @@ class CurrentCall:
             text: What the function is doing. Its first 200 characters are shown.
 
         Raises:
-            BadMessageError: `done` or `total` is no finite number, or `text` is no text.
+            InvalidArgumentError: `done` or `total` is no finite number, or `text` is no text.
         """
         if not isinstance(text, str):
-            raise BadMessageError(f"progress: give the text as a str, not as a {type(text).__name__}")
+            raise InvalidArgumentError(f"progress: give the text as a str, not as a {type(text).__name__}")
         work = cb.WorkDone(
             done=_number("done", done),
             total=None if total is None else _number("total", total),
@@ -76,7 +76,7 @@ class CurrentCall:
 
 def _number(name: str, value: SupportsFloat) -> float:
     if not hasattr(value, "__float__") or not math.isfinite(value):
-        raise BadMessageError(f"progress: {name} = {value!r} is not allowed: give a finite number")
+        raise InvalidArgumentError(f"progress: {name} = {value!r} is not allowed: give a finite number")
     return float(value)
 
 

@@ -4,8 +4,8 @@ Python's own pickle of an error fails if the constructor takes other arguments t
 attribute cannot be pickled. So an error is sent as its class, its arguments and its attributes. Clients of
 all versions read this first pickle.
 
-A second pickle follows for an error that contains other errors, or whose class has a factory for pickles.
-Its length and `MARK` follow it. Clients of version 0.2 ignore these bytes.
+A second pickle follows for an error that contains other errors, whose class has a factory for pickles, or
+whose class older clients lack. Its length and `MARK` follow it. Clients of version 0.2 ignore these bytes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from types import MemberDescriptorType
 from typing import Any, Final
 
 from ray_sched import pickling
-from ray_sched.errors import ExecutionError
+from ray_sched.errors import BadMessageError, ExecutionError, InvalidArgumentError
 from ray_sched.serialization.values import PROTOCOL, loads_pickle, sendable
 
 MAX_BYTES: Final = 10_000_000
@@ -52,10 +52,12 @@ def pickled(error: BaseException, outer: tuple[int, ...] = ()) -> bytes:
         if issubclass(type(error), ExecutionError) and _class_of(error) is type(error):
             return _dumps(error)
         kind, args, state, factory = _taken_apart(error)
-        first = _dumps_most(error, kind, args, state)
+        # Clients before 0.5 lack InvalidArgumentError, and catch its base class.
+        kind_for_all = BadMessageError if kind is InvalidArgumentError else kind
+        first = _dumps_most(error, kind_for_all, args, state)
         inner = _InnerErrors((*outer, id(error)))
         args, state = inner.replaced(args), inner.replaced(state)
-        if factory is None and not inner.count:
+        if factory is None and not inner.count and kind_for_all is kind:
             return first
         second = _dumps_most(error, kind, args, state, factory if factory and _dumps(factory) else None)
         return first + second + len(second).to_bytes(4, "big") + MARK

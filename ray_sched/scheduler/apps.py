@@ -28,7 +28,13 @@ from ray_sched.cluster.messages import ReleaseSupply, WantedRelease
 from ray_sched.config import Config
 from ray_sched.core.catalog import releases
 from ray_sched.core.catalog.releases import DRAINING, SERVING, STARTING, ReleaseTable, kind_of
-from ray_sched.errors import BadMessageError, LatticeMismatchError, NoResourcesError, RaySchedError
+from ray_sched.errors import (
+    BadMessageError,
+    InvalidArgumentError,
+    LatticeMismatchError,
+    NoResourcesError,
+    RaySchedError,
+)
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.observe.logs import RateLimitedWarnings
@@ -154,7 +160,7 @@ class Apps:
     def _take_files(self, request: AppRequest, release: AppRelease) -> None:
         releases.check_settings(request.settings)
         if request.settings.kind not in self._config.kinds:
-            raise BadMessageError(kinds.unknown(request.settings.kind, self._config.kinds))
+            raise InvalidArgumentError(kinds.unknown(request.settings.kind, self._config.kinds))
         if release.files.startswith(releases.ARCHIVES):
             self._store.take_upload(request.id, release.files)
 

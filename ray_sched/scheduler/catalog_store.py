@@ -33,7 +33,13 @@ from ray_sched.core.catalog.function_settings import (
 from ray_sched.core.catalog.members import catalog_name
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, KnownDag, kinds_in
 from ray_sched.core.catalog.releases import DEPLOYED, REMOVED
-from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError
+from ray_sched.errors import (
+    BadMessageError,
+    InvalidArgumentError,
+    KvsError,
+    LatticeMismatchError,
+    RaySchedError,
+)
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
@@ -94,11 +100,11 @@ class CatalogStore:
         return body
 
     def check_function_name(self, name: str) -> None:
-        """Raise BadMessageError if no function can be stored under this name."""
+        """Raise InvalidArgumentError if no function can be stored under this name."""
         if not name:
-            raise BadMessageError("a function needs a name")
+            raise InvalidArgumentError("a function needs a name")
         if FUNCTIONS + name == FUNCTION_INDEX:
-            raise BadMessageError(f"{name!r} is the name of the index: choose another name")
+            raise InvalidArgumentError(f"{name!r} is the name of the index: choose another name")
 
     def store_function(
         self, function: cb.Function, record: FunctionRecord, had_signature: bool = False

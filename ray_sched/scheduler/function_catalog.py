@@ -31,6 +31,7 @@ from ray_sched.core.catalog.registry import (
 from ray_sched.errors import (
     BadMessageError,
     FunctionNotFoundError,
+    InvalidArgumentError,
     RaySchedError,
 )
 from ray_sched.kvs.client import KvsClient
@@ -87,7 +88,7 @@ class FunctionCatalog:
         self._check_not_deployed(function.name)
         self._store.check_function_name(function.name)
         if function.kind and function.kind not in self._kinds:
-            raise BadMessageError(kinds.unknown(function.kind, self._kinds))
+            raise InvalidArgumentError(kinds.unknown(function.kind, self._kinds))
         checked(function.name, function.batch_size, function.batch_wait_s, function.replicas)
         with self._lock:
             self._registry.check_room_for_function(function.name)
@@ -243,12 +244,14 @@ class FunctionCatalog:
             self._publish_all()
 
     def check_deployable(self, name: str) -> None:
-        """Raise BadMessageError if a deployed function cannot have this name."""
+        """Raise InvalidArgumentError if a deployed function cannot have this name."""
         check_names(self._max_name_bytes, name)
         check_new_name("a function", name)
         self._store.check_function_name(name)
         if is_private(name):
-            raise BadMessageError(f"a deployed function cannot have {GENERATED_MARK!r} in its name: {name!r}")
+            raise InvalidArgumentError(
+                f"a deployed function cannot have {GENERATED_MARK!r} in its name: {name!r}"
+            )
 
     def _check_not_deployed(self, name: str) -> None:
         if (deployed := self.deployed.get(name)) is not None:

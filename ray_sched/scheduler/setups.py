@@ -23,6 +23,7 @@ from ray_sched.core.catalog.nameless_releases import Code, FunctionVersions, Nam
 from ray_sched.core.catalog.registry import FUNCTIONS, GENERATED_MARK, is_private
 from ray_sched.errors import (
     BadMessageError,
+    InvalidArgumentError,
     LatticeMismatchError,
     NoResourcesError,
     QueueFullError,
@@ -137,7 +138,7 @@ class Setups:
         if not (self._is_on and callees):
             return
         if unknown := set(callees.values()).difference(self._config.kinds):
-            raise BadMessageError(kinds.unknown(min(unknown), self._config.kinds))
+            raise InvalidArgumentError(kinds.unknown(min(unknown), self._config.kinds))
         now, most_s = time.monotonic(), self._config.executor.load_timeout_s
         with self._lock:
             waits = {

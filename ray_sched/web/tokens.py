@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.core.catalog.releases import SERVING, ReleaseTable, table_key
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import InvalidArgumentError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import SetLattice
 from ray_sched.kvs.watched import WatchedValues
@@ -78,12 +78,14 @@ def record_in(stored: bytes | None) -> CallToken | None:
 
 
 def new_token(kvs: KvsClient, name: str, allowed: Iterable[str]) -> str:
-    """Store the record of a new token, and return the token. Raises BadMessageError, KvsError."""
+    """Store the record of a new token, and return the token. Raises InvalidArgumentError, KvsError."""
     if not _NAME.fullmatch(name):
-        raise BadMessageError(f"a token cannot have the name {name[:100]!r}: use up to 63 of A-Z a-z 0-9 _ -")
+        raise InvalidArgumentError(
+            f"a token cannot have the name {name[:100]!r}: use up to 63 of A-Z a-z 0-9 _ -"
+        )
     names = sorted({check_name("a function or app", each) for each in allowed})
     if kvs.get_bytes(RECORDS + name):
-        raise BadMessageError(f"there is a token {name!r} already: revoke it, or choose another name")
+        raise InvalidArgumentError(f"there is a token {name!r} already: revoke it, or choose another name")
     token = f"rs.{name}.{secrets.token_urlsafe(32)}"
     record = CallToken(name, f"t{secrets.token_hex(8)}", _hash(token), names, time.time())
     kvs.put(INDEX, SetLattice(frozenset([name.encode()])))
@@ -99,9 +101,11 @@ def all_tokens(kvs: KvsClient) -> list[CallToken]:
 
 
 def revoke_token(kvs: KvsClient, name: str) -> None:
-    """Remove a token. Raises BadMessageError if there is no such token, and KvsError."""
+    """Remove a token. Raises InvalidArgumentError if there is no such token, and KvsError."""
     if not _NAME.fullmatch(name) or not (stored := kvs.get_bytes(RECORDS + name)):
-        raise BadMessageError(f"there is no token {name[:100]!r}: `ray-sched token list` lists the tokens")
+        raise InvalidArgumentError(
+            f"there is no token {name[:100]!r}: `ray-sched token list` lists the tokens"
+        )
     kvs.remove(RECORDS + name)
     if (record := record_in(stored)) is not None:
         kvs.put_bytes(f"{REVOKED}{name}/{record.id}", b"1")

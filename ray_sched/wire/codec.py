@@ -113,9 +113,9 @@ def check_names(limit: int, *names: str) -> None:
             raise too_long(f"the name {name[:30]!r}...", name, limit)
 
 
-def too_long(what: str, text: str, limit: int) -> errors.BadMessageError:
+def too_long(what: str, text: str, limit: int) -> errors.InvalidArgumentError:
     size = len(text.encode())
-    return errors.BadMessageError(
+    return errors.InvalidArgumentError(
         f"{what} has {size} bytes: the limit is {limit}; use a shorter one, or its hash"
     )
 
@@ -245,7 +245,7 @@ def original_error(text: str, response: bytes) -> errors.RefusedError | None:
     return kind(text.removeprefix("ERROR").removeprefix(":").strip())
 
 
-def check_name(what: str, name: Any, kind: type[errors.RaySchedError] = errors.BadMessageError) -> str:
+def check_name(what: str, name: Any, kind: type[errors.RaySchedError] = errors.InvalidArgumentError) -> str:
     """Return the name if it is valid: a string that is not empty. `what` says in errors whose name it is."""
     if not isinstance(name, str) or not name:
         raise kind(f"{what} needs a name that is a string and not empty, not {name!r}")

@@ -25,7 +25,7 @@ from typing import Any, Final
 import zmq
 import zmq.backend
 
-from ray_sched.errors import BadMessageError, ConfigError, PortTakenError
+from ray_sched.errors import BadMessageError, ConfigError, InvalidArgumentError, PortTakenError
 from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import tcp
@@ -166,13 +166,13 @@ def greets(ip: str, port: int) -> bool:
 
 @lru_cache(maxsize=4096)
 def check_response_address(address: str) -> None:
-    """Raise BadMessageError if executors cannot send results to the address."""
+    """Raise InvalidArgumentError if executors cannot send results to the address."""
     parts = LITERAL_ADDRESS.fullmatch(address) if len(address) < 256 else None
     if parts is not None and 0 < int(parts[2]) < 1 << 16:
         with contextlib.suppress(ValueError):
             ipaddress.ip_address(parts[1].strip("[]"))
             return
-    raise BadMessageError(
+    raise InvalidArgumentError(
         f"results cannot be sent to {address[:300]!r}: give an address like tcp://127.0.0.1:6460 or "
         "tcp://[::1]:6460, with an IP address and not a host name"
     )

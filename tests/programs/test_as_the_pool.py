@@ -150,7 +150,7 @@ client = ray_sched.connect()
 
 
 def test_a_map_refuses_a_chunksize_below_one(group: str) -> None:
-    with ray_sched.connect(group) as client, pytest.raises(ValueError, match="chunksize = 0"):
+    with ray_sched.connect(group) as client, pytest.raises(ray_sched.InvalidArgumentError, match="chunksize"):
         client.map(abs, [1], chunksize=0)
 
 

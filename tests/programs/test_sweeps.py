@@ -76,7 +76,7 @@ results = [*client.map(work, items, errors="return")]
 print({x: type(result).__name__ for x, result in enumerate(results) if result != 0})
 """
     })  # fmt: skip
-    assert program.run() == "{250: 'BadMessageError', 300: 'BadMessageError'}\n"
+    assert program.run() == "{250: 'BadMessageError', 300: 'InvalidArgumentError'}\n"
 
 
 def test_random_numbers(program: Program) -> None:

@@ -39,7 +39,7 @@ from ray_sched.client.values.arguments import ArgumentDependencies, Bodies, Give
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import ID_LENGTH, detached
 from ray_sched.core.placement.references import may_refer
-from ray_sched.errors import BadMessageError, CallCancelledError
+from ray_sched.errors import CallCancelledError, InvalidArgumentError
 from ray_sched.runtime import nesting, spans
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
@@ -302,7 +302,7 @@ class CallMaker:
         what = call.future.what
         self._peer.require(Feature.STREAMS, what)
         if call.options.key is not None or call.options.detached:
-            raise BadMessageError(
+            raise InvalidArgumentError(
                 f"{what}: a call with `key` or `detached` has no stream; call it for a list of all items"
             )
         call.items = items

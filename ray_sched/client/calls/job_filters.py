@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Any, TypedDict
 
-from ray_sched.errors import BadMessageError, RefusedError
+from ray_sched.errors import InvalidArgumentError, RefusedError
 from ray_sched.wire import jobs_pb2 as pb
 from ray_sched.wire.codec import check_name
 
@@ -21,7 +21,7 @@ class JobFilters(TypedDict, total=False):
 
 
 class Selection:
-    """A validated set of filters. The constructor raises BadMessageError."""
+    """A validated set of filters. The constructor raises InvalidArgumentError."""
 
     def __init__(
         self,
@@ -32,9 +32,11 @@ class Selection:
         older_than: timedelta | None = None,
     ) -> None:
         if since is not None and (not isinstance(since, datetime) or since.utcoffset() is None):
-            raise BadMessageError(f"since = {since!r} is not allowed: give a datetime with a time zone")
+            raise InvalidArgumentError(f"since = {since!r} is not allowed: give a datetime with a time zone")
         if older_than is not None and (not isinstance(older_than, timedelta) or older_than < timedelta()):
-            raise BadMessageError(f"older_than = {older_than!r} is not allowed: give a positive timedelta")
+            raise InvalidArgumentError(
+                f"older_than = {older_than!r} is not allowed: give a positive timedelta"
+            )
         attribute = "module_path" if is_django_task(function) else "title"
         name = function if isinstance(function, str) else getattr(function, attribute, None)
         self.state = None if state is None else check_name("a state", state)
@@ -59,11 +61,11 @@ def is_django_task(function: object) -> bool:
 
 
 def has_filters(id: str | None, filters: Mapping[str, Any]) -> bool:
-    """Return whether filters are given. Raises BadMessageError unless there is either an id or a filter.
+    """Return whether filters are given. Raises InvalidArgumentError unless there is either an id or a filter.
 
     So an id of None cannot select all jobs by mistake.
     """
     is_filtered = any(value is not None for value in filters.values())
     if is_filtered == (id is not None):
-        raise BadMessageError(f"give either an id, or some of {', '.join(JobFilters.__annotations__)}")
+        raise InvalidArgumentError(f"give either an id, or some of {', '.join(JobFilters.__annotations__)}")
     return is_filtered

@@ -59,7 +59,7 @@ from ray_sched.client.values.large_results import LargeResults
 from ray_sched.client.values.stored_results import StoredResults
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import DETACHED, ID_LENGTH, is_program, program_of
-from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError
+from ray_sched.errors import InvalidArgumentError, NotRunningError, RaySchedError
 from ray_sched.runtime import nesting
 from ray_sched.wire import calls_pb2 as pb
 
@@ -68,7 +68,7 @@ REQUEST_S: Final = 5.0
 
 
 def _without_functions(*given: Any) -> Future[Any]:
-    raise BadMessageError("this client registers no functions: give the result in place of the future")
+    raise InvalidArgumentError("this client registers no functions: give the result in place of the future")
 
 
 class Calls:

@@ -27,7 +27,7 @@ from ray_sched.client.graphs.tasks import KeptPart, PickledTask, TaskPickler
 from ray_sched.client.options import DEFAULTS, Where, options_in
 from ray_sched.client.session import Session
 from ray_sched.client.uploads.registration import Registration
-from ray_sched.errors import BadMessageError, OtherPythonError
+from ray_sched.errors import InvalidArgumentError, OtherPythonError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization import own_modules
@@ -200,7 +200,7 @@ class _GraphCalls:
         except OtherPythonError:
             raise
         except Exception as error:
-            raise BadMessageError(
+            raise InvalidArgumentError(
                 f"task {key!r} cannot be pickled: {type(error).__name__}: {error}"
             ) from error
         if task.locks and type(node) is self._dask.DataNode:  # the tasks that use it need the locks

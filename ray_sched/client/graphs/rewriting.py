@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from ray_sched.client.graphs.tasks import ShuffleFolder
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import InvalidArgumentError
 from ray_sched.serialization import pickler
 
 Key = Any
@@ -50,7 +50,7 @@ def needed_for(graph: Graph, wanted: Iterable[Key]) -> Graph:
     while left:
         if (key := left.pop()) not in needed:
             if key not in graph:
-                raise BadMessageError(
+                raise InvalidArgumentError(
                     f"the graph has no task {key!r}: if a collection was persisted on a cluster of Dask, "
                     "compute it there"
                 )

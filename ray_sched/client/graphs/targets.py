@@ -14,7 +14,7 @@ from numbers import Number
 from typing import Any, Final
 
 from ray_sched.client.graphs import locks
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import InvalidArgumentError
 from ray_sched.serialization.pickler import Pickler
 
 _NOT_TO_HDF5: Final = (
@@ -37,7 +37,7 @@ def _store(block: Any, target: Any, *args: Any, **keywords: Any) -> Any:
     from dask.array.core import load_store_chunk
 
     if locks.is_instance(target, "h5py", "Dataset"):
-        raise BadMessageError(_NOT_TO_HDF5)
+        raise InvalidArgumentError(_NOT_TO_HDF5)
     if isinstance(target, (list, dict)) or locks.is_instance(target, "numpy", "ndarray"):
         raise _only_a_copy(target)
     before = _digest(target)
@@ -48,8 +48,8 @@ def _store(block: Any, target: Any, *args: Any, **keywords: Any) -> Any:
     return result
 
 
-def _only_a_copy(target: Any) -> BadMessageError:
-    return BadMessageError(
+def _only_a_copy(target: Any) -> InvalidArgumentError:
+    return InvalidArgumentError(
         f"the target of store, of type {type(target).__name__}, has its data in memory, and a task would "
         "write only to a copy: use the array that compute returns, or store into files, as to_zarr does"
     )

@@ -22,8 +22,8 @@ from ray_sched.config.sizes import bytes_in, size_text
 from ray_sched.core.catalog import releases
 from ray_sched.errors import (
     AccessDeniedError,
-    BadMessageError,
     DeployError,
+    InvalidArgumentError,
     NoResourcesError,
     NotRunningError,
     TimedOutError,
@@ -130,7 +130,7 @@ class Deployments(Jobs):
 
         Raises:
             DeployError: The release did not get ready. The earlier one still serves.
-            BadMessageError: A value is not allowed, or the project is too large.
+            InvalidArgumentError: A value is not allowed, or the project is too large.
         """
         from ray_sched.code.project import project_of
 
@@ -150,7 +150,7 @@ class Deployments(Jobs):
                 is_draft=draft,
             )
         except (TypeError, ValueError, IndexError) as error:
-            raise BadMessageError(f"deploy has got a value that is not allowed: {error}") from None
+            raise InvalidArgumentError(f"deploy has got a value that is not allowed: {error}") from None
         releases.check_settings(settings)
         name = releases.default_app(modules, django) if app is None else app
         releases.check_app(name)
@@ -322,7 +322,7 @@ def _functions_of(app: str, found: Iterable[AppRelease]) -> set[str]:
 
 
 def _limit(what: str, value: int | None) -> int:
-    """Return a positive number, or 0 for None. Raises BadMessageError."""
+    """Return a positive number, or 0 for None. Raises InvalidArgumentError."""
     if value is not None and (type(value) is not int or not 0 < value < 2**63):
-        raise BadMessageError(f"{what} is {value!r}: give a whole number above 0")
+        raise InvalidArgumentError(f"{what} is {value!r}: give a whole number above 0")
     return value or 0

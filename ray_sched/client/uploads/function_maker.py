@@ -18,7 +18,7 @@ from ray_sched.client.uploads.registration import Registration, qualified_name
 from ray_sched.code.around import Around, with_around
 from ray_sched.code.served import with_settings
 from ray_sched.core.catalog.registry import is_private
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import InvalidArgumentError
 from ray_sched.wire.codec import check_name
 
 if TYPE_CHECKING:
@@ -164,7 +164,7 @@ class FunctionMaker(Session):
 
         Raises:
             FunctionNotFoundError: No function of that name is registered.
-            BadMessageError: The object is not a function or cannot be pickled, or a setting is wrong.
+            InvalidArgumentError: The object is not a function or cannot be pickled, or a setting is wrong.
 
         Example:
             ```python
@@ -187,7 +187,7 @@ class FunctionMaker(Session):
             )  # fmt: skip
         if isinstance(function, RemoteFunction) and function.is_deployed(self):
             if name or batch_size or batch_wait_s or setup or replicas or around:
-                raise BadMessageError(
+                raise InvalidArgumentError(
                     f"function {function.title!r} is deployed: change its settings in its source file, and "
                     "deploy it again"
                 )
@@ -240,8 +240,8 @@ def check_keywords(keywords: Mapping[str, Any]) -> None:
         raise TypeError(f"there is no option {min(unknown)!r}: use {', '.join(known)}")
 
 
-def unnamed_handler(function: str, handler: str) -> BadMessageError:
-    return BadMessageError(
+def unnamed_handler(function: str, handler: str) -> InvalidArgumentError:
+    return InvalidArgumentError(
         f"function {function!r} outlives this program, so its on_failure needs a name, too: define "
         f"{handler!r} with @ray_sched.function at the top of a module, or give it name="
     )

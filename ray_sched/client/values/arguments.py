@@ -17,7 +17,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
 from ray_sched.client.values.aliases import aliases_in
 from ray_sched.core.calls.call import Header, header_of
-from ray_sched.errors import BadMessageError, OtherPythonError
+from ray_sched.errors import InvalidArgumentError, OtherPythonError
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.serialization import arrays
@@ -98,13 +98,13 @@ def add_arguments(
     shares: Sharing | Literal[False],
     by_name: bool,
 ) -> None:
-    """Add Python objects to a message, and what they need to `needs`. Raises BadMessageError.
+    """Add Python objects to a message, and what they need to `needs`. Raises InvalidArgumentError.
 
     With `shares`, large objects go to files. For `by_name` see `pickling`. `what` names the call in
     errors.
     """
     if not isinstance(given, (list, tuple)):
-        raise BadMessageError(f"{what}: give arguments as a list, not a {type(given).__name__}")
+        raise InvalidArgumentError(f"{what}: give arguments as a list, not a {type(given).__name__}")
     needs.by_name &= by_name
     token, files_token = placeholders.naming.set(needs.name_of), arrays.in_arguments.set(True)
     try:
@@ -146,7 +146,7 @@ def _add_arguments(
         except OtherPythonError:
             raise
         except Exception as error:
-            raise BadMessageError(
+            raise InvalidArgumentError(
                 f"{what}: argument {place + 1} cannot be pickled: {type(error).__name__}: {error}"
             ) from error
         arguments.values.append(value)

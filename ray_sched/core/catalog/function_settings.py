@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import BadMessageError, InvalidArgumentError
 
 SETTINGS: Final = "ray_sched/function_settings"
 """The store key of a JSON object with the settings of each public function that has any."""
@@ -63,9 +63,9 @@ def traits_of(function: str, known: Mapping[str, Traits]) -> Traits:
 
 
 def checked(function: str, batch_size: int, batch_wait_s: float, replicas: int) -> FunctionSettings:
-    """Return the settings that a message has. Raises BadMessageError."""
+    """Return the settings that a message has. Raises InvalidArgumentError."""
     if batch_size > MAX_BATCH_SIZE or replicas > MAX_REPLICAS or not 0 <= batch_wait_s <= MAX_BATCH_WAIT_S:
-        raise BadMessageError(
+        raise InvalidArgumentError(
             f"function {function[:100]!r}: the limits are {MAX_BATCH_SIZE} for batch_size, "
             f"{MAX_BATCH_WAIT_S} for batch_wait_s, and {MAX_REPLICAS} for replicas"
         )

@@ -14,7 +14,7 @@ from ray_sched.core.calls.programs import program_of
 from ray_sched.core.catalog.function_settings import FunctionSettings, settings_in
 from ray_sched.core.catalog.nameless_releases import FunctionVersions
 from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import InvalidArgumentError
 from ray_sched.wire import kinds
 
 NO_RELEASE: Final = GENERATED_MARK
@@ -65,12 +65,12 @@ class KnownFunctions:
     def release_of_call(self, function: str, chosen: str, id: str, configured: Collection[str]) -> str:
         """Return the kind for one call whose `kind_of` is not among the `configured` kinds.
 
-        Raises BadMessageError unless that is a release of the function.
+        Raises InvalidArgumentError unless that is a release of the function.
         """
         if self.is_deployed(function):
             return self.kinds[function]
         if (versions := self._versions_of(function)) is None or (chosen and chosen not in configured):
-            raise BadMessageError(kinds.unknown(chosen or self.kinds[function], configured))
+            raise InvalidArgumentError(kinds.unknown(chosen or self.kinds[function], configured))
         self.lacks_release |= versions is _NO_VERSIONS
         is_owner = program_of(id)[:-1] in versions.owners
         version = versions.starting if is_owner else versions.serving

@@ -14,7 +14,12 @@ from typing import Final, NamedTuple
 
 from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.catalog.dag_plans import LIMITS, Limits, validate_dag
-from ray_sched.errors import BadMessageError, DagExistsError, NoResourcesError, NoSuchDagError
+from ray_sched.errors import (
+    DagExistsError,
+    InvalidArgumentError,
+    NoResourcesError,
+    NoSuchDagError,
+)
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2
 from ray_sched.wire.codec import parse
@@ -76,9 +81,9 @@ def is_named_by_content(function: str) -> bool:
 
 
 def check_new_name(what: str, name: str) -> None:
-    """Raise BadMessageError for control characters and line ends, which break tables, logs and URLs."""
+    """Raise InvalidArgumentError for control characters and line ends, which break tables, logs and URLs."""
     if bad := [character for character in name if unicodedata.category(character) in ("Cc", "Zl", "Zp")]:
-        raise BadMessageError(
+        raise InvalidArgumentError(
             f"{what} cannot have the name {name[:100]!r}: the character {bad[0]!r} is not allowed in it"
         )
 

@@ -24,7 +24,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from ray_sched.core.catalog.function_settings import MAX_REPLICAS
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import InvalidArgumentError
 from ray_sched.wire import kinds
 from ray_sched.wire.apps_pb2 import (
     AppRelease,
@@ -123,37 +123,45 @@ def default_app(modules: Sequence[str], django: str | None) -> str:
 
 
 def check_app(app: str) -> None:
-    """Raise BadMessageError if an app cannot have this name."""
+    """Raise InvalidArgumentError if an app cannot have this name."""
     if not re.fullmatch(r"\w[\w.-]{0,62}", app):
-        raise BadMessageError(
+        raise InvalidArgumentError(
             f"an app cannot have the name {app[:100]!r}: use up to 63 letters, digits, dots and dashes"
         )
 
 
 def check_settings(settings: ReleaseSettings) -> None:
-    """Raise BadMessageError for settings that no group allows."""
+    """Raise InvalidArgumentError for settings that no group allows."""
     if not settings.modules and not settings.django:
-        raise BadMessageError("name the modules that have the app's functions, such as shop.tasks")
+        raise InvalidArgumentError("name the modules that have the app's functions, such as shop.tasks")
     for module in settings.modules:
         if not _is_dotted(module):
-            raise BadMessageError(f"{module[:100]!r} is not a module: write it as in an import, shop.tasks")
+            raise InvalidArgumentError(
+                f"{module[:100]!r} is not a module: write it as in an import, shop.tasks"
+            )
     if settings.django and not _is_dotted(settings.django):
-        raise BadMessageError(f"django is {settings.django[:100]!r}: give a module, as in mysite.settings")
+        raise InvalidArgumentError(
+            f"django is {settings.django[:100]!r}: give a module, as in mysite.settings"
+        )
     _check_function("setup", settings.setup, "django:setup")
     _check_function("around", settings.around, "django.db.transaction:atomic")
     for name, value in settings.env.items():
         if not name or "=" in name or "\0" in name + value:
-            raise BadMessageError("a variable needs a name without '=', and cannot contain a null character")
+            raise InvalidArgumentError(
+                "a variable needs a name without '=', and cannot contain a null character"
+            )
     if not settings.min_executors <= (settings.max_executors or MAX_REPLICAS) <= MAX_REPLICAS:
-        raise BadMessageError(f"executors: the minimum cannot exceed the maximum, nor that {MAX_REPLICAS}")
+        raise InvalidArgumentError(
+            f"executors: the minimum cannot exceed the maximum, nor that {MAX_REPLICAS}"
+        )
     if not 0 < settings.timeout_s < math.inf:
-        raise BadMessageError("timeout_s must be a positive number of seconds")
+        raise InvalidArgumentError("timeout_s must be a positive number of seconds")
 
 
 def _check_function(setting: str, path: str, example: str) -> None:
     module, _, function = path.partition(":")
     if path and not (_is_dotted(module) and _is_dotted(function)):
-        raise BadMessageError(f"{setting} is {path[:100]!r}: give MODULE:FUNCTION, as in {example}")
+        raise InvalidArgumentError(f"{setting} is {path[:100]!r}: give MODULE:FUNCTION, as in {example}")
 
 
 def _is_dotted(name: str) -> bool:
@@ -250,16 +258,16 @@ class ReleaseTable:
         return release
 
     def roll_back(self, request: AppRequest, now: float) -> None:
-        """Add a copy of an earlier release. Raises BadMessageError."""
+        """Add a copy of an earlier release. Raises InvalidArgumentError."""
         app, serving = request.name, self.serving(request.name)
         if not self.has_app(app):
-            raise BadMessageError(f"there is no app {app!r}: `ray-sched apps` lists the apps")
+            raise InvalidArgumentError(f"there is no app {app!r}: `ray-sched apps` lists the apps")
         number = request.number or (serving.previous if serving else 0)
         kept = {each.number: each for each in self.of(app, DRAINING, RETIRED) if not each.is_removed}
         if number not in kept:
             wanted = f"release {number}" if number else "previous release"
             others = f"choose one of {', '.join(map(str, kept))}" if kept else "deploy the earlier code"
-            raise BadMessageError(f"app {app!r} has no {wanted} to go back to: {others}")
+            raise InvalidArgumentError(f"app {app!r} has no {wanted} to go back to: {others}")
         copy, earlier = self.deploy(request, now), kept[number]
         copy.settings.CopyFrom(earlier.settings)
         copy.settings.is_draft = False

@@ -50,7 +50,7 @@ from ray_sched.core.placement.reserve import Reserves
 from ray_sched.core.placement.scaling import ToAdd
 from ray_sched.core.policies import CallPolicy, Request, Rng
 from ray_sched.core.values.inputs import Inputs
-from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
+from ray_sched.errors import InvalidArgumentError, NoResourcesError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import kinds
 from ray_sched.wire.codec import advised
@@ -596,4 +596,4 @@ def _check_functions(plan: Plan, arguments: bytes) -> None:
             hint = f"give arguments for {', '.join(plan.names)}"
             if arguments_of(plan.name) in plan.names:
                 hint = "it was written as a Python function, so give its arguments as a list"
-            raise BadMessageError(f"DAG {plan.name!r} has no function {name!r}: {hint}")
+            raise InvalidArgumentError(f"DAG {plan.name!r} has no function {name!r}: {hint}")

@@ -24,7 +24,7 @@ from zoneinfo import ZoneInfo
 import tzdata  # type: ignore[import-untyped]
 from cronsim import CronSim, CronSimError
 
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import InvalidArgumentError
 
 NICKNAMES: Final = {
     "@yearly": "0 0 1 1 *",
@@ -43,24 +43,24 @@ class Cron:
     """A cron expression in a time zone. Times are Unix seconds."""
 
     def __init__(self, expression: str, timezone: str) -> None:
-        """Parse the expression, and look up the time zone. Raises BadMessageError."""
+        """Parse the expression, and look up the time zone. Raises InvalidArgumentError."""
         self._expression = _spelled_out(expression)
         try:
             self._zone = _zone(timezone or "UTC")
         except (LookupError, ValueError, OSError):
-            raise BadMessageError(
+            raise InvalidArgumentError(
                 f"{timezone!r} is not a time zone: give a name such as 'Europe/Berlin' or 'UTC'"
             ) from None
         try:
             self._is_hourly = len(_parsed(self._expression).hours) == 24
         except (CronSimError, ValueError) as error:
-            raise BadMessageError(
+            raise InvalidArgumentError(
                 f"{expression!r} is not a cron expression ({error}): give minute, hour, day of the month, "
                 "month and day of the week, such as '30 2 * * *'"
             ) from None
 
     def check_steps(self) -> None:
-        """Raise BadMessageError for a step that is longer than its range: `*/90` minutes would be each hour.
+        """Raise InvalidArgumentError for a step longer than its range: `*/90` minutes would be each hour.
 
         Only new schedules are checked. Stored ones go on as before.
         """
@@ -72,7 +72,7 @@ class Cron:
                 alone = ["*"] * position + [values if "-" in values else "*"] + ["*"] * (5 - position)
                 most = min(period, len(getattr(_parsed(" ".join(alone)), name)))
                 if not step.isdigit() or int(step) > most:
-                    raise BadMessageError(
+                    raise InvalidArgumentError(
                         f"{term!r} cannot mean every {step} {name}, because its range has only {most}: "
                         "use a larger unit, as in '0 */2 * * *', or several schedules"
                     )
@@ -110,12 +110,12 @@ class Cron:
 
 
 def _spelled_out(expression: str) -> str:
-    """Return an expression as cronsim reads it. Raises BadMessageError."""
+    """Return an expression as cronsim reads it. Raises InvalidArgumentError."""
     nickname = expression.strip().lower()
     if not nickname.startswith("@"):
         return re.sub(r"(?i)\b([1-6]|mon|tue|wed|thu|fri|sat)-sun\b", r"\1-7", expression)
     if nickname not in NICKNAMES:
-        raise BadMessageError(f"{expression!r} is not a cron expression: use {', '.join(NICKNAMES)}")
+        raise InvalidArgumentError(f"{expression!r} is not a cron expression: use {', '.join(NICKNAMES)}")
     return NICKNAMES[nickname]
 
 

@@ -22,7 +22,7 @@ from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.rows import ScheduleRow
 from ray_sched.core.lifecycle.options import check_options, limits_in, with_release
 from ray_sched.core.values.arguments import given_in
-from ray_sched.errors import BadMessageError, QueueFullError
+from ray_sched.errors import BadMessageError, InvalidArgumentError, QueueFullError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import jobs_pb2
 from ray_sched.wire.codec import parse
@@ -58,10 +58,10 @@ class Schedules:
         header, before = parse(pb.CallHeader, message.header), self.by_name.get(name)
         options = header.options
         if not name or not header.name:
-            raise BadMessageError("a schedule needs a name and a function")
+            raise InvalidArgumentError("a schedule needs a name and a function")
         has_files = header.has_files and not _are_shared_values(message)
         if options.key or options.delay_s or options.at_unix_s or has_files or header.stream:
-            raise BadMessageError(
+            raise InvalidArgumentError(
                 "the jobs of a schedule can have no idempotency key, delay, stream or files"
             )
         check_options(options)
@@ -72,7 +72,7 @@ class Schedules:
         times = Cron(cron, timezone)
         times.check_steps()
         if not (next_at := times.after(self._ledger.unix_s(now))):
-            raise BadMessageError(f"the cron expression {cron!r} has no time in the next 50 years")
+            raise InvalidArgumentError(f"the cron expression {cron!r} has no time in the next 50 years")
         for field in _OF_CALLERS:
             header.ClearField(field)
         options.detached, header.schedule = True, name

@@ -32,6 +32,7 @@ from ray_sched.core.values.inputs import Inputs
 from ray_sched.core.values.results import Results
 from ray_sched.errors import (
     BadMessageError,
+    InvalidArgumentError,
     NoResourcesError,
     QueueFullError,
     RaySchedError,
@@ -257,7 +258,7 @@ class Acceptance:
         for limit in limits_in(header.options):
             self._rules.limit_named(limit)
         if header.is_ruled and header.is_continued:
-            raise BadMessageError("a call with a continuation can have neither a limit nor a lock")
+            raise InvalidArgumentError("a call with a continuation can have neither a limit nor a lock")
         if self._paused and header.is_kept and header.fields.is_awaited_over_http:
             holder = self._keys.holder(header) if header.key else None
             has_started = holder is not None and self._dag_runs.phase_of(holder) in (SENT, DONE)

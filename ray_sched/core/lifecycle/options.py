@@ -13,24 +13,28 @@ from functools import lru_cache
 from typing import Final
 
 from ray_sched.core.calls.call import Header, header_of
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import InvalidArgumentError
 from ray_sched.wire import calls_pb2 as pb
 
 MAX_DELAY_S: Final = 100 * 365 * 86_400
 
 
 def check_options(options: pb.CallOptions) -> None:
-    """Raise BadMessageError for options that the group does not take."""
+    """Raise InvalidArgumentError for options that the group does not take."""
     delay_s, at = options.delay_s, options.at_unix_s
     if (delay_s or at) and not options.detached:
-        raise BadMessageError("only a job may have a delay or a time: add the option `detached`")
+        raise InvalidArgumentError("only a job may have a delay or a time: add the option `detached`")
     if not (is_delay(delay_s) and abs(at) <= 3 * MAX_DELAY_S):
-        raise BadMessageError("a job's delay has to be between 0 and 100 years, and its time before 2270")
+        raise InvalidArgumentError(
+            "a job's delay has to be between 0 and 100 years, and its time before 2270"
+        )
     pauses_s = [*options.retry_delay_s]
     if len(pauses_s) > 2 or not all(map(is_delay, pauses_s)) or pauses_s != sorted(pauses_s):
-        raise BadMessageError("retry_delay_s has the first pause, and then the longest: 0 to 100 years each")
+        raise InvalidArgumentError(
+            "retry_delay_s has the first pause, and then the longest: 0 to 100 years each"
+        )
     if not is_delay(options.key_ttl_s):
-        raise BadMessageError("key_ttl_s has to be between 0 and 100 years")
+        raise InvalidArgumentError("key_ttl_s has to be between 0 and 100 years")
     if options.HasField("on_failure"):
         check_options(options.on_failure.options)
 

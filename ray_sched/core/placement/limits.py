@@ -47,7 +47,7 @@ from ray_sched.core.placement.depths import Depths
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.slices import SLICE
 from ray_sched.core.sorted_items import SortedItems
-from ray_sched.errors import BadMessageError, NoSuchLimitError
+from ray_sched.errors import BadMessageError, InvalidArgumentError, NoSuchLimitError
 
 MAX_LIMITS: Final = 100_000
 SHORT_WINDOW_S: Final = 10.0
@@ -179,11 +179,11 @@ class Rules:
     def check_new(self, name: str, settings: LimitSettings) -> None:
         """Raise BadMessageError if a limit cannot have this name or these settings."""
         if not name or not (settings.concurrency or settings.rate):
-            raise BadMessageError("a limit needs a name, and a concurrency or a rate")
+            raise InvalidArgumentError("a limit needs a name, and a concurrency or a rate")
         if name.startswith(PAUSE_PREFIX):
-            raise BadMessageError(f"the name of a limit must not begin with {PAUSE_PREFIX!r}")
+            raise InvalidArgumentError(f"the name of a limit must not begin with {PAUSE_PREFIX!r}")
         if settings.rate and not 0 < settings.window_s < math.inf:
-            raise BadMessageError("a rate needs a window")
+            raise InvalidArgumentError("a rate needs a window")
         if name not in self.limits and len(self.limits) >= MAX_LIMITS:
             raise BadMessageError(f"{MAX_LIMITS} limits exist: use fewer names")
 

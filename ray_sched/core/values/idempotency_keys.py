@@ -18,7 +18,7 @@ from ray_sched.core.calls.call import Call, Header, Holder
 from ray_sched.core.calls.states import RunsSteps, Sent
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.values.holds import Holds
-from ray_sched.errors import BadMessageError, QueueFullError
+from ray_sched.errors import InvalidArgumentError, QueueFullError
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -136,8 +136,8 @@ def _is_freed_by_start(call: Call) -> bool:
     return bool(call.failures) or call.is_over or isinstance(call.state, (Sent, RunsSteps))
 
 
-def other_arguments(header: Header) -> BadMessageError:
-    return BadMessageError(
+def other_arguments(header: Header) -> InvalidArgumentError:
+    return InvalidArgumentError(
         f"a call of {header.name!r} with the idempotency key {header.key!r} had other arguments: "
         "use another key"
     )

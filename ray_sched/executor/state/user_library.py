@@ -11,7 +11,7 @@ from ray_sched.client.connecting import CONNECT_S, reconnect
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.core.catalog.releases import DEPLOYED
-from ray_sched.errors import BadMessageError, KeyMissingError
+from ray_sched.errors import BadMessageError, InvalidArgumentError, KeyMissingError
 from ray_sched.executor.state.lattice_values import revealed
 from ray_sched.executor.state.value_cache import ValueCache
 from ray_sched.kvs.client import KvsClient
@@ -118,10 +118,10 @@ class UserLibrary:
     def send(self, dest: Address, bytestr: bytes) -> None:
         """Send a message to the function that runs on another executor, without waiting.
 
-        Raises NoResourcesError if that executor's queue is full, BadMessageError if `dest` is invalid.
+        Raises NoResourcesError if that executor's queue is full, InvalidArgumentError if `dest` is invalid.
         """
         if not isinstance(dest, tuple | list) or len(dest) != 2:
-            raise BadMessageError(
+            raise InvalidArgumentError(
                 f"{dest!r} is not the address of an executor: give (ip, thread id), as `getid` returns it"
             )
         ip, tid = dest
