@@ -339,6 +339,14 @@ def _reduce_cached(function: Any) -> Any:
 REDUCERS[_CACHED] = _reduce_cached
 
 
+def _reduce_cached_property(member: functools.cached_property[Any]) -> Any:
+    """Pickle a `cached_property` without the lock that it has before Python 3.12."""
+    return functools.cached_property, (member.func,), {"attrname": member.attrname}
+
+
+REDUCERS[functools.cached_property] = _reduce_cached_property
+
+
 def _reduce_missing(missing: object) -> Any:
     """Pickle `dataclasses.MISSING` by name. It means "no default", and a copy would count as a default."""
     return Variable("dataclasses", "MISSING").__reduce__()

@@ -38,6 +38,7 @@ from ray_sched.serialization.pickler import Pickler
 
 MISSING: Final = object()
 CACHED: Final[Any] = type(functools.cache(len))
+_GENERIC: Final[Any] = functools.singledispatch(len)
 LARGE_ITEMS: Final = 100_000
 LARGE_PICKLE_BYTES: Final = 500_000
 _WHOLE: Final[Collection[Path]] = ((),)
@@ -53,6 +54,9 @@ class HasFunction:
     function: Any
     name: Any
     has_options: Any
+
+
+_WRAPPERS: Final = (FunctionType, CACHED, classmethod, staticmethod, property, HasFunction, Served)
 
 
 class Place(NamedTuple):
@@ -86,7 +90,7 @@ class Captured:
         self.remote: list[HasFunction] = []
         """The remote functions that are called."""
         self.cached: list[Any] = []
-        """The functions with `functools.cache`."""
+        """The functions with `functools.cache`, and the classes that have such methods."""
         self.values: list[tuple[str, Any]] = []
         """The values of all variables that are used, each with a description of its place."""
         self.variables: dict[Place, Any] = {}
@@ -189,6 +193,8 @@ class Captured:
                     if is_own(absolute) and (module := sys.modules.get(absolute)) is not None:
                         self._read_from(module, paths)
         owner = self._owner(home) if is_programs else None
+        if is_generic(function) and (generic := self._owner(home)):
+            self.variables[generic._replace(name="registry")] = vars(function)["registry"]
         title = f"{function.__module__}:{function.__qualname__}"
         self._watch(vars(function), vars(function))
         for name in ("__code__", "__defaults__", "__kwdefaults__"):
@@ -205,6 +211,8 @@ class Captured:
         self.may_keep_state = True
         owner, members = self._owner(pickling.home_of(cls)), vars(cls)
         self._left += *cls.__bases__, type(cls)
+        if owner and caches_of(cls):
+            self.cached.append(cls)
         self._watch(members, members)
         for name, member in [*members.items()]:
             kind = type(member)
@@ -330,6 +338,25 @@ def parts_of(function: FunctionType) -> dict[str, Any]:
         **{f"default {name}": value for name, value in defaults},
         **{f"cell {name}": value for name, value in cells if value is not MISSING},
     }
+
+
+def caches_of(value: Any) -> list[Any]:
+    """Return the functions with `functools.cache` below a function's decorators, or in a class."""
+    left = [value]
+    if issubclass(type(value), type):
+        left = [each for cls in value.__mro__ if is_own(str(cls.__module__)) for each in vars(cls).values()]
+    seen: dict[int, Any] = {}
+    while left:
+        each = left.pop()
+        if id(each) not in seen and issubclass(type(each), _WRAPPERS):
+            seen[id(each)] = each
+            left += [_attribute(each, name) for name in ("__wrapped__", "function", *ACCESSORS)]
+    return [each for each in seen.values() if type(each) is CACHED]
+
+
+def is_generic(value: Any) -> bool:
+    """Return whether `functools.singledispatch` has made a value."""
+    return type(value) is FunctionType and value.__code__ is _GENERIC.__code__
 
 
 def is_code(value: Any) -> bool:

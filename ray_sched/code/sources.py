@@ -161,6 +161,8 @@ def need(names: Iterable[str]) -> None:
 
 def place_of(top: str) -> Path | None:
     """Return the place of one of the program's modules; None if there is none, or if it is installed."""
+    if top == "__main__":  # the script's code is sent with its functions
+        return None
     if (module := sys.modules.get(top)) is None:
         return _missing_place(top)
     return own_modules.place_of(module) if own_modules.is_own(top) else None

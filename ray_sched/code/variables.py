@@ -23,7 +23,7 @@ from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import PROTOCOL
 
 DEFINED: Final = b"."
-"""The value is what the source file defines. For a cached function, a hash of its variables follows."""
+"""The value is what the source file defines. For code with caches, a hash of its variables follows."""
 SAME_AS: Final = b"="
 """The value is the same object as that of the variable whose name follows."""
 MEMBERS: Final = b"#"
@@ -80,12 +80,14 @@ def pickle_variables(
             sent[place] = DEFINED
         else:
             sent[place] = _pickled(value, large, max_bytes)
-    for function in captured.cached:
-        if (cached := pickling.home_of(function)) and "." not in cached[1]:
-            used = sorted(with_changed_code(Captured(function)).variables.keys() & sent.keys())
+    for cached in captured.cached:
+        owner, _, name = getattr(cached, "__qualname__", "").rpartition(".")
+        where = Place(cached.__module__, owner, name)
+        if pickling.home_of(cached) and sent.get(where, DEFINED)[:1] == DEFINED:
+            used = sorted(with_changed_code(Captured(cached)).variables.keys() & sent.keys())
             pickles = [sent[homes.get(id(captured.variables.get(place)), place)] for place in used]
             values = b"".join(each for each in pickles if each[:1] != DEFINED)
-            sent[Place(cached[0], "", cached[1])] = DEFINED + hashlib.sha256(values).digest()[:8]
+            sent[where] = DEFINED + hashlib.sha256(values).digest()[:8]
     sent.update({owner: MEMBERS + ",".join(names).encode() for owner, names in members.items()})
     return {str(place): value for place, value in sent.items()}
 

@@ -63,22 +63,24 @@ def find() -> int:
     is_each_loaded = len(sys.modules) == _count and [*map(sys.modules.get, names)] == modules
     if is_each_loaded and all(map(is_, map(_spec_of, modules), specs)):
         return _version
-    _count = len(sys.modules)
+    # Threads may run this at the same time. So each result is published only when its work is done.
     loaded = list(sys.modules.items())
     for name, module in loaded:
         if _has_program and "." not in name and name not in _checked:
-            _checked.add(name)
             if isinstance(module, ModuleType) and (place := place_of(module)) and not is_installed(place):
                 add(module)
                 _found.add(name)
+            _checked.add(name)
     own = {
         name: module
         for name, module in loaded
         if name != "__main__" and is_own(name) and isinstance(module, ModuleType)
     }
-    _own = [*own], [*own.values()], [getattr(module, "__spec__", None) for module in own.values()]
-    if [*map(id, _own[2])] != [*map(id, specs)]:  # equal specs can be new ones
+    new_specs = [getattr(module, "__spec__", None) for module in own.values()]
+    if [*map(id, new_specs)] != [*map(id, _own[2])]:  # equal specs can be new ones
         _version += 1
+    _own = [*own], [*own.values()], new_specs
+    _count = len(loaded)
     return _version
 
 

@@ -12,6 +12,7 @@ import pickle
 import sys
 from collections import ChainMap
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from types import FunctionType, ModuleType
 from typing import Any, ClassVar, Final
@@ -71,6 +72,18 @@ def use_in_executor() -> None:
     """
     global _is_executor
     _is_executor = True
+
+
+def switch_class(cls: type, is_wanted: Callable[[type], bool]) -> None:
+    """Let further pickles of a class load as the wanted one of its earlier copies, or as a new copy.
+
+    cloudpickle loads all pickles of a class as one class. Fallback: it still does.
+    """
+    with suppress(AttributeError, KeyError), _internals._DYNAMIC_CLASS_TRACKER_LOCK:
+        ids, classes = _internals._DYNAMIC_CLASS_TRACKER_BY_CLASS, _internals._DYNAMIC_CLASS_TRACKER_BY_ID
+        class_id = ids[cls]
+        del classes[class_id]
+        classes.update((each, copy) for copy, each in ids.items() if each == class_id and is_wanted(copy))
 
 
 def _is_by_value(module: ModuleType) -> bool:

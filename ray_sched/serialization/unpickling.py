@@ -21,11 +21,12 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from operator import attrgetter
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType, resolve_bases
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from ray_sched import pickling
+from ray_sched.serialization import pickler
 
 _has_sent_class: Final = re.compile(b"_make_skeleton_(class|enum|of_script)").search
 _has_code: Final = re.compile(b"CodeType").search
@@ -144,6 +145,14 @@ def _on_made(path: str, obj: Any) -> None:
         add_to_script(path, obj)
 
 
+def _has_parents(cls: type, parents: tuple[Any, ...]) -> bool:
+    """Return False if an earlier pickle has made a class with another version of the program's modules."""
+    sent = {(each.__module__, each.__qualname__): each for each in resolve_bases(parents)}
+    return all(
+        sent.get((each.__module__, each.__qualname__), each) is each for each in (type(cls), *cls.__bases__)
+    )
+
+
 class _Unpickler(pickle.Unpickler):
     def __init__(self, *args: Any, **keywords: Any) -> None:
         super().__init__(*args, **keywords)
@@ -156,10 +165,14 @@ class _Unpickler(pickle.Unpickler):
             return found
         if name == "_make_skeleton_class":
             return lambda *args: self._class(
-                args[3].get("__module__"), args[3].get("__qualname__", args[1]), found, args
+                args[3].get("__module__"),
+                args[3].get("__qualname__", args[1]),
+                found,
+                args,
+                (args[0], *args[2]),
             )
         if name == "_make_skeleton_enum":
-            return lambda *args: self._class(args[4], args[2], found, args)
+            return lambda *args: self._class(args[4], args[2], found, args, args[0])
         if name == "_builtin_type" and pickling.executors_python:
             return lambda kind: _refusing if kind == "CodeType" else found(kind)
         if name == "_class_setstate":
@@ -186,13 +199,26 @@ class _Unpickler(pickle.Unpickler):
         _on_made(path, function)
         return function
 
-    def _class(self, module: str, name: str, make: Callable[..., type], args: tuple[Any, ...]) -> type:
-        """Return the program's class of this name, or make the one that was sent."""
+    def _class(
+        self,
+        module: str,
+        name: str,
+        make: Callable[..., type],
+        args: tuple[Any, ...],
+        parents: tuple[Any, ...],
+    ) -> type:
+        """Return the program's class of this name, or make the one that was sent.
+
+        `parents` are its bases, and its metaclass if the pickle has that.
+        """
         own: Any = module_of(module)
         for part in name.split("."):  # a class may be inside another one, as `Order.DoesNotExist` is
             own = getattr(own, part, None)
         if not isinstance(own, type) or (own.__module__, own.__qualname__) != (module, name):
             made = make(*args)
+            if program_modules is not None and not _has_parents(made, parents):
+                pickler.switch_class(made, lambda other: _has_parents(other, parents))
+                made = make(*args)
             if module == "__main__":
                 _on_made(name, made)
             return made

@@ -48,6 +48,17 @@ class Config:
     @classmethod
     def get(cls): return cls.rate
 class Special(Config): pass
+class Cached:
+    rate = 1
+    @classmethod
+    @functools.cache
+    def of_class(cls): return cls.rate * scale
+    @staticmethod
+    @functools.cache
+    def static(): return Cached.rate * scale
+    @functools.cache
+    def method(self): return self.rate * scale
+class Inherited(Cached): rate = 1
 def rate(): return Config.rate
 
 class Scaler:
@@ -118,6 +129,42 @@ PROGRAMS = {
     "a cached function": """
 for settings.scale in (10, 20):
     assert call(settings.cached, 2) == 2 * settings.scale
+""",
+    "cached methods": """
+settings.one_object = settings.Cached()
+for values in (2, 2, 1), (3, 2, 1), (3, 4, 1), (3, 4, 5):
+    settings.Cached.rate, settings.Inherited.rate, settings.scale = values
+    there = call(lambda: [settings.Cached.of_class(), settings.Cached.static(), settings.one_object.method()])
+    assert there == [settings.Cached.rate * settings.scale] * 3
+    assert call(lambda: settings.Inherited.of_class()) == settings.Inherited.rate * settings.scale
+""",
+    "an implementation for singledispatch": """
+same(settings.dispatched, "a")
+@settings.dispatched.register
+def _(x: str): return x.upper()
+same(settings.dispatched, "a"), same(settings.dispatched, 2)
+""",
+    "a subclass after the program has imported another module": """
+class Own(settings.Config): pass
+class Deeper(Own): pass
+def kinds(obj): return isinstance(obj, Deeper), isinstance(obj, Own), isinstance(obj, settings.Config)
+same(kinds, Deeper())
+import loading
+same(kinds, Deeper())
+""",
+    "a cached property of the script's class": """
+class Model:
+    @functools.cached_property
+    def weight(self): return 2
+same(getattr, Model(), "weight")
+""",
+    "threads make the first calls": """
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from ray_sched.code.captured import Captured
+sys.setswitchinterval(1e-6)
+with ThreadPoolExecutor(8) as pool:
+    assert all(each.variables for each in pool.map(Captured, [lambda: settings.scale] * 8))
 """,
     "attributes of a module's class": """
 for settings.Config.rate in (1, 2, 3, 1):
@@ -263,6 +310,12 @@ assert call(load) == content
     (machine.folder / "data.txt").write_text("old")
     for _ in range(2):
         machine.run(define + source)
+
+
+def test_a_script_may_import_itself(machine: Machine) -> None:
+    source = "class Box: size = 1\ndef unused():\n    import __main__\nsame(getattr, Box(), 'size')"
+    (machine.folder / "script.py").write_text(START + source)
+    machine.run("__file__ = 'script.py'; exec(open(__file__).read())")
 
 
 def test_a_value_that_cannot_be_sent_gives_a_warning(machine: Machine) -> None:

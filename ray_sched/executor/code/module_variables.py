@@ -13,7 +13,7 @@ from operator import attrgetter
 from types import CodeType, FunctionType
 from typing import Any
 
-from ray_sched.code.captured import CACHED, MISSING, Place, parts_of
+from ray_sched.code.captured import MISSING, Place, caches_of, is_generic, parts_of
 from ray_sched.code.changed_code import CODE
 from ray_sched.code.hashes import hash_of
 from ray_sched.code.variables import DEFINED, MEMBERS, NOT_SENT, SAME_AS
@@ -69,7 +69,7 @@ class ModuleVariables:
                 self._replace(place, value)
         elif mark in (DEFINED, NOT_SENT):
             self._restore(place)
-            if str(place) in self.sent and type(function := _get(place)) is CACHED:
+            for function in caches_of(_get(place)) if str(place) in self.sent else ():
                 function.cache_clear()  # a variable that it reads has changed
             if mark == NOT_SENT and type(_get(place)).__name__ != rest.decode():
                 _warn(place, "cannot be pickled")
@@ -162,6 +162,9 @@ def _put(place: Place, value: Any) -> None:
     elif part == "default":
         defaults = {**(owner.__kwdefaults__ or {}), name: value}
         owner.__kwdefaults__ = {key: each for key, each in defaults.items() if each is not MISSING}
+    elif place.name == "registry" and is_generic(owner):
+        for cls, implementation in value.items():  # the attribute is only a view
+            owner.register(cls, implementation)
     elif value is MISSING:
         delattr(owner, name)
     else:

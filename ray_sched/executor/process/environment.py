@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from ray_sched.runtime import nesting
 from ray_sched.serialization import own_modules
 
-_MAPPING_MODULES: Final = ("os", "collections.abc", "_collections_abc")
+_MAPPING_MODULES: Final = ("os", "posixpath", "collections.abc", "_collections_abc")
 _from_imports: Final[dict[str, str]] = {}
 """The variables that installed packages have set while they were imported."""
 _chosen: set[str] = set()

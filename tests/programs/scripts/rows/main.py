@@ -53,7 +53,10 @@ def environment():
         assert not warned
         assert [client.submit(mode).result() for _ in range(3)] == ["production"] * 3
         client.submit(lambda: client.submit(lambda: "LATER" in os.environ).result()).result()
-    first, second = [str(each.message) for each in warned]
+        os.environ["IN_PATH"] = "data"
+        client.submit(lambda: os.path.expandvars("$IN_PATH")).result()
+    first, second, third = [str(each.message) for each in warned]
+    assert "env=['IN_PATH']" in third
     assert "env=['MODE']" in first and "secret" not in first and "env=['LATER']" in second
 
 
