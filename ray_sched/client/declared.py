@@ -145,7 +145,7 @@ def function(function: Any = None, /, **options: Any) -> Any:
     """Return a remote function that connects when it is first called. Also a decorator.
 
     At the top of a module, its name is `module.function`. In a script, a notebook or another function, it
-    belongs to this program. [Jobs](jobs.md#functions) says which group it uses.
+    belongs to this program. [Jobs](jobs.md#defining-jobs) says which group it uses.
 
     Args:
         function: A Python function.

@@ -240,7 +240,7 @@ class Jobs(StoredValues):
         Failed jobs are listed for a week (`scheduler.failed_job_ttl_s`), and other ended ones for a day.
 
         Args:
-            **filters: Only the jobs that match all of [these](jobs.md#many-jobs-at-once): `state`,
+            **filters: Only the jobs that match all of [these](jobs.md#bulk-operations): `state`,
                 `function`, `since` and `older_than`.
 
         Example:

@@ -85,29 +85,30 @@ class Options:
         Number(0, 2**32 - 1, "give a whole number, 0 or more", is_whole=True, caps=True),
         "retries",
         Where.ALL,
-        "How often the call is repeated after a failed attempt. See [Retries](#retries). Default: 0.",
+        "The maximum number of retries after a failed attempt. See [Retries](#retries-and-backoff). "
+        "Default: 0.",
     )
     retry_on: tuple[type[BaseException], ...] = _option(
         (Exception,),
         Errors(),
         "retry_on",
         Where.DASK | Where.BY_NAME,
-        "The classes of errors after which the call is repeated. Default: all.",
+        "The exception types that trigger a retry. Default: all.",
     )
     retry_delay_s: tuple[float, ...] | None = _option(
         None,
         Span(_SECONDS, "give the seconds of the first pause, or (first, longest), from 0 to a billion"),
         "retry_delay_s",
         Where.ALL,
-        "The first pause between attempts in seconds, or a pair of the first and the longest pause. See "
-        "[Pauses between attempts](#pauses-between-attempts).",
+        "The initial retry delay in seconds, or a pair of the initial and the maximum delay. See "
+        "[Backoff](#backoff).",
     )
     on_failure: Any = _option(  # noqa: RUF009  # it returns a field
         None,
         Handlers(),
         "on_failure",
         Where.BY_NAME,
-        "A function that runs when the [last attempt of a job](jobs.md#after-the-last-attempt) has failed. "
+        "A function that runs when the [last attempt of a job](jobs.md#failure-handlers) has failed. "
         "Calls that are not jobs ignore it.",
     )
     time_limit_s: float | None = _option(
@@ -115,23 +116,22 @@ class Options:
         Number(0.001, 4e6, "give seconds, from 0.001 to 4 million", wire_factor=1000),
         "time_limit_ms",
         Where.ALL,
-        "Each attempt is stopped after this many seconds. To stop a synchronous function, the executor's "
-        "process restarts.",
+        "The timeout for each attempt, in seconds. See [Timeouts](#timeouts).",
     )
     priority: int = _option(
         0,
         Number(-(2**31) + 2, 2**31 - 2, "give a whole number", is_whole=True),
         "priority",
         Where.ALL,
-        "Waiting calls with a higher number start first. Every eighth start goes to the oldest call with a "
-        "lower priority. Default: 0.",
+        "Waiting calls with a higher number start first. To prevent starvation, every eighth start goes to "
+        "the oldest call with a lower priority. Default: 0.",
     )
     key: str | None = _option(
         None,
         Name(),
         "key",
         Where.NOWHERE,
-        "An [idempotency key](#keys). Calls of a function with the same idempotency key run only once.",
+        "An [idempotency key](#idempotency-keys). Calls of a function with the same key run only once.",
     )
     fingerprint: str = ""
     """Not for users: with an idempotency key, the function's hash (see `uploads/fingerprints.py`)."""
@@ -140,8 +140,8 @@ class Options:
         _SECONDS,
         "key_ttl_s",
         Where.HTTP | Where.BY_NAME,
-        "How many seconds an idempotency key stays taken after its call has ended. With 0, the key is "
-        "[free when the call starts](#how-long-a-key-lasts). Default: an hour.",
+        "The time to live of an idempotency key after its call has finished, in seconds. With 0, the key is "
+        "[released when the call starts](#key-expiration). Default: an hour.",
     )
     note: bytes = b""
     """`CallHeader.note`. Not for users."""
@@ -154,7 +154,7 @@ class Options:
         Flag(),
         "detached",
         Where.NOWHERE,
-        "The call is a [job](jobs.md): it continues if your program dies, and its result is kept.",
+        "The call is a [job](jobs.md): it continues if your program dies, and its result is retained.",
     )
     executor: str | None = _option(
         None,
@@ -175,15 +175,15 @@ class Options:
         Time(),
         "at_unix_s",
         Where.NOWHERE,
-        "The call is a job that starts at this `datetime`, which needs a time zone. A time in the past "
-        "starts it at once.",
+        "The call is a job that starts at this `datetime`, which must be timezone-aware. A time in the past "
+        "starts it immediately.",
     )
     limit: str | None = _option(
         None,
         Name(),
         "limit",
         Where.ALL,
-        "The name of a limit on concurrent calls, or on their rate. See [Limits](limits.md).",
+        "The name of a concurrency or rate limit. See [Limits](limits.md).",
     )
     lock: str | None = _option(
         None,
@@ -198,7 +198,7 @@ class Options:
         Number(1, 2**32 - 1, "give a whole number, 1 or more", is_whole=True, caps=True),
         "max_waiting",
         Where.BY_NAME,
-        "The group accepts the call only if fewer than this many calls of its function wait. See "
+        "The group accepts the call only if fewer than this many calls of its function are waiting. See "
         "[Too many requests](http.md#too-many-requests).",
     )
     declared: tuple[str, ...] = ()

@@ -156,7 +156,7 @@ class ExecutorConfig:
     )
     max_async_calls: int = setting(100, "Calls of async functions that an executor runs at once.", minimum=1)
     max_extra_processes: int = setting(
-        4, "[Extra processes](executors.md#one-program-at-a-time) for each executor.", minimum=0
+        4, "[Extra processes](executors.md#process-isolation) for each executor.", minimum=0
     )
     functions_per_executor: int = setting(
         0,

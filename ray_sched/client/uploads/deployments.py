@@ -117,7 +117,7 @@ class Deployments(Jobs):
             env: Variables of the environment for its executors.
             setup: "MODULE:FUNCTION". Each executor calls it before it imports the modules.
             around: "MODULE:FUNCTION". It returns a context manager, within which
-                [each attempt](jobs.md#around-each-attempt) at a function of the app runs.
+                [each attempt](jobs.md#per-attempt-hooks) at a function of the app runs.
             executors: The least and the most executors. None: as many as the kind allows.
             kind: The [kind of executor](kinds.md) that says what each of them needs.
             max_calls: An executor is replaced after so many calls.

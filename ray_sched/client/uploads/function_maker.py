@@ -159,7 +159,7 @@ class FunctionMaker(Session):
             setup: A function that [runs once](models.md) in an executor, before the first call there.
             replicas: How many executors keep a function with `setup` ready. Default: 1.
             around: A function that returns a context manager, within which
-                [each attempt](jobs.md#around-each-attempt) runs.
+                [each attempt](jobs.md#per-attempt-hooks) runs.
             **options: The [options of its calls](options.md), such as `retries`.
 
         Raises:
