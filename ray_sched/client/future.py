@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import _thread
 import asyncio
 import concurrent.futures
 import contextlib
 import itertools
 import os
-import threading
 import time
 from collections.abc import Callable, Generator
-from concurrent.futures._base import CANCELLED, CANCELLED_AND_NOTIFIED, FINISHED, PENDING
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 from ray_sched.blobs.shared_files import Content
+from ray_sched.client.futures_internals import ENDED, FINISHED, CompactFuture
 from ray_sched.errors import (
     BadMessageError,
     DeadlockError,
@@ -33,6 +31,7 @@ from ray_sched.kvs.lattices import (
 from ray_sched.kvs.objects import object_in, payload_of
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import nesting, placeholders
+from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.runtime.current_call import Progress
 from ray_sched.runtime.remote_errors import error_of
 from ray_sched.serialization.values import as_error, dumps, from_content, from_value
@@ -40,47 +39,6 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
 R = TypeVar("R")
-
-_ENDED: Final = (FINISHED, CANCELLED, CANCELLED_AND_NOTIFIED)
-
-
-class _Condition(_thread.RLock):  # type: ignore[misc]
-    """A small `threading.Condition`. The real one takes 1 KB, and few futures are ever waited for."""
-
-    __slots__ = ("waiting",)
-    waiting: threading.Condition | None
-
-    def wait(self, timeout: float | None = None) -> None:
-        self.waiting = self.waiting or threading.Condition(self)
-        self.waiting.wait(timeout)
-
-    def notify_all(self) -> None:
-        if self.waiting is not None:
-            self.waiting.notify_all()
-            self.waiting = None
-
-
-class _RoomEvent(threading.Event):
-    """An event for which a function waits while its executor runs other calls."""
-
-    def wait(self, timeout: float | None = None) -> bool:
-        if self.is_set() or (timeout is not None and timeout <= 0):
-            return self.is_set()
-        with nesting.waiting():
-            return super().wait(timeout)
-
-
-class _Waiters(list[Any]):
-    """The waiters of `concurrent.futures.wait` and `as_completed`. No future can end while one is added."""
-
-    check: Callable[[], None] | None = None
-
-    def append(self, waiter: Any) -> None:
-        if self.check is not None:
-            self.check()
-        if not isinstance(waiter.event, _RoomEvent) and nesting.current() is not None:
-            waiter.event = _RoomEvent()
-        super().append(waiter)
 
 
 class LargeResult:
@@ -110,7 +68,7 @@ class Operations(NamedTuple):
 _NO_OPERATIONS: Final = Operations()
 
 
-class Future(concurrent.futures.Future[R], Generic[R]):
+class Future(CompactFuture[R], Generic[R]):
     """The result of a call, which may not be there yet.
 
     It is a `concurrent.futures.Future`, so `as_completed` and `wait` work with it. In asyncio, `await` it. As
@@ -128,15 +86,8 @@ class Future(concurrent.futures.Future[R], Generic[R]):
     numbers: ClassVar[itertools.count[int]] = itertools.count()
     first_own: ClassVar[int] = 0
     """Futures with lower numbers are from before a fork."""
-    # Few futures need lists for these, and each object makes garbage collection slower.
-    _done_callbacks: Any = ()
-    _waiting: Any = ()
-    _result: Any = None
-    _exception: BaseException | None = None
     _outcome: tuple[Any, BaseException | None] | None = None
     """The result as an object, or the function's error."""
-    locks: frozenset[str] = frozenset()
-    """Not for users: the locks that the call needs, and that its caller has."""
     stays_open: Callable[[str], bool]
     """Set with `locks`. Returns True if the call with a given id will not end soon."""
     keyed: Any = None
@@ -159,9 +110,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         `set_result` takes a serialized `Value`, a lattice, a function that reads the lattice, or a
         `LargeResult`.
         """
-        # As the standard library's constructor, but with a smaller condition.
-        condition: Any = _Condition()
-        self._condition, condition.waiting, self._state = condition, None, PENDING
+        CompactFuture.__init__(self)
         self._operations = operations
         self.host = host
         """Not for users: the host of the call's group."""
@@ -171,53 +120,6 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         """The call's id."""
         self.key = key
         """The store key at which the result is stored; None if it is sent to this client."""
-
-    @property
-    def _waiters(self) -> Any:  # type: ignore[override]
-        """The waiters of `concurrent.futures.wait` and `as_completed`, which hold the lock."""
-        if self._waiting == ():
-            self._waiting = _Waiters()
-            if self.locks:
-                self._waiting.check = self.check_wait
-        return self._waiting
-
-    def add_done_callback(self, fn: Callable[[Any], object]) -> None:
-        """Call `fn` with this future when it is done; at once if it is done already."""
-        with self._condition:
-            if self._done_callbacks == ():
-                self._done_callbacks = []
-        super().add_done_callback(fn)
-
-    def _invoke_callbacks(self) -> None:
-        """Run the callbacks, and then drop them.
-
-        Many refer to this future, so a large result would stay until the next collection of cycles.
-        """
-        try:
-            super()._invoke_callbacks()  # type: ignore[misc]
-        finally:
-            self._done_callbacks = ()
-
-    def set_result(self, result: Any) -> None:
-        with self._condition:
-            if self._state == PENDING and not self._waiting and not self._done_callbacks:
-                self._result, self._state = result, FINISHED
-                self._condition.notify_all()
-                return
-        super().set_result(result)
-        # Only reading the result shows whether it is an error.
-        if any(getattr(waiter, "stop_on_exception", False) for waiter in [*self._waiting]):
-            if self.is_in_store:  # it waits for the store, which this thread must not
-                threading.Thread(target=self._wake_if_failed, name="result", daemon=True).start()
-            else:
-                self._wake_if_failed()
-
-    def _wake_if_failed(self) -> None:
-        """End each `concurrent.futures.wait` for the first exception."""
-        if self.exception() is not None:
-            for waiter in [*self._waiting]:
-                if getattr(waiter, "stop_on_exception", False):
-                    waiter.event.set()
 
     def move(self, host: str, operations: Operations) -> None:
         """Not for users: let the future belong to another scheduler, which gets its call."""
@@ -270,29 +172,24 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         """
         # Only fetching a large result would show an error. asyncio needs that: it calls `result` unguarded.
         is_large = self._outcome is None and self._wait(timeout) is None and self.large is not None
-        if is_large and asyncio._get_running_loop() is None:
+        if is_large and running_loop() is None:
             return None
         return self.outcome(timeout)[1]
 
     @property
     def large(self) -> LargeResult | None:
         """Not for users: the handle of the result, if that is large."""
-        return self._result if type(self._result) is LargeResult else None
+        return self.raw_result if type(self.raw_result) is LargeResult else None
 
     @property
     def is_in_store(self) -> bool:
         """Not for users: True if the scheduler has only named the store key of the result."""
-        return callable(self._result) and self.large is None
+        return callable(self.raw_result) and self.large is None
 
     @property
     def at_hand(self) -> bytes | None:
         """Not for users: the serialized result, if it has come in a message."""
-        return self._result if type(self._result) is bytes else None
-
-    @property
-    def has_callbacks(self) -> bool:
-        """Not for users: whether the future has callbacks."""
-        return bool(self._done_callbacks)
+        return self.raw_result if type(self.raw_result) is bytes else None
 
     def done(self, timeout_s: float = 0.0) -> bool:
         """Return whether the call has a result or an error. Wait for it for up to `timeout_s` seconds."""
@@ -395,21 +292,17 @@ class Future(concurrent.futures.Future[R], Generic[R]):
                     "or do not wait for the result" + ("" if is_own else ", or make this call a job")
                 )
 
-    def has_ended(self) -> bool:
-        """Not for users: as `done`, but it never waits, and takes no lock."""
-        return self._state in _ENDED
-
     def _wait(self, timeout: float | None) -> BaseException | None:
         """Wait until the call has ended. Return its error if it ended without a result."""
-        if self._state in _ENDED:
-            return self._exception if self._state == FINISHED else super().exception()
+        if self.raw_state in ENDED:
+            return self.raw_error if self.raw_state == FINISHED else super().exception()
         if self.locks:
             self.check_wait()
         until = None if timeout is None else time.monotonic() + timeout
         with nesting.waiting():
             self._operations.receive_until(self.has_ended, timeout)
-            if self._state == FINISHED:
-                return self._exception
+            if self.raw_state == FINISHED:
+                return self.raw_error
             try:
                 return super().exception(None if until is None else until - time.monotonic())
             except concurrent.futures.TimeoutError:
@@ -423,7 +316,7 @@ class Future(concurrent.futures.Future[R], Generic[R]):
         )
 
     def _received(self) -> bytes | Lattice | Content:
-        received: Any = self._result
+        received: Any = self.raw_result
         result: bytes | Lattice | Content = received() if callable(received) else received
         return result
 

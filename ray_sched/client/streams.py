@@ -14,6 +14,7 @@ from ray_sched.client.transport.connection import Connection
 from ray_sched.client.unused import when_unused
 from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
 from ray_sched.runtime import nesting
+from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.serialization.values import loads
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -82,7 +83,7 @@ class Items:
         self.future.check_wait()
 
         def wake() -> None:
-            if asyncio._get_running_loop() is not loop:
+            if running_loop() is not loop:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
                     loop.call_soon_threadsafe(wake)
             elif not changed.done():

@@ -9,7 +9,6 @@ A program slows down while the scheduler has not accepted `MAX_UNACCEPTED` of it
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -21,6 +20,7 @@ from ray_sched.client.calls.open_call import OpenCall, SentArguments
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
+from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
@@ -76,7 +76,7 @@ class Batches:
         """Slow this thread down while the scheduler is behind. Callbacks and event loops must not block."""
         if len(self._unaccepted) < MAX_UNACCEPTED:
             return
-        if not self._connection.is_in_callback() and asyncio._get_running_loop() is None:
+        if not self._connection.is_in_callback() and running_loop() is None:
             self._has_room.clear()
             self._is_slowed = True
             if len(self._unaccepted) >= MAX_UNACCEPTED:
@@ -169,7 +169,7 @@ class Batches:
         )
 
     def _plan(self) -> None:
-        if (loop := asyncio._get_running_loop()) is not None:
+        if (loop := running_loop()) is not None:
             loop.call_soon(self.send)
         if not self._has_timer and not (loop and self._is_for_server):
             self._start_timer()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Sequence
@@ -15,6 +14,7 @@ from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection, OnR
 from ray_sched.client.transport.presence import Presence
 from ray_sched.client.transport.replies import response_in
 from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
+from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
@@ -99,7 +99,7 @@ class Channel:
         self.batches.send()
         parts = [pb.Cancellation(ids=ids, scope=scope).SerializeToString(), CANCELLATION]
         what = f"cancel call {ids[0]}"
-        if self._connection.is_in_callback() or asyncio._get_running_loop() is not None:
+        if self._connection.is_in_callback() or running_loop() is not None:
             self._connection.send_request(ports.FUNCTION_CALL, parts, what, timeout_s, lambda reply: None)
             return True
         reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)

@@ -169,10 +169,10 @@ class Finder:
         if ended.cancelled():
             concurrent.futures.Future.cancel(future)
             future.set_running_or_notify_cancel()
-        elif ended._exception is not None:
-            future.set_exception(ended._exception)
+        elif ended.raw_error is not None:
+            future.set_exception(ended.raw_error)
         else:
-            result: Any = ended._result
+            result: Any = ended.raw_result
             self._table.unfinished[future] = call
             self._table.finish(call, result)
 

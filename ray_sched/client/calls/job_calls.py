@@ -9,10 +9,10 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterable
-from concurrent.futures._base import PENDING
 from typing import Any, Final, TypeVar
 
 from ray_sched.client.future import Future
+from ray_sched.client.futures_internals import LazyState
 from ray_sched.client.transport.connection import Connection, MovedError
 from ray_sched.code import sources
 from ray_sched.core.catalog.registry import FUNCTIONS, PROGRAM, is_private
@@ -83,10 +83,10 @@ class JobNeeds:
         connection.send_request(ports.FUNCTION_CALL, parts, "keep store keys", REPLY_S, on_reply)
 
 
-class JobFuture(Future[R]):
+class JobFuture(Future[R], LazyState):
     """The future of a call that the scheduler has, and that the client does not wait for.
 
-    Every use of a future reads `_state`, also that by `concurrent.futures.wait`. The first one calls `watch`.
+    The first use of the future calls `watch`.
     """
 
     def defer(self, watch: Callable[[Future[Any]], None], ending_s: Callable[[str], float]) -> None:
@@ -94,27 +94,8 @@ class JobFuture(Future[R]):
 
         `ending_s` returns how long to wait for the result of an id: 0 unless the call has ended.
         """
-        self._watch, self._ending_s, self._is_deferred = watch, ending_s, True
-        del self._state
-
-    def __getattr__(self, name: str) -> Any:
-        if name != "_state":
-            raise AttributeError(f"a future has no attribute {name!r}")
-        try:
-            vars(self).setdefault(name, PENDING)
-            if vars(self).pop("_is_deferred", False):
-                self._watch(self)
-        except KeyboardInterrupt:
-            vars(self).setdefault(name, PENDING)
-            vars(self).pop("_is_deferred", False)
-            if not self.has_ended():
-                self._watch(self)
-            raise
-        return self._state
-
-    @property
-    def is_watched(self) -> bool:
-        return "_is_deferred" not in vars(self)
+        self._ending_s = ending_s
+        self.call_at_first_use(watch)
 
     def done(self, timeout_s: float = 0.0) -> bool:
         if not self.is_watched:  # the call may have ended long ago

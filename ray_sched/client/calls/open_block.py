@@ -121,7 +121,7 @@ class OpenBlock(OpenCall):
             self.outcomes[position] = future
             table.unfinished[future] = table.sent[future.id] = call
         if self.future.has_ended():  # it has failed meanwhile, with all calls of the table
-            table.fail(call, self.future._exception or AssertionError("a block has ended before its item"))
+            table.fail(call, self.future.raw_error or AssertionError("a block has ended before its item"))
         self._wake()
         return call
 

@@ -6,7 +6,6 @@ got the same bytes for another call.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import threading
 import weakref
@@ -17,6 +16,7 @@ from ray_sched.blobs.own_files import STORED_BYTES, Sharing
 from ray_sched.blobs.shared_memory import shared_folder
 from ray_sched.blobs.transfers import BlobServer
 from ray_sched.client.options import Options
+from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire.authentication import ALL_USERS, Users
 
 MAX_SAMPLES: Final = 16
@@ -60,7 +60,7 @@ class ArgumentFiles:
             return sharing if self.in_files and self._is_near else False
         if self.in_files:
             return _REUSING if self.reuses else Sharing()
-        may_wait_for_store = asyncio._get_running_loop() is None
+        may_wait_for_store = running_loop() is None
         return _FOR_STORE if self.reuses and may_wait_for_store else False
 
     def serve(self) -> None:

@@ -22,7 +22,6 @@ name is a shared value, which this program frees.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import itertools
 import threading
@@ -47,6 +46,7 @@ from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.values.blobs import STORED_S
 from ray_sched.errors import BadMessageError, KvsError, RaySchedError
 from ray_sched.kvs.client import KvsClient
+from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
@@ -224,7 +224,7 @@ class LargeArguments:
 
     def _may_wait(self, *, even_in_loop: bool = False) -> bool:
         is_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
-        return not is_callback and (even_in_loop or asyncio._get_running_loop() is None)
+        return not is_callback and (even_in_loop or running_loop() is None)
 
     def _takes_stored(self, large: SentArguments) -> bool:
         """Return whether the call's executor reads arguments from the store."""

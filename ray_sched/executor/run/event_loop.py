@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ray_sched.runtime import nesting
+from ray_sched.runtime.asyncio_internals import MovableLoop
 
 
 class TaskStep(NamedTuple):
@@ -26,21 +27,8 @@ class TaskStep(NamedTuple):
     thread: int
 
 
-class _Loop(asyncio.SelectorEventLoop):
+class _Loop(MovableLoop):
     run_step: Callable[..., None]
-    _thread_id: int | None
-
-    def leave_thread(self) -> None:
-        """Let another thread run this loop, although the present one is in the middle of a step."""
-        if (task := asyncio.current_task(self)) is not None:
-            with contextlib.suppress(RuntimeError):  # from Python 3.14, each thread has its own current task
-                asyncio._leave_task(self, task)
-        self._thread_id = None
-
-    def on_former_thread_ended(self) -> None:
-        """Undo the end of `run_forever` in a former thread, and run the callbacks that it has added."""
-        with contextlib.suppress(RuntimeError):  # the loop is closed
-            self.call_soon_threadsafe(lambda: setattr(self, "_thread_id", threading.get_ident()))
 
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
         """Tasks take each step through this method."""
