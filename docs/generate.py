@@ -86,7 +86,10 @@ def metrics() -> Iterator[str]:
 
 
 def options() -> Iterator[str]:
-    places = {Where.HTTP: "[HTTP](http.md#retries-and-keys)", Where.DASK: "[Dask](dask.md#options)"}
+    places = {
+        Where.HTTP: "[HTTP](http.md#retries-and-idempotency-keys)",
+        Where.DASK: "[Dask](dask.md#options)",
+    }
     rows = (
         [f"`{name}`", option.meaning, ", ".join(places[each] for each in places if each in option.places)]
         for name, option in DECLARED.items()

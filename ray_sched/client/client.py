@@ -432,7 +432,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
                 DAG that was written as a Python function: a list of its arguments.
             direct_response: Has no effect. Programs for the original Cloudburst pass it.
             output_key: Store the result at this key of the key-value store.
-            consistency: "single" or "multi" for [causal values](cloudburst.md#functions-and-values).
+            consistency: "single" or "multi" for [causal values](cloudburst.md#function-semantics).
             client_id: The name of this writer in causal values.
             continuation: A DAG that is called with the result.
             timeout_s: Seconds in which the scheduler must accept the call. Default: that of `connect`.

@@ -57,7 +57,8 @@ def connect(
 
     Args:
         host: The IP address or the name of the scheduler's machine, or HOST:PORT for a [forwarded
-            port](deploy.md#from-a-laptop). For [several schedulers](schedulers.md), separate hosts by commas.
+            port](deploy.md#remote-access-and-port-forwarding).
+            For [several schedulers](schedulers.md), separate hosts by commas.
             Default: the variable `RAY_SCHED_HOST`; in a Ray job, task or
             actor the scheduler in the same Ray cluster; else this machine. Inside a function that an
             executor runs, it is the scheduler of that executor.

@@ -199,7 +199,7 @@ class Options:
         "max_waiting",
         Where.BY_NAME,
         "The group accepts the call only if fewer than this many calls of its function are waiting. See "
-        "[Too many requests](http.md#too-many-requests).",
+        "[Back-pressure](http.md#back-pressure-and-load-shedding).",
     )
     declared: tuple[str, ...] = ()
     """The options that come from a decorator, so that a release may replace them. Not for users."""

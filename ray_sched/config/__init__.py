@@ -312,7 +312,7 @@ class WebConfig:
     )
     origins: tuple[str, ...] = setting(
         (),
-        "Origins whose pages may [call functions](http.md#pages-of-other-origins) with a call token, such as "
+        "Origins whose pages may [call functions](http.md#cors) with a call token, such as "
         "`https://shop.example`; `*`: all.",
         kind="origin",
     )

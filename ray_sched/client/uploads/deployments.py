@@ -122,7 +122,7 @@ class Deployments(Jobs):
             kind: The [kind of executor](kinds.md) that says what each of them needs.
             max_calls: An executor is replaced after so many calls.
             max_memory: An executor is replaced when it uses more after a call: bytes, or a size like "2GB".
-            folder: The project's folder. The release has [its files](apps.md#what-a-release-contains).
+            folder: The project's folder. The release has [its files](apps.md#release-contents).
             include: Patterns of files that the release gets although git ignores them.
             exclude: Patterns of files that the release does not get.
             timeout_s: Seconds that an executor has to get ready.

@@ -153,7 +153,7 @@ class FunctionMaker(Session):
             name: Register the function under this name, so that other programs can call it. It replaces the
                 function of that name. Without a name, it belongs to this program.
             executor: The [kind of executor](kinds.md) that runs it, such as "gpu".
-            consistency: "single" or "multi" for [causal values](cloudburst.md#functions-and-values).
+            consistency: "single" or "multi" for [causal values](cloudburst.md#function-semantics).
             batch_size: Run it for up to so many calls [at once](models.md): it takes and returns lists.
             batch_wait_s: Seconds that a smaller batch waits for further calls. Default: 0.
             setup: A function that [runs once](models.md) in an executor, before the first call there.
