@@ -18,6 +18,7 @@ from ray_sched.code.project import CODE_SUFFIXES, Project
 from ray_sched.core.catalog.releases import DRAINING, SERVING
 from ray_sched.errors import RaySchedError
 from ray_sched.observe.log_files import Offsets
+from ray_sched.serialization import own_modules
 from ray_sched.wire import jobs_pb2
 
 QUIET_MS: Final = 30
@@ -42,13 +43,14 @@ class SavedFiles:
         except ModuleNotFoundError:
             raise click.UsageError('--watch needs watchfiles: pip install "ray-sched[watch]"') from None
         self._project = project
-        self._env_files = {*map(os.path.realpath, env_files), os.path.join(project.folder, ".env")}
-        outside = [path for path in self._env_files if not project.has_place(path)]
-        is_source = watchfiles.DefaultFilter()
+        # An editor that replaces a file ends the watch on it, so these are polled.
+        self._env_stamps = {path: _stamp_of(path) for path in (*env_files, Path(project.folder, ".env"))}
+        self._source_folders = {
+            str(folder) for file in project.files if self._is_source(file) for folder in Path(file).parents
+        }
+        """The folders with sources. If one is moved, there is no event for its files."""
         self._changes = watchfiles.watch(
             *project.roots,
-            *outside,
-            watch_filter=lambda change, path: self._counts(path, is_source=is_source(change, path)),
             step=QUIET_MS,
             rust_timeout=2 * QUIET_MS,
             yield_on_timeout=True,
@@ -56,17 +58,41 @@ class SavedFiles:
         )
         next(self._changes)  # this starts the watcher
 
-    def _counts(self, path: str, *, is_source: bool) -> bool:
-        if path in self._env_files:
-            return True
-        is_template = "templates" in Path(self._project.relative(path)).parts[:-1]
-        is_code = path.endswith(CODE_SUFFIXES)
-        return is_source and (is_code or is_template) and not self._project.why_left_out(path)
-
     def wait(self) -> list[str]:
         """Wait for changes, and return their paths in the project."""
-        changes = next(filter(None, self._changes))
-        return sorted({self._project.relative(path) for _, path in changes})
+        changed: set[str] = set()
+        while not changed:
+            for _, path in next(self._changes):
+                if path in self._source_folders and not os.path.isdir(path):
+                    changed.add(path)
+                changed.update(filter(self._is_source, self._new_files(path)))
+            changed.update(self._poll_env_files())
+        self._source_folders.update(str(folder) for path in changed for folder in Path(path).parents)
+        self._source_folders = {*filter(os.path.isdir, self._source_folders)}
+        return sorted(map(self._project.relative, changed))
+
+    def _new_files(self, path: str) -> list[str]:
+        """Return a changed file, or the files of a folder that may have been moved here."""
+        if not os.path.isdir(path):
+            return [path]
+        is_skipped = path in self._source_folders or self._project.why_left_out(path)
+        return [] if is_skipped else [*map(str, own_modules.files_in(Path(path)))]
+
+    def _is_source(self, path: str) -> bool:
+        is_template = "templates" in Path(self._project.relative(path)).parts[:-1]
+        return (path.endswith(CODE_SUFFIXES) or is_template) and not self._project.why_left_out(path)
+
+    def _poll_env_files(self) -> list[str]:
+        before = self._env_stamps
+        self._env_stamps = {path: _stamp_of(path) for path in before}
+        return [os.path.abspath(path) for path in before if before[path] != self._env_stamps[path]]
+
+
+def _stamp_of(file: Path) -> tuple[int, int] | None:
+    with contextlib.suppress(OSError):
+        status = file.stat()
+        return status.st_ino, status.st_mtime_ns
+    return None
 
 
 class AppOutput:

@@ -113,9 +113,10 @@ class _Registration:
         with self._lock:
             snapshot = Snapshot(self._client, self.function)
             calls = tracing.trace(self.function, self.signature)
+            traced = sorted({call.function.title for call in calls if call.function is not None})
             callees = self._replace_functions(calls)
             parts = self._parts_of(calls)
-            self.name = self._register_parts(parts, callees)
+            self.name = self._register_parts(parts, callees, traced)
             self.inputs = parts.inputs
             self._snapshot = snapshot
             self._renew_at = time.monotonic() + RENEW_S
@@ -196,7 +197,7 @@ class _Registration:
         message.name, message.expires = f"{message.name}{GENERATED_MARK}{digest}", True
         return message
 
-    def _register_parts(self, parts: _Parts, callees: dict[str, str]) -> str:
+    def _register_parts(self, parts: _Parts, callees: dict[str, str], traced: list[str]) -> str:
         """Register the functions and the DAG, and return its name."""
         source = arguments_of(self.title)
         # The old DAG serves until the callees are loaded, and needs its own function for the arguments.
@@ -209,6 +210,7 @@ class _Registration:
         content = hashlib.sha256(repr((names, parts.links)).encode()).hexdigest()[:12]
         name = self._public_name or f"{self.title}{GENERATED_MARK}{content}"
         dag = build_dag(name, names, parts.links)
+        dag.traced.extend(traced)
         dag.callees.extend(callees)
         dag.callee_kinds.extend(callees.values())
         try:

@@ -22,6 +22,7 @@ import os
 import sys
 import threading
 import time
+import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, overload
@@ -48,7 +49,7 @@ from ray_sched.client.uploads.function_maker import (
     unnamed_handler,
 )
 from ray_sched.client.uploads.registration import Registration, Snapshot, qualified_name
-from ray_sched.code import declarations, sources
+from ray_sched.code import declarations, django_databases, sources
 from ray_sched.code.around import with_around
 from ray_sched.code.function_code import check_callable
 from ray_sched.code.hashes import describe_code
@@ -345,6 +346,8 @@ class _Declaration:
                 bound = self._bind(client)
                 if is_first and self.name is not None and nesting.home is None:
                     self._bind_neighbours(client)
+                if self.name is not None and django_databases.is_test_run():
+                    _warn_of_real_database(client, self.name)
         return bound.remote
 
     def _bind_neighbours(self, client: Client) -> None:
@@ -422,6 +425,17 @@ class _Declaration:
             return None
         _write(client, _hash(sources.current().archive), _Version(_BEGAN_AT))
         return Snapshot(client, self.function)
+
+
+def _warn_of_real_database(client: Client, name: str) -> None:
+    """Warn if a Django test calls a function that runs on other databases. It may not use them."""
+    release = django_databases.live_release_of(name, client.release_messages())
+    if release is not None and (difference := django_databases.differences_from_test(release)):
+        warnings.warn(
+            f"a test calls {name} in the app {release.app}, which uses another database ({difference}): "
+            f"call {name}.function directly, or mock it",
+            stacklevel=1,
+        )
 
 
 def _is_deployed(client: Session, name: str) -> bool:

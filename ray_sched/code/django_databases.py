@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from ray_sched.wire.apps_pb2 import DjangoDatabase, DjangoProject
+from ray_sched.wire.apps_pb2 import AppRelease, DjangoDatabase, DjangoProject
 
 CONNECT_S: Final = 10.0
 """The time-out for a description. A database that does not answer gets one with an error."""
@@ -23,7 +23,7 @@ OUTBOX_APP: Final = "ray_sched.django"
 OUTBOX_TABLE: Final = "ray_sched_outbox"
 OUTPUT_MARK: Final = "ray_sched databases: "
 _IDENTITY_QUERIES: Final = {
-    "postgresql": "SELECT system_identifier, current_database() FROM pg_control_system()",
+    "postgresql": "SELECT system_identifier, current_database(), current_schema() FROM pg_control_system()",
     "mysql": "SELECT @@hostname, @@port, DATABASE()",
 }
 
@@ -43,7 +43,9 @@ def _address_of(settings: Mapping[str, Any]) -> str:
         return f"sqlite://{os.path.realpath(name) if _is_file(name) else name}"
     port = f":{settings['PORT']}" if settings["PORT"] else ""
     # Some engines take a URL with a password as their host or name.
-    return f"{engine}://" + re.sub(r"^.*@", "", f"{settings['HOST']}{port}/{name}")
+    address = f"{engine}://" + re.sub(r"^.*@", "", f"{settings['HOST']}{port}/{name}")
+    schemas = re.search(r"search_path=\S+", str(settings["OPTIONS"].get("options", "")))
+    return f"{address}?{schemas[0]}" if schemas else address
 
 
 def _is_file(sqlite_name: str) -> bool:
@@ -113,6 +115,23 @@ def differences(own: Sequence[DjangoDatabase], of_app: Sequence[DjangoDatabase],
         for each in own
         if (other := by_alias.get(each.alias)) is not None and not is_same(each, other)
     ]
+
+
+def is_test_run() -> bool:
+    """Return whether Django's test environment is set up, as by `manage.py test` and pytest-django."""
+    return "django.test.utils" in sys.modules and hasattr(sys.modules.get("django.core.mail"), "outbox")
+
+
+def live_release_of(function: str, releases: Iterable[AppRelease]) -> AppRelease | None:
+    live = (each for each in releases if each.state == AppRelease.SERVING)
+    return next((each for each in live if any(one.name == function for one in each.functions)), None)
+
+
+def differences_from_test(release: AppRelease) -> str:
+    """Return how the databases of a release differ from those of this test run; "" if they do not."""
+    own, of_app = addresses(), release.django.databases
+    doubtful = [each.alias for each in of_app if own.get(each.alias, each.address) != each.address]
+    return "; ".join(differences(describe(doubtful), of_app, "the test"))
 
 
 def print_databases() -> None:

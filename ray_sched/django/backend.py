@@ -20,11 +20,11 @@ from ray_sched.django.commits import send_at_commit, send_early, send_now
 from ray_sched.django.databases import check_test_run
 from ray_sched.django.framework import BaseTaskBackend, base, exceptions, task_backends
 from ray_sched.django.jobs import UNREACHABLE, TaskJob, check_deployed, is_outage, options_of
-from ray_sched.django.outbox import find_row, has_outbox
+from ray_sched.django.outbox import check_admitted, find_row, has_outbox
 from ray_sched.django.queues import TaskQueues
 from ray_sched.django.results import Note, as_in_project, fail, succeed, task_named
 from ray_sched.django.running import function_of
-from ray_sched.errors import CallCancelledError, ExecutionError
+from ray_sched.errors import AccessDeniedError, CallCancelledError, ExecutionError
 
 
 class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
@@ -46,6 +46,16 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
         """Declare the imported tasks of other backends, too: `task.using(backend=...)` may choose ours."""
         for task in _imported_tasks():
             _declare(task)
+
+    @staticmethod
+    def outbox_error() -> str:
+        """Return why the group refuses the rows of the outbox from this process; "" if it does not."""
+        try:
+            if has_outbox():
+                check_admitted()
+        except AccessDeniedError as error:
+            return str(error)
+        return ""
 
     @staticmethod
     def queue_names() -> list[str]:

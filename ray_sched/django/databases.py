@@ -12,13 +12,11 @@ import sys
 import time
 from typing import Final
 
-from django.core import mail
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS
 
 from ray_sched.client.client import Client
 from ray_sched.code import django_databases
-from ray_sched.core.catalog.releases import SERVING
 from ray_sched.django.framework import IMMEDIATE_BACKEND
 from ray_sched.django.logs import log_hourly
 from ray_sched.wire.apps_pb2 import DjangoDatabase
@@ -61,25 +59,15 @@ def warn_of_other_database(of_sender: bytes) -> None:
         log_hourly(log, logging.ERROR, message)
 
 
-def is_test_run() -> bool:
-    """Return whether Django's test environment is set up, as by `manage.py test` and pytest-django."""
-    return "django.test.utils" in sys.modules and hasattr(mail, "outbox")
-
-
 def check_test_run(client: Client, function: str) -> None:
     """Raise ImproperlyConfigured if this is a test run, and the app of a task uses other databases."""
-    if not is_test_run() or not (own := django_databases.addresses()):
+    if not django_databases.is_test_run() or not django_databases.addresses():
         return
-    for release in client.release_messages():
-        if release.state != SERVING or all(each.name != function for each in release.functions):
-            continue
-        refusal = f"a test must not send {function} to the app {release.app}"
-        if not release.HasField("django"):
-            unknown = "version 0.4 has deployed it, so its databases are not known"
-            raise ImproperlyConfigured(f"{refusal}: {unknown}. {TEST_REMEDY}")
-        of_app = release.django.databases
-        doubtful = [each.alias for each in of_app if own.get(each.alias, each.address) != each.address]
-        if lines := django_databases.differences(django_databases.describe(doubtful), of_app, "the test"):
-            raise ImproperlyConfigured(
-                f"{refusal}, which uses another database ({'; '.join(lines)}). {TEST_REMEDY}"
-            )
+    if (release := django_databases.live_release_of(function, client.release_messages())) is None:
+        return
+    refusal = f"a test must not send {function} to the app {release.app}"
+    if not release.HasField("django"):
+        unknown = "version 0.4 has deployed it, so its databases are not known"
+        raise ImproperlyConfigured(f"{refusal}: {unknown}. {TEST_REMEDY}")
+    if difference := django_databases.differences_from_test(release):
+        raise ImproperlyConfigured(f"{refusal}, which uses another database ({difference}). {TEST_REMEDY}")

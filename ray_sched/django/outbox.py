@@ -26,8 +26,8 @@ from django.core.exceptions import ImproperlyConfigured
 
 from ray_sched.client import declared
 from ray_sched.client.jobs import before_lookups
-from ray_sched.code.django_databases import OUTBOX_APP, OUTBOX_TABLE, outbox_alias
-from ray_sched.django.databases import check_test_run, is_test_run
+from ray_sched.code.django_databases import OUTBOX_APP, OUTBOX_TABLE, is_test_run, outbox_alias
+from ray_sched.django.databases import check_test_run
 from ray_sched.django.jobs import UNREACHABLE, TaskJob, is_outage, send_jobs
 from ray_sched.django.logs import log_hourly
 from ray_sched.django.sender import ROWS_AT_ONCE, OutboxSender

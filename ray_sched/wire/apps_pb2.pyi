@@ -72,14 +72,16 @@ class DjangoDatabase(_message.Message):
     def __init__(self, alias: _Optional[str] = ..., address: _Optional[str] = ..., identity: _Optional[str] = ..., error: _Optional[str] = ..., lacks_outbox: bool = ...) -> None: ...
 
 class DjangoProject(_message.Message):
-    __slots__ = ("databases", "queues", "has_outbox")
+    __slots__ = ("databases", "queues", "has_outbox", "outbox_error")
     DATABASES_FIELD_NUMBER: _ClassVar[int]
     QUEUES_FIELD_NUMBER: _ClassVar[int]
     HAS_OUTBOX_FIELD_NUMBER: _ClassVar[int]
+    OUTBOX_ERROR_FIELD_NUMBER: _ClassVar[int]
     databases: _containers.RepeatedCompositeFieldContainer[DjangoDatabase]
     queues: _containers.RepeatedScalarFieldContainer[str]
     has_outbox: bool
-    def __init__(self, databases: _Optional[_Iterable[_Union[DjangoDatabase, _Mapping]]] = ..., queues: _Optional[_Iterable[str]] = ..., has_outbox: bool = ...) -> None: ...
+    outbox_error: str
+    def __init__(self, databases: _Optional[_Iterable[_Union[DjangoDatabase, _Mapping]]] = ..., queues: _Optional[_Iterable[str]] = ..., has_outbox: bool = ..., outbox_error: _Optional[str] = ...) -> None: ...
 
 class ReleaseFiles(_message.Message):
     __slots__ = ("folder", "identity", "files", "links", "folders", "roots", "environments", "path", "package_path", "python")

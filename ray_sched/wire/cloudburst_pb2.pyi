@@ -415,7 +415,7 @@ class WorkDone(_message.Message):
     def __init__(self, done: _Optional[float] = ..., total: _Optional[float] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Dag(_message.Message):
-    __slots__ = ("name", "functions", "connections", "colocated", "callees", "callee_kinds", "replace", "num_replicas", "program", "generation")
+    __slots__ = ("name", "functions", "connections", "colocated", "callees", "callee_kinds", "traced", "replace", "num_replicas", "program", "generation")
     class FunctionReference(_message.Message):
         __slots__ = ("name", "type", "invalid_results", "gpu", "batching", "kind")
         NAME_FIELD_NUMBER: _ClassVar[int]
@@ -444,6 +444,7 @@ class Dag(_message.Message):
     COLOCATED_FIELD_NUMBER: _ClassVar[int]
     CALLEES_FIELD_NUMBER: _ClassVar[int]
     CALLEE_KINDS_FIELD_NUMBER: _ClassVar[int]
+    TRACED_FIELD_NUMBER: _ClassVar[int]
     REPLACE_FIELD_NUMBER: _ClassVar[int]
     NUM_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     PROGRAM_FIELD_NUMBER: _ClassVar[int]
@@ -454,11 +455,12 @@ class Dag(_message.Message):
     colocated: _containers.RepeatedScalarFieldContainer[str]
     callees: _containers.RepeatedScalarFieldContainer[str]
     callee_kinds: _containers.RepeatedScalarFieldContainer[str]
+    traced: _containers.RepeatedScalarFieldContainer[str]
     replace: bool
     num_replicas: int
     program: str
     generation: int
-    def __init__(self, name: _Optional[str] = ..., functions: _Optional[_Iterable[_Union[Dag.FunctionReference, _Mapping]]] = ..., connections: _Optional[_Iterable[_Union[Dag.Link, _Mapping]]] = ..., colocated: _Optional[_Iterable[str]] = ..., callees: _Optional[_Iterable[str]] = ..., callee_kinds: _Optional[_Iterable[str]] = ..., replace: bool = ..., num_replicas: _Optional[int] = ..., program: _Optional[str] = ..., generation: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., functions: _Optional[_Iterable[_Union[Dag.FunctionReference, _Mapping]]] = ..., connections: _Optional[_Iterable[_Union[Dag.Link, _Mapping]]] = ..., colocated: _Optional[_Iterable[str]] = ..., callees: _Optional[_Iterable[str]] = ..., callee_kinds: _Optional[_Iterable[str]] = ..., traced: _Optional[_Iterable[str]] = ..., replace: bool = ..., num_replicas: _Optional[int] = ..., program: _Optional[str] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class DagCall(_message.Message):
     __slots__ = ("name", "function_args", "response_address", "consistency", "output_key", "client_id", "continuation", "depth", "id", "reply_to", "priority", "time_limit_ms", "once", "attempt", "as_json", "traceparent", "meaning", "prints", "inputs")

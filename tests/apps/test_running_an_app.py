@@ -22,6 +22,7 @@ DEPLOY = "deploy", "--django", "site_settings", "--app", "site"
 TASKS = """
 import os, time
 from django_tasks import task
+import blog.functions
 
 @task
 def work(number):
@@ -50,7 +51,9 @@ TASKS = {"default": {"BACKEND": "ray_sched.django.Backend", "QUEUES": ["default"
 """,
     "blog/__init__.py": "",
     "blog/tasks.py": TASKS.format(version="good"),
+    "blog/functions.py": "import ray_sched\n@ray_sched.function\ndef double(x): return 2 * x",
     "blog/tests.py": """
+from blog.functions import double
 from django.core.exceptions import ImproperlyConfigured
 from django.test import TestCase, TransactionTestCase
 from blog.tasks import work
@@ -63,6 +66,10 @@ class Committing(TransactionTestCase):
         self.assertFalse(OutboxRow.objects.exists())
 
 class RollingBack(TestCase):
+    def test_a_function_gives_a_warning(self):
+        with self.assertWarnsRegex(UserWarning, r"another database.*real\\.db"):
+            self.assertEqual(double(2).result(), 4)
+
     def test_sends_nothing(self):
         work.enqueue(1)
 """,
@@ -119,6 +126,15 @@ def test_no_task_runs_on_another_database_in_silence(site: Site, client: Client)
     assert "The app keeps one executor" in progress
     site.run("-B", "manage.py", "test")
     assert site.runs() == [("good", 0)]
+
+    # A DAG calls a deployed function by name, and waits for that function's app.
+    double = client.function("blog.functions.double")
+    client.pause("site")
+    job = client.dag(lambda x: double(double(x)), name="twice").enqueue(1)
+    assert [each.state for each in client.jobs(function="twice")] == ["waiting"]
+    assert client.pauses() == {"site": 1}
+    client.resume("site")
+    assert job.result() == 4
 
     # A queue needs no limit to be paused, and no earlier job.
     assert "did you mean django/default/mail" in site.failure("pause", "django/default/mial")

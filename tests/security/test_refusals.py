@@ -129,6 +129,7 @@ for context in (transaction.atomic(), contextlib.nullcontext()):
     with pytest.raises(ray_sched.AccessDeniedError, match="RAY_SCHED_KEYS"), context:
         charge.enqueue(1)
 assert OutboxRow.objects.count() == 0
+assert "RAY_SCHED_KEYS" in charge.get_backend().outbox_error()
 """
 
 

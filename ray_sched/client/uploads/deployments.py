@@ -312,6 +312,8 @@ def _report_databases(release: AppRelease) -> None:
                 "migrate`. Otherwise deploy with your variables, for example with --env-file .env.",
                 each.address,
             )
+    if error := release.django.outbox_error:
+        log.warning("Warning: the executors cannot send tasks that are left in the outbox: %s", error)
     if release.django.has_outbox and not release.settings.min_executors:
         log.info("The app keeps one executor, which sends the tasks that are left in the outbox.")
 

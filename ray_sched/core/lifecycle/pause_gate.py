@@ -49,7 +49,7 @@ class PauseGate:
 
     def _names_of(self, header: Header) -> Iterator[str]:
         plan = self._plans.of(header.name, header.target.generation) if header.is_dag else None
-        for name in (header.name, *(plan.names if plan else ())):
+        for name in (header.name, *((*plan.names, *plan.dag.traced) if plan else ())):
             if self._known.is_deployed(name):
                 yield kinds.app_of(self._known.kinds[name])
             yield name.partition(GENERATED_MARK)[0]

@@ -56,6 +56,7 @@ def describe_project() -> bytes | None:
         databases=django_databases.describe(django_databases.addresses()),
         queues=() if backend is None else backend.queue_names(),
         has_outbox=bool(django_databases.outbox_alias()),
+        outbox_error="" if backend is None else backend.outbox_error(),
     ).SerializeToString()
 
 

@@ -1,0 +1,28 @@
+"""Which changes make `deploy --watch` deploy again."""
+
+import shutil
+
+from ray_sched.cli.watching import SavedFiles
+from ray_sched.code.project import project_of
+from ray_sched.wire.apps_pb2 import ReleaseSettings
+
+
+def test_moved_folders_and_replaced_env_files_count(tmp_path):
+    folder, env_file = tmp_path / "project", tmp_path / "outside.env"
+    for package in folder / "shop", tmp_path / "blog":
+        package.mkdir(parents=True)
+        (package / "tasks.py").write_text("")
+    env_file.write_text("")
+    saved = SavedFiles(project_of(ReleaseSettings(), folder), [env_file])
+
+    (folder / "uploads").mkdir()
+    (folder / "uploads/a.png").write_text("")
+    shutil.move(tmp_path / "blog", folder)
+    assert saved.wait() == ["blog/tasks.py"]
+    for package in "blog", "shop":
+        shutil.move(folder / package, tmp_path)
+        assert saved.wait() == [package]
+    for value in "12":
+        (tmp_path / "draft").write_text(f"MODE={value}")
+        (tmp_path / "draft").replace(env_file)
+        assert saved.wait() == ["../outside.env"]
