@@ -23,18 +23,17 @@ import cloudpickle
 
 from ray_sched.errors import OtherPythonError
 from ray_sched.reference import CloudburstReference
-from ray_sched.serialization import arrays, own_modules
+from ray_sched.serialization import arrays, cloudpickle_internals, own_modules
 from ray_sched.serialization.pickler import REDUCERS, Pickler
 
 OnBuffer = Callable[[pickle.PickleBuffer], Any]
 References = Mapping[int, tuple[str, str]]
 """By id: the objects that are variables of the program's modules, each with its module and name."""
-_CLOUDPICKLE: Final = cloudpickle.Pickler.__module__
 _CACHED: Final = type(functools.cache(len))
 _WRAPPED: Final = ("", ".__wrapped__", ".function", ".function.__wrapped__")
 """Where a decorated function is, below its own name."""
 
-SCRIPT_MARK: Final = "_make_skeleton_of_script "
+SCRIPT_MARK: Final = f"{cloudpickle_internals.MAKE_SKELETON}of_script "
 """It begins as the names of cloudpickle's functions for classes do, so that one fast search finds all."""
 from_script: Final[WeakSet[FunctionType]] = WeakSet()
 """On an executor: the functions that were unpickled with `SCRIPT_MARK`, and their copies."""
@@ -212,7 +211,7 @@ class _WithCode(Pickler):
             return reduced
         make, arguments, (attributes, state), *rest = reduced
         if type(obj) is not FunctionType:
-            if make.__name__ == "_make_skeleton_class" and obj.__qualname__ != obj.__name__:
+            if make.__name__ == cloudpickle_internals.MAKE_CLASS and obj.__qualname__ != obj.__name__:
                 arguments[3]["__qualname__"] = obj.__qualname__  # its module may have a class of this name
             return make, arguments, (self._imported(attributes), state), *rest
         state = {
@@ -244,7 +243,9 @@ class _ByName(_WithCode):
         if obj is CloudburstReference:
             return NotImplemented
         name = getattr(obj, "__name__" if type(obj) is ModuleType else "__module__", None)
-        if name == _CLOUDPICKLE and type(obj) is FunctionType:  # every function needs some of these
+        if (
+            name == cloudpickle_internals.MODULE and type(obj) is FunctionType
+        ):  # every function needs some of these
             return NotImplemented
         if not isinstance(name, str) or not own_modules.is_own(name):
             return super().reducer_override(obj)

@@ -212,7 +212,8 @@ def _attribute(owner: Any, name: str) -> Any:
     if type(owner) is dict and name == "get":
         return _Get(owner)
     found = inspect.getattr_static(owner, name, UNKNOWN)
-    if type(found) is MemberDescriptorType or type(found).__name__ == "_tuplegetter":
+    # The second type is that of the fields of all named tuples.
+    if type(found) is MemberDescriptorType or type(found) is type(inspect.ArgInfo.args):
         with contextlib.suppress(AttributeError, TypeError):
             return found.__get__(owner)
     return found

@@ -302,7 +302,7 @@ class Future(CompactFuture[R], Generic[R]):
         with nesting.waiting():
             self._operations.receive_until(self.has_ended, timeout)
             if self.raw_state == FINISHED:
-                return self.raw_error
+                return self.raw_error  # type: ignore[no-any-return]
             try:
                 return super().exception(None if until is None else until - time.monotonic())
             except concurrent.futures.TimeoutError:

@@ -14,6 +14,7 @@ from django import db
 
 from ray_sched.client import declared
 from ray_sched.code.django_databases import outbox_alias
+from ray_sched.django import django_internals
 from ray_sched.django.framework import signals
 from ray_sched.django.jobs import UNREACHABLE, TaskJob, check_deployed, is_outage, send_jobs
 from ray_sched.django.outbox import add_row, check_admitted, find_row, has_outbox, send_rows
@@ -28,13 +29,13 @@ def send_now(job: TaskJob, result: Any) -> None:
 
 def send_at_commit(job: TaskJob, result: Any) -> None:
     """Send a task when this thread's transactions have committed; at once if there are none."""
-    opened = [each for each in db.connections.all(initialized_only=True) if each.in_atomic_block]
+    opened = [
+        each for each in db.connections.all(initialized_only=True) if django_internals.is_in_transaction(each)
+    ]
     batch = _latest_batch(opened) or _Batch(opened)
     batch.add(job, result)
     for connection in opened:
-        connection.on_commit(_Hook(batch.on_commit, connection.alias))
-        ids, *rest = connection.run_on_commit[-1]
-        connection.run_on_commit[-1] = _EarlierSavepoints(connection, ids), *rest
+        django_internals.add_commit_hook(connection, _Hook(batch.on_commit, connection.alias))
     if not opened:
         batch.send()
 
@@ -42,7 +43,7 @@ def send_at_commit(job: TaskJob, result: Any) -> None:
 def send_early(id: str) -> None:
     """Send a task that waits for this thread's commit, because the program asks for its result."""
     for connection in db.connections.all(initialized_only=True):
-        for batch in _batches_of(connection.run_on_commit):
+        for batch in _batches_of(connection):
             if id in batch.tasks and batch.may_commit():
                 batch.send_early(id)
                 return
@@ -52,40 +53,23 @@ class _Hook(partial[None]):
     """An `on_commit` hook that calls `_Batch.on_commit`."""
 
 
-class _EarlierSavepoints(set[str]):
-    """The savepoints whose rollback removes a hook.
-
-    Django names only those of `atomic`. This also has those of `transaction.savepoint()`, whose ids end with
-    a rising number.
-    """
-
-    def __init__(self, connection: Any, ids: set[str]) -> None:
-        super().__init__(ids)
-        self._connection, self._latest = connection, connection.savepoint_state
-
-    def __contains__(self, id: object) -> bool:
-        number = str(id).rpartition("_x")[2]
-        is_numbered = number.isdecimal() and self._connection.savepoint_state >= self._latest  # not reset
-        return super().__contains__(id) or (is_numbered and int(number) <= self._latest)
-
-
-def _batches_of(entries: Sequence[Any]) -> list[_Batch]:
-    """Return the batches in entries of `run_on_commit`: savepoints, a hook, and whether it is robust."""
-    hooks: list[Any] = [hook for _, hook, _ in entries if isinstance(hook, _Hook)]
-    return [hook.func.__self__ for hook in hooks]
+def _batches_of(connection: Any, *, only_last: bool = False) -> list[_Batch]:
+    """Return the batches that wait for a connection's commit."""
+    hooks = django_internals.commit_hooks(connection, only_last=only_last)
+    return [hook.func.__self__ for hook in hooks if type(hook) is _Hook]  # type: ignore[attr-defined]
 
 
 def _latest_batch(opened: Sequence[Any]) -> _Batch | None:
     """Return the batch that a new task can join: it has the same savepoints, and no hook follows it."""
-    for batch in _batches_of(opened[0].run_on_commit[-1:]) if opened else ():
-        is_last = all(_batches_of(each.run_on_commit[-1:]) == [batch] for each in opened)
+    for batch in _batches_of(opened[0], only_last=True) if opened else ():
+        is_last = all(_batches_of(each, only_last=True) == [batch] for each in opened)
         if is_last and batch.savepoints == _savepoints_of(opened):
             return batch
     return None
 
 
 def _savepoints_of(opened: Sequence[Any]) -> dict[str, tuple[set[str], int]]:
-    return {each.alias: ({*filter(None, each.savepoint_ids)}, each.savepoint_state) for each in opened}
+    return {each.alias: django_internals.savepoints(each) for each in opened}
 
 
 class _Batch:
@@ -119,7 +103,7 @@ class _Batch:
         self._rows.append(job.id)
 
     def may_commit(self) -> bool:
-        return all(self in _batches_of(db.connections[alias].run_on_commit) for alias in self.savepoints)
+        return all(self in _batches_of(db.connections[alias]) for alias in self.savepoints)
 
     def on_commit(self, alias: str) -> None:
         if self.savepoints.pop(alias, None) is not None and not self.savepoints:

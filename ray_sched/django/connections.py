@@ -10,6 +10,7 @@ from django import db, urls
 from django.utils import timezone, translation
 
 from ray_sched.code.around import outermost
+from ray_sched.django.django_internals import is_in_transaction
 
 
 def _set_language(language: str | None) -> None:
@@ -59,6 +60,6 @@ class _FreshConnections:
 
 def _close() -> None:
     for connection in db.connections.all(initialized_only=True):
-        if not connection.in_atomic_block:
+        if not is_in_transaction(connection):
             connection.close()
     db.reset_queries()  # with DEBUG, the list would grow

@@ -26,9 +26,9 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from ray_sched import pickling
-from ray_sched.serialization import pickler
+from ray_sched.serialization import cloudpickle_internals as internals
 
-_has_sent_class: Final = re.compile(b"_make_skeleton_(class|enum|of_script)").search
+_has_sent_class: Final = re.compile(f"{internals.MAKE_SKELETON}(class|enum|of_script)".encode()).search
 _has_code: Final = re.compile(b"CodeType").search
 
 program_modules: frozenset[str] | None = None
@@ -163,7 +163,7 @@ class _Unpickler(pickle.Unpickler):
         found = super().find_class(module, name)
         if module.partition(".")[0] != "cloudpickle":
             return found
-        if name == "_make_skeleton_class":
+        if name == internals.MAKE_CLASS:
             return lambda *args: self._class(
                 args[3].get("__module__"),
                 args[3].get("__qualname__", args[1]),
@@ -171,15 +171,15 @@ class _Unpickler(pickle.Unpickler):
                 args,
                 (args[0], *args[2]),
             )
-        if name == "_make_skeleton_enum":
+        if name == internals.MAKE_ENUM:
             return lambda *args: self._class(args[4], args[2], found, args, args[0])
-        if name == "_builtin_type" and pickling.executors_python:
+        if name == internals.BUILTIN_TYPE and pickling.executors_python:
             return lambda kind: _refusing if kind == "CodeType" else found(kind)
-        if name == "_class_setstate":
+        if name == internals.SET_CLASS_STATE:
             return lambda cls, state: cls if cls in self._own else _set_state(found, cls, state)
-        if name == "_make_function":
+        if name == internals.MAKE_FUNCTION:
             return lambda *args: self._function(found, args)
-        if name == "_function_setstate":
+        if name == internals.SET_FUNCTION_STATE:
             return lambda function, state: function in self._own or found(function, state)
         return found
 
@@ -217,7 +217,7 @@ class _Unpickler(pickle.Unpickler):
         if not isinstance(own, type) or (own.__module__, own.__qualname__) != (module, name):
             made = make(*args)
             if program_modules is not None and not _has_parents(made, parents):
-                pickler.switch_class(made, lambda other: _has_parents(other, parents))
+                internals.switch_class(made, lambda other: _has_parents(other, parents))
                 made = make(*args)
             if module == "__main__":
                 _on_made(name, made)

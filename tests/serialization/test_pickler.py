@@ -1,16 +1,21 @@
 """The rules of ray_sched's pickler apply to its own pickles, and to no others."""
 
+import importlib
 import os
 import pickle
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path, PurePosixPath
 
 import cloudpickle
+import pytest
 
 from ray_sched import pickling
 from ray_sched.code.type_outlines import OutlineWriter
-from ray_sched.serialization import own_modules
+from ray_sched.serialization import cloudpickle_internals, own_modules
+from tests.actors.in_process import group_with_executor
+from tests.actors.neighbours import HOST
 
 PRICES = 'def net(price):\n    return "with its code"\n'
 
@@ -19,6 +24,14 @@ def test_the_own_pickles_of_a_program_stay_as_they_are(tmp_path):
     (tmp_path / "prices.py").write_text(PRICES)
     program = Path(__file__).with_name("own_pickles.py")
     subprocess.run([sys.executable, program], env=os.environ | {"PYTHONPATH": str(tmp_path)}, check=True)
+
+
+def test_using_a_client_changes_no_other_library(tmp_path):
+    (tmp_path / "prices.py").write_text(PRICES)
+    program = Path(__file__).with_name("other_libraries.py")
+    with group_with_executor(HOST, tmp_path):
+        environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+        subprocess.run([sys.executable, program, HOST], env=environment, check=True)
 
 
 class Wrapper:
@@ -31,15 +44,37 @@ class Wrapper:
         return pickle.loads, (cloudpickle.dumps(self.content),)
 
 
-def test_a_pickle_within_an_argument_has_the_code_of_the_program(tmp_path, monkeypatch):
+@pytest.fixture
+def prices(tmp_path, monkeypatch):
     (tmp_path / "wrapped_prices.py").write_text(PRICES)
     monkeypatch.syspath_prepend(tmp_path)
-    import wrapped_prices
+    module = importlib.import_module("wrapped_prices")
+    own_modules.add(module)
+    yield module
+    own_modules.forget([sys.modules.pop("wrapped_prices").__name__])
 
-    try:
-        assert b"with its code" in pickling.dumps(Wrapper(wrapped_prices.net), 4, by_name=True)
-    finally:
-        own_modules.forget([sys.modules.pop("wrapped_prices").__name__])
+
+def test_a_pickle_within_an_argument_has_the_code_of_the_program(prices):
+    assert b"with its code" in pickling.dumps(Wrapper(prices.net), 4, by_name=True)
+
+
+class InOtherThread:
+    """Lets another thread pickle while the present one is in the middle of a dump."""
+
+    def __init__(self, *steps):
+        self.steps = steps
+
+    def __reduce__(self):
+        with ThreadPoolExecutor(1) as pool:
+            self.pickles = [pool.submit(step).result() for step in self.steps]
+        return int, ()
+
+
+def test_dumps_in_different_threads_do_not_affect_each_other(prices, monkeypatch):
+    monkeypatch.setattr(cloudpickle_internals, "_is_executor", False)  # an earlier test may have run one
+    other = InOtherThread(lambda: cloudpickle.dumps(prices.net), lambda: pickling.dumps(prices.net, 4))
+    assert b"with its code" in pickling.dumps([other, prices.net], 4)
+    assert [b"with its code" in body for body in other.pickles] == [False, True]
 
 
 def test_paths_have_the_names_that_every_python_knows():

@@ -19,7 +19,7 @@ from typing import Any, Final
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.functions import RemoteFunction, plain
 from ray_sched.client.future import Future
-from ray_sched.client.graphs import rewriting
+from ray_sched.client.graphs import dask_internals, rewriting
 from ray_sched.client.graphs.locks import JoinedLocks
 from ray_sched.client.graphs.progress import GraphProgress
 from ray_sched.client.graphs.rewriting import Graph, Key
@@ -120,9 +120,7 @@ class _GraphCalls:
     """The calls for one graph."""
 
     def __init__(self, client: Session, keywords: Mapping[str, Any], progress: GraphProgress) -> None:
-        from dask import _task_spec
-
-        self._dask: Any = _task_spec
+        self._dask = dask_internals.task_spec()
         self._client = client
         self._progress = progress
         changes: Any = {name: keywords[name] for name in OPTIONS if name in keywords}

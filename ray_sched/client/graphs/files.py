@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, Final
 
-from ray_sched.client.graphs import locks
+from ray_sched.client.graphs import locks, xarray_internals
 from ray_sched.runtime import placeholders
 
 _DRIVERS_FOR_PATHS: Final = ("sec2", "stdio", "windows", "direct")
@@ -42,15 +42,11 @@ def reducer_for(obj: Any) -> Reducer | None:
 
 def _reduce_manager(manager: Any, names: set[str]) -> Any:
     """Close a file that xarray writes, and add its lock. The manager reopens the file when needed."""
-    if not _is_for_writing(manager):
+    if not xarray_internals.is_for_writing(manager):
         return NotImplemented
-    names.add(locks.of_file(str(manager._args[0]) if manager._args else repr(manager)))
+    names.add(locks.of_file(xarray_internals.path_of_manager(manager)))
     manager.close()
     return _manager_for_task, (type(manager), manager.__getstate__())
-
-
-def _is_for_writing(manager: Any) -> bool:
-    return isinstance(manager._mode, str) and not {*manager._mode}.isdisjoint("wax+")
 
 
 def _manager_for_task(kind: Any, state: Any) -> Any:
@@ -85,7 +81,7 @@ def _open_hdf5(path: str, name: str | None, is_written: bool) -> Any:
 
 def _reduce_file_object(manager: Any, names: set[str]) -> Any:
     """Refuse writes through xarray's manager for files in memory, in Python objects and at URLs."""
-    if _is_for_writing(manager):
+    if xarray_internals.is_for_writing(manager):
         raise TypeError(_ONLY_A_COPY.format("a netCDF file that has no local path"))
     return NotImplemented
 

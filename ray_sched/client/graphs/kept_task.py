@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dask._task_spec import Task
+from dask.task_spec import Task
 
 
 class KeptTask(Task):

@@ -21,9 +21,10 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
+from ray_sched.client.graphs import xarray_internals
+
 _OF_THREADS: Final = {type(threading.Lock()): False, type(threading.RLock()): True}
 """The types of the locks of `threading`, and whether each is reentrant."""
-_XARRAY: Final = "xarray.backends.locks"
 _PROGRAM: Final = uuid.uuid4().hex
 """A random id. With the process id and an address, it names an object in the whole group."""
 
@@ -35,7 +36,8 @@ def is_instance(obj: Any, module: str, name: str) -> bool:
 
 def is_lock(obj: Any) -> bool:
     return type(obj) in _OF_THREADS or any(
-        is_instance(obj, module, "SerializableLock") for module in ("dask.utils", _XARRAY)
+        is_instance(obj, module, "SerializableLock")
+        for module in ("dask.utils", xarray_internals.LOCKS_MODULE)
     )
 
 
@@ -49,13 +51,13 @@ def reduce(lock: Any, arguments: Iterable[Any], names: set[str]) -> Any:
 
     Raises TypeError for a lock of `threading` within another object.
     """
-    xarray = sys.modules.get(_XARRAY)
+    xarray = sys.modules.get(xarray_internals.LOCKS_MODULE)
     if type(lock) not in _OF_THREADS:
         if xarray is None or lock.token not in (xarray.HDF5_LOCK.token, xarray.NETCDFC_LOCK.token):
             names.add(f"dask:{lock.token}")
         return NotImplemented
-    if paths := [path for path, each in [*getattr(xarray, "_FILE_LOCKS", {}).items()] if each is lock]:
-        names.add(of_file(str(paths[0])))
+    if (path := xarray_internals.path_of_lock(lock)) is not None:
+        names.add(of_file(path))
     elif any(each is lock for each in _leaves(arguments)):
         names.add(f"dask:{_PROGRAM}-{os.getpid()}-{id(lock):x}")
     else:
@@ -72,7 +74,7 @@ def _new_lock(is_reentrant: bool) -> Any:
 
 def _leaves(arguments: Iterable[Any]) -> Iterator[Any]:
     """Yield the objects in nested tasks and lists, tuples and dictionaries."""
-    from dask._task_spec import DataNode, Task
+    from dask.task_spec import DataNode, Task
 
     left, seen = [*arguments], set()
     while left:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import pickle
 import shutil
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from ray_sched.client.graphs import dask_internals
 from ray_sched.client.graphs.tasks import ShuffleFolder
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.serialization import pickler
@@ -19,29 +19,9 @@ Graph = dict[Key, Any]
 
 
 def graph_of(collection: Any) -> Graph:
-    from dask._task_spec import convert_legacy_graph
-
-    if isinstance(collection, Mapping):
-        return dict(convert_legacy_graph(collection))
-    return dict(convert_legacy_graph({**collection.__dask_graph__(), **_task_shuffles(collection)}))
-
-
-def _task_shuffles(expression: Any) -> Graph:
-    """Return tasks that replace the on-disk shuffles of data frames.
-
-    Dask chooses those shuffles for every scheduler but its own, and they work only on one machine.
-    """
-    from dask._task_spec import Alias
-
-    shuffles, graph = sys.modules.get("dask.dataframe.dask_expr._shuffle"), Graph()
-    if shuffles is not None and hasattr(expression, "find_operations"):
-        for on_disk in expression.find_operations(shuffles.DiskShuffle):
-            operands = dict(zip(on_disk._parameters, on_disk.operands, strict=True), ignore_index=False)
-            in_tasks = shuffles.TaskShuffle(*operands.values())
-            graph.update(in_tasks._layer())
-            for old, new in zip(on_disk.__dask_keys__(), in_tasks.__dask_keys__(), strict=True):
-                graph[old] = Alias(old, new)
-    return graph
+    if not isinstance(collection, Mapping):
+        collection = {**collection.__dask_graph__(), **dict(dask_internals.task_shuffles(collection))}
+    return dict(dask_internals.task_spec().convert_legacy_graph(collection))
 
 
 def needed_for(graph: Graph, wanted: Iterable[Key]) -> Graph:
@@ -61,7 +41,7 @@ def needed_for(graph: Graph, wanted: Iterable[Key]) -> Graph:
 
 def make_shuffle_folders(graph: Graph, at_end: contextlib.ExitStack) -> None:
     """Make the folders for shuffles on disk here. An executor would remove one when its task ends."""
-    from dask._task_spec import DataNode
+    from dask.task_spec import DataNode
 
     for key, node in graph.items():
         is_single = type(key) is tuple and len(key) == 1 and not node.dependencies
@@ -73,10 +53,10 @@ def make_shuffle_folders(graph: Graph, at_end: contextlib.ExitStack) -> None:
 
 def unfused(key: Key, node: Any) -> Graph:
     """Return the tasks that Dask has fused into one, or nothing. Each follows its inputs; `key` is last."""
-    from dask._task_spec import Alias, DataNode, GraphNode, TaskRef, _execute_subgraph
+    from dask.task_spec import DataNode, GraphNode, TaskRef
     from dask.utils import key_split
 
-    if getattr(node, "func", None) is not _execute_subgraph:
+    if not dask_internals.is_fused(node):
         return {}
     inner, last, names, *inputs = node.args
     # The tasks for other blocks may have the same inner keys.
@@ -85,14 +65,14 @@ def unfused(key: Key, node: Any) -> Graph:
     for old, given in zip(names, inputs, strict=True):
         new = new_keys[old]
         if isinstance(given, TaskRef):
-            pieces[new] = Alias(new, given.key)
+            pieces[new] = dask_internals.task_spec().Alias(new, given.key)
         else:
             pieces[new] = given if isinstance(given, GraphNode) else DataNode(new, given)
     tasks = {old: DataNode(old, None) for old in names} | inner
     for old in in_order(tasks):
         if old in inner:
             pieces[new_keys[old]] = inner[old].substitute(new_keys, key=new_keys[old])
-    return pieces | {key: Alias(key, new_keys[last])}
+    return pieces | {key: dask_internals.task_spec().Alias(key, new_keys[last])}
 
 
 def in_order(graph: Graph) -> Iterator[Key]:

@@ -10,7 +10,6 @@ import io
 import itertools
 import os
 import pickle
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -18,7 +17,7 @@ from types import FunctionType, GeneratorType, ModuleType
 from typing import Any, Final
 
 from ray_sched.client.future import Future
-from ray_sched.client.graphs import files, locks, targets
+from ray_sched.client.graphs import dask_internals, files, locks, targets
 from ray_sched.code.captured import is_code
 from ray_sched.pickling import by_value
 from ray_sched.runtime import placeholders
@@ -26,8 +25,6 @@ from ray_sched.serialization import own_modules
 from ray_sched.serialization.pickler import Pickler, dumps
 
 _LAZY: Final = (GeneratorType, map, filter, zip, enumerate, itertools.chain, itertools.islice)
-_APPENDING: Final = ("dask.dataframe.io.hdf", "_pd_to_hdf"), ("dask.dataframe.io.sql", "_to_sql_chunk")
-"""Dask's functions that write their rows twice if they run twice."""
 
 
 # --- what executors run ---
@@ -185,7 +182,7 @@ class TaskPickler(Pickler):
     def _reduce_code(self, obj: Any) -> Any:
         if targets.is_store(obj):
             return targets.checked_store, ()
-        if any(obj is getattr(sys.modules.get(module), name, None) for module, name in _APPENDING):
+        if dask_internals.is_appending(obj):
             self._task.appends = True
             return NotImplemented
         kind = type(obj)

@@ -36,7 +36,7 @@ from ray_sched.executor.code.module_variables import ModuleVariables
 from ray_sched.executor.code.release_finder import ReleaseFinder
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.journal.runtime_folder import make_again
-from ray_sched.serialization import own_modules, pickler, unpickling
+from ray_sched.serialization import cloudpickle_internals, own_modules, unpickling
 from ray_sched.wire import cloudburst_pb2 as cb
 
 logger = logging.getLogger(__name__)
@@ -193,7 +193,7 @@ class LoadedPrograms:
         sys.meta_path.insert(0, self)  # type: ignore[arg-type]
         sources.given = Sources("", b"")
         variables.set_on_executor = self._set_variables
-        pickler.use_in_executor()
+        cloudpickle_internals.use_in_executor()
         own_modules.set_has_program(False)
 
     def of(self, value: cb.Value, run: str = "") -> LoadedProgram | None:

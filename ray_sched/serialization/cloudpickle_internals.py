@@ -1,0 +1,93 @@
+"""All uses of cloudpickle's private names. A version without them is refused at import.
+
+cloudpickle decides for the whole process which modules it pickles by value, and its public
+`register_pickle_by_value` would change the program's own pickles, too. So this module replaces the function
+that decides. It does that only while a `ByValuePickler` dumps, and with an effect only on the dumping thread.
+A `reducer_override` is not enough: an object may call cloudpickle itself in its `__reduce__`, as the wrappers
+of joblib do.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from types import ModuleType
+from typing import Any, Final
+
+import cloudpickle
+
+from ray_sched.serialization import own_modules
+
+MODULE: Final = cloudpickle.Pickler.__module__
+# Pickles name these functions of that module. They create an object, and then set its state.
+MAKE_SKELETON: Final = "_make_skeleton_"
+MAKE_CLASS: Final = "_make_skeleton_class"
+MAKE_ENUM: Final = "_make_skeleton_enum"
+MAKE_FUNCTION: Final = "_make_function"
+SET_CLASS_STATE: Final = "_class_setstate"
+SET_FUNCTION_STATE: Final = "_function_setstate"
+BUILTIN_TYPE: Final = "_builtin_type"
+_DECIDE: Final = "_is_registered_pickle_by_value"
+
+_namespace: Final = vars(sys.modules[MODULE])
+_needed = {MAKE_CLASS, MAKE_ENUM, MAKE_FUNCTION, SET_CLASS_STATE, SET_FUNCTION_STATE, BUILTIN_TYPE, _DECIDE}
+if not _needed.issubset(_namespace):
+    raise ImportError(
+        f"ray_sched does not support cloudpickle {cloudpickle.__version__}: pip install 'cloudpickle==3.1.*'"
+    )
+
+_deciders: Final[list[Callable[[ModuleType], bool]]] = [_namespace[_DECIDE]]
+"""cloudpickle's own function, and then `_is_by_value` for each dump in progress. The last one applies."""
+_is_dumping: Final = ContextVar("is_dumping", default=False)
+_is_executor = False
+
+
+class ByValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Pickles the functions and classes of the program's own modules by value."""
+
+    def dump(self, obj: Any) -> None:
+        before = _is_dumping.set(True)
+        _deciders.append(_is_by_value)
+        try:
+            _apply_last_decider()
+            super().dump(obj)
+        finally:
+            _is_dumping.reset(before)
+            _deciders.pop()
+            _apply_last_decider()
+
+
+def use_in_executor() -> None:
+    """Let every use of cloudpickle in this process include the code of the program's modules.
+
+    The processes that a function starts cannot import these modules: only the executor has them.
+    """
+    global _is_executor
+    _is_executor = True
+    _deciders.append(_is_by_value)
+    _apply_last_decider()
+
+
+def switch_class(cls: type, is_wanted: Callable[[type], bool]) -> None:
+    """Let further pickles of a class load as the wanted one of its earlier copies, or as a new copy.
+
+    cloudpickle loads all pickles of a class as one class. Fallback: it still does.
+    """
+    with suppress(KeyError), _namespace["_DYNAMIC_CLASS_TRACKER_LOCK"]:
+        ids = _namespace["_DYNAMIC_CLASS_TRACKER_BY_CLASS"]
+        classes = _namespace["_DYNAMIC_CLASS_TRACKER_BY_ID"]
+        class_id = ids[cls]
+        del classes[class_id]
+        classes.update((each, copy) for copy, each in ids.items() if each == class_id and is_wanted(copy))
+
+
+def _apply_last_decider() -> None:
+    # `map` is lazy, so the read and the write are one atomic step. A lock could be held during a fork.
+    _namespace.update(zip([_DECIDE], map(_deciders.__getitem__, [-1]), strict=True))
+
+
+def _is_by_value(module: ModuleType) -> bool:
+    is_active = _is_executor or _is_dumping.get()
+    return (is_active and own_modules.is_own(module.__name__)) or _deciders[0](module)
