@@ -3,22 +3,22 @@
 #   make check         check style, types, generated code and documentation
 #   make docs          build the documentation: build/site/index.html
 #   make test-unit     run the tests that need no group, in about a minute
-#   make test          run the tests that are not marked `slow`, and test-local (ARGS="-k name" for some, slow or not)
+#   make test          run the tests that are not marked `slow`, and test-local (ARGS="-k name" selects tests, slow or not)
 #   make test-slow     run the tests that are marked `slow`, and test-metrics
 #   make test-local    run the tests of Ray's local mode, with the last Ray that has it
 #   make test-metrics  run the tests of metrics and `ray list`, with ray[default]
-#   make test-deploy   run the commands of the files that deploy the project, in containers that tests make
-#   make test-cluster  run `ray up` on machines that tests make, and reboot them (QUICK=1 for a part)
+#   make test-deploy   run the commands of the deployment files in simulated containers
+#   make test-cluster  run `ray up` on simulated machines, and reboot them (QUICK=1 for a subset)
 #   make prepare       install what all these tests need, for example at the same time as make check
 #   make test-lowest   run the version-sensitive tests on the wheel, with the lowest Python and dependencies
 #   make test-latest   the same with the newest Python and dependencies (UNBOUNDED=1: beyond our upper bounds)
 #   make test-released run the black-box tests and examples of the last release (or of RELEASE=0.3.0) on this code
 #   make nightly       run the tests that are marked `nightly`, test-released, and the long random searches
-#   make faults        kill processes and fill the memory for SECONDS=120, and simulate SEEDS=1000 groups from SEED=1 on
+#   make faults        kill processes and fill the memory for SECONDS=120, and simulate SEEDS=1000 groups starting at SEED=1
 #   make fuzz          send random messages to every kind of port, for SECONDS=60 each
 #   make soak          create, call and delete for SECONDS=300, and look for leaks
 #   make bench         run the benchmarks
-#   make bench-released  compare the main rows with the last release, in about 4 minutes
+#   make bench-released  compare the main benchmarks with the last release, in about 4 minutes
 #   make build         build the wheel and the sdist in dist/, check them, and run the demo from each
 #   make lock          write the newest versions that pyproject.toml allows into requirements/
 #   make proto         generate the modules of ray_sched/wire
@@ -26,9 +26,9 @@
 #   make page          build the web page from web/ (needs Node.js)
 #   make clean         remove everything that these commands created
 
-# Without byte code, each of a group's dozen processes compiles the package: `up` takes 9.3 s instead of 7.5 s.
+# Without cached bytecode, each of a group's dozen processes compiles the package: `up` takes 9.3 s instead of 7.5 s.
 unexport PYTHONDONTWRITEBYTECODE
-# Do not suggest to upgrade pip.
+# Do not suggest upgrading pip.
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
 PYTHON ?= python3

@@ -5,7 +5,7 @@ cluster_name: ray-sched-local
 
 provider:
   type: local
-  # The scheduler group and the key-value store. They listen on this address, which may be a name.
+  # The scheduler group and the key-value store. They listen on this address, which may be a hostname.
   head_ip: 192.168.1.10
   # Executors.
   worker_ips: [192.168.1.11, 192.168.1.12]
@@ -24,12 +24,12 @@ rsync_exclude: [".git", ".venv*", ".hypothesis", ".*cache", "build", "__pycache_
 # Put the packages that your functions need into deploy/app-requirements.txt.
 head_setup_commands:
   - sh ~/ray_sched/deploy/install.sh
-worker_setup_commands:  # Ray gives a machine up after one error
+worker_setup_commands:  # Ray abandons a node after one failed command
   - until sh ~/ray_sched/deploy/install.sh; do sleep 10; done
 
-# `node start` drains a running node, adds Ray's ports and variables, and installs a service of systemd.
-# To make this cluster a further member of another one (docs/schedulers.md), remove --kvs-path below, and put
-# RAY_SCHED_JOIN=OTHER_HEAD before that command. Give it another cluster_name.
+# `node start` drains a running node, sets Ray's ports and environment variables, and installs a systemd service.
+# To join this cluster to another as an additional scheduler (docs/schedulers.md), remove --kvs-path below, and put
+# RAY_SCHED_JOIN=OTHER_HEAD before that command. Use a different cluster_name.
 head_start_ray_commands:
   - >-
     ~/venv/bin/ray-sched node start --config ~/ray_sched/deploy/group.yaml --kvs-path ~/store/kvs.db

@@ -3,21 +3,21 @@
 
 cluster_name: ray-sched
 max_workers: 10
-# Counts after the executors have left a node: see executor.idle_timeout_s in deploy/group.yaml.
+# Starts when a node's last executor is removed: see executor.idle_timeout_s in deploy/group.yaml.
 idle_timeout_minutes: 2
 
 provider:
   type: aws
   region: us-west-2
-  availability_zone: us-west-2a  # the volume of the store is in one zone
+  availability_zone: us-west-2a  # the store's EBS volume is tied to one zone
   cache_stopped_nodes: false
-  # Ray opens all ports between the machines of the cluster, and SSH for everybody. These rules are for programs
-  # outside the cluster. Set CidrIp to your network, never to 0.0.0.0/0: everybody who reaches these ports can
-  # run code on the executors. Ray applies these rules only to a new group: docs/deploy.md says how to change them.
+  # Ray opens all ports between the machines of the cluster, and SSH for everyone. These rules are for programs
+  # outside the cluster. Set CidrIp to your network, never to 0.0.0.0/0: anyone who can reach these ports can
+  # run code on the executors. Ray applies these rules only to a new security group: see docs/deploy.md to change them.
   security_group:
     GroupName: ray-sched
     IpPermissions:
-      - IpProtocol: tcp  # clients, and executors and schedulers of the original Cloudburst
+      - IpProtocol: tcp  # clients, and Cloudburst executors and schedulers
         FromPort: 4999
         ToPort: 5011
         IpRanges: [{CidrIp: 172.31.0.0/16}]
@@ -39,7 +39,7 @@ auth:
 
 head_node_type: scheduler
 available_node_types:
-  # The scheduler group and the key-value store. Without a CPU for Ray, it gets no executors, which would slow
+  # The scheduler group and the key-value store. The head node offers no CPUs to Ray, so that no executor slows
   # them down. Ray replaces the head when its node_config changes: see docs/deploy.md.
   scheduler:
     resources: {CPU: 0}
@@ -49,7 +49,7 @@ available_node_types:
       ImageId: UBUNTU
       InstanceType: m6i.xlarge
       BlockDeviceMappings: [{DeviceName: /dev/sda1, Ebs: {VolumeSize: 50, VolumeType: gp3, Encrypted: true}}]
-  # Ray starts one executor for each CPU, as many as the work can use.
+  # Ray starts one executor for each CPU, up to what the load requires.
   executor:  # for the kind `cpu`
     min_workers: 1
     max_workers: 8
@@ -63,7 +63,7 @@ available_node_types:
     max_workers: 2
     resources: {CPU: 4, GPU: 1}
     node_config:
-      ImageId: UBUNTU_GPU  # has the driver
+      ImageId: UBUNTU_GPU  # includes the GPU driver
       InstanceType: g4dn.xlarge
 
 # The token that all nodes share, and this package. Ray copies them from this machine to all others.
@@ -75,7 +75,7 @@ rsync_exclude: [".git", ".venv*", ".hypothesis", ".*cache", "build", "__pycache_
 
 # Put the packages that your functions need into deploy/app-requirements.txt.
 setup_commands:
-  # A new machine may still install packages itself.
+  # A new instance may still be installing packages.
   - (cloud-init status --wait || true) >/dev/null 2>&1
   - >-
     python3 -c 'import ensurepip' 2>/dev/null ||
@@ -83,12 +83,12 @@ setup_commands:
 head_setup_commands:
   - sh ~/ray_sched/deploy/install.sh
   - ~/venv/bin/pip install -q boto3
-worker_setup_commands:  # Ray gives a machine up after one error
+worker_setup_commands:  # Ray abandons a node after one failed command
   - until sh ~/ray_sched/deploy/install.sh; do sleep 10; done
 
-# `node start` drains a running node, adds Ray's ports and variables, and installs a service of systemd.
-# To make this cluster a further member of another one (docs/schedulers.md), remove --kvs-path below, and put
-# RAY_SCHED_JOIN=OTHER_HEAD before that command. Give it another cluster_name.
+# `node start` drains a running node, sets Ray's ports and environment variables, and installs a systemd service.
+# To join this cluster to another as an additional scheduler (docs/schedulers.md), remove --kvs-path below, and put
+# RAY_SCHED_JOIN=OTHER_HEAD before that command. Use a different cluster_name.
 head_start_ray_commands:
   - ~/venv/bin/ray-sched node volume /store --size-gb 50
   - >-

@@ -14,8 +14,8 @@ USER ray
 VOLUME /store
 # Short enough for the 10 s that Docker waits by default. compose.yaml and kuberay.yaml allow more.
 ENV RAY_SCHED_STOP_TIMEOUT_S=4
-# Functions may make calls, also with access keys.
+# Allow nested calls, even with access keys.
 ENV RAY_SCHED_SECURITY_FUNCTIONS_CALL=true
-# The group listens at the container's own address, where other containers reach it by name.
+# The group listens on the container's own address, which other containers reach by hostname.
 CMD exec ray-sched up --host "$(hostname -i | cut -d' ' -f1)" --kvs-path /store/kvs
 HEALTHCHECK --start-period=60s --timeout=20s CMD python /home/ray/healthy.py

@@ -1,6 +1,6 @@
-# Turns access keys on for compose.yaml:
+# Enables access keys for compose.yaml:
 #   docker compose -f deploy/compose.yaml -f deploy/compose.keys.yaml up
-# The first start creates the keys. The group's are beside its store, and the client's in a volume of their own.
+# The first start creates the keys. The group's keys are next to its store, and the client's in a separate volume.
 services:
   keys:
     image: ray-sched

@@ -4,10 +4,10 @@ services:
   scheduler:
     image: ray-sched
     build: {context: .., dockerfile: deploy/Dockerfile}
-    init: true          # ends what functions leave behind
+    init: true          # reaps the processes that functions leave behind
     shm_size: 1gb       # for large values
-    environment: {RAY_SCHED_STOP_TIMEOUT_S: "20"}   # for running calls
-    stop_grace_period: 50s                          # twice that, and 10 s
+    environment: {RAY_SCHED_STOP_TIMEOUT_S: "20"}   # grace period for running calls
+    stop_grace_period: 50s                          # twice that, plus 10 s
     volumes: ["store:/store"]
   client:
     image: ray-sched

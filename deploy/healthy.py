@@ -1,4 +1,4 @@
-"""The health check of the image: ends with an error unless the container's group runs calls."""
+"""The health check of the image: exits with an error unless the container's group runs calls."""
 
 import socket
 

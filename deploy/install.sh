@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs ray_sched and deploy/app-requirements.txt into ~/venv. The cluster files run this on every machine.
-# Packages never change below running calls: if something is to be installed, the node is drained first.
+# Packages never change while calls are running: if anything must be installed, the node is drained first.
 set -eu
 cd "$(dirname "$0")/.."
 venv=~/venv

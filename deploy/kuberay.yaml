@@ -11,18 +11,18 @@ spec:
   enableInTreeAutoscaling: true
   autoscalerOptions:
     version: v2
-    # Counts after the executors have left a node: see executor.idle_timeout_s in deploy/group.yaml.
+    # Starts when a node's last executor is removed: see executor.idle_timeout_s in deploy/group.yaml.
     idleTimeoutSeconds: 120
   headGroupSpec:
     rayStartParams:
       num-cpus: "0"
-    # Workers find the head through this service, also while the group is not ready.
+    # Workers find the head through this service, even while the group is not ready.
     headService:
       spec: {clusterIP: None, publishNotReadyAddresses: true}
     template:
       spec:
         securityContext: {fsGroup: 100}  # the image's user may write to the volume, and read the keys
-        terminationGracePeriodSeconds: 1210  # twice RAY_SCHED_STOP_TIMEOUT_S, and 10 s
+        terminationGracePeriodSeconds: 1210  # twice RAY_SCHED_STOP_TIMEOUT_S, plus 10 s
         containers:
           - name: ray-head
             image: REGISTRY/ray-sched:VERSION
@@ -44,9 +44,9 @@ spec:
               - {name: RAY_process_group_cleanup_enabled, value: "1"}
               - {name: RAY_ROTATION_MAX_BYTES, value: "50000000"}
               - {name: RAY_ROTATION_BACKUP_COUNT, value: "1"}
-              # This admits only clients with access keys, which are in the secret ray-sched-keys.
+              # This requires access keys, which are in the secret ray-sched-keys.
               # - {name: RAY_SCHED_SECURITY_CURVE, value: /keys}
-              # These two let other pods reach HTTP and the web page, with a token that survives restarts.
+              # These two expose the HTTP API and the web page to other pods, with a token that survives restarts.
               # - {name: RAY_SCHED_WEB_HOST, value: 0.0.0.0}
               # - {name: RAY_SCHED_WEB_TOKEN, valueFrom: {secretKeyRef: {name: ray-sched-http, key: token}}}
             readinessProbe:
@@ -82,7 +82,7 @@ spec:
           containers:
             - name: ray-worker
               image: REGISTRY/ray-sched:VERSION
-              # Running calls finish before Ray gets SIGTERM: the raylet ends when the executors have left.
+              # Running calls finish before Ray gets SIGTERM: the raylet exits after the executors have drained.
               lifecycle: &drain
                 preStop:
                   exec:
@@ -143,7 +143,7 @@ spec:
   resources:
     requests: {storage: 10Gi}
 ---
-# For clients in the Kubernetes cluster. The name stands for the address of the head's pod, while that is ready.
+# For clients in the Kubernetes cluster. The name resolves to the head pod, while that is ready.
 apiVersion: v1
 kind: Service
 metadata:

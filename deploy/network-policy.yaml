@@ -1,4 +1,4 @@
-# Closes the pods of kuberay.yaml to all other pods, except those of this namespace with the label
+# Blocks traffic to the pods of kuberay.yaml from all other pods, except those of this namespace with the label
 # ray-sched-client=true. The cluster's network plugin has to support such policies.
 #   kubectl apply -f deploy/network-policy.yaml
 apiVersion: networking.k8s.io/v1

@@ -37,11 +37,11 @@ def settings() -> Iterator[str]:
         rows.setdefault(section, []).append([f"`{field.name}`", default(field), meaning])
     for section, found in rows.items():
         yield f"## {section or 'General'}"
-        yield table(["setting", "default", "meaning"], found)
+        yield table(["setting", "default", "description"], found)
 
 
 def default(field: config_loading.Field) -> str:
-    """A default as people read it, with its unit: `120 s`, `256 MiB`."""
+    """Return a default with its unit: `120 s`, `256 MiB`."""
     value = field.default
     if value == 0 or field.name.endswith(".port"):
         return f"{value:g}"
@@ -55,7 +55,7 @@ def default(field: config_loading.Field) -> str:
 
 
 def commands(command: click.Command, path: str = "ray-sched") -> Iterator[str]:
-    """A section for a command, and for each of those below it."""
+    """A section for a command, or for each of its subcommands."""
     context = click.Context(command, info_name=path)
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
@@ -67,12 +67,12 @@ def commands(command: click.Command, path: str = "ray-sched") -> Iterator[str]:
         # Click leaves paragraphs that begin with \b as they are.
         yield f"```sh\n{paragraph[1:].strip()}\n```" if paragraph.startswith("\b") else paragraph
     options = [param.get_help_record(context) for param in command.params if isinstance(param, click.Option)]
-    yield table(["option", "meaning"], ([f"`{option[0]}`", option[1]] for option in options if option))
+    yield table(["option", "description"], ([f"`{option[0]}`", option[1]] for option in options if option))
 
 
 def metrics() -> Iterator[str]:
     yield table(
-        ["metric", "kind", "labels", "meaning"],
+        ["metric", "type", "labels", "description"],
         (
             [
                 f"`{each.prometheus_name}`",
@@ -94,20 +94,20 @@ def options() -> Iterator[str]:
         [f"`{name}`", option.meaning, ", ".join(places[each] for each in places if each in option.places)]
         for name, option in DECLARED.items()
     )
-    yield table(["option", "meaning", "also in"], rows)
+    yield table(["option", "description", "also available in"], rows)
 
 
 def options_by_name() -> Iterator[str]:
     *others, last = (f"`{name}`" for name in options_in(Where.BY_NAME))
-    yield f"A function from `@ray_sched.function` has the {', '.join(others)} and {last} of its decorator."
+    yield f"A function from `@ray_sched.function` uses the {', '.join(others)} and {last} of its decorator."
 
 
 def errors() -> Iterator[str]:
-    """All public errors, with what else they are."""
+    """A table of the public exception classes, with their bases."""
     classes = inspect.getmembers(ray_sched.errors, inspect.isclass)
     found = [error for _, error in classes if issubclass(error, ray_sched.RaySchedError)]
     yield table(
-        ["error", "is also a", "meaning"],
+        ["exception", "bases", "description"],
         (
             [
                 f"`{error.__name__}`",

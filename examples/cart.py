@@ -1,4 +1,4 @@
-"""A shopping cart that many programs and functions change at the same time, without losing an update.
+"""A shopping cart that many programs and functions update concurrently, without losing an update.
 
 python cart.py
 """

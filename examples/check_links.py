@@ -1,4 +1,4 @@
-"""Check many links at once. Each executor waits for up to 100 of them side by side.
+"""Check many links in parallel. Each executor runs up to 100 requests concurrently.
 
 pip install httpx
 python check_links.py URL...

@@ -1,4 +1,4 @@
-"""An embedding model that two executors keep loaded, and that gets the texts of many callers at once.
+"""An embedding model that two executors keep loaded, and that batches the texts of concurrent callers.
 
 pip install onnxruntime "tokenizers<1" huggingface_hub
 ray-sched up --private --detach
@@ -30,7 +30,7 @@ def model() -> tuple[Any, Any]:
 
 
 def embed(texts: list[str]) -> list[list[float]]:
-    """Return a vector of length 1 for a text."""
+    """Return a unit vector for a text."""
     tokenizer, session = model()
     encoded = tokenizer.encode_batch([*map(str, texts)])  # a caller's wrong type must not fail the others
     ids, mask = np.array([each.ids for each in encoded]), np.array([each.attention_mask for each in encoded])

@@ -2,8 +2,8 @@
 
 python parquet.py [FOLDER]
 
-The tables stay on the executors' machines: only the totals come to this program. With several machines, give
-a folder that all of them have.
+The tables stay on the executors' nodes: only the totals are sent to this program. With several nodes, pass
+a folder on a shared file system.
 """
 
 # pyright: basic
@@ -50,7 +50,7 @@ def main(folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     with ray_sched.start() as client:
         months = []
-        for month in range(1, 13):  # no line waits: each call starts when its argument is there
+        for month in range(1, 13):  # nothing blocks: each call starts when its input is ready
             path = client.submit(write, folder, month)
             sales = client.submit(pq.read_table, path)
             months.append(client.submit(by_shop, client.submit(clean, sales)))

@@ -65,7 +65,7 @@ else:  # type checkers would accept any name
     }
 
     _HINTS = {
-        "init": "client = ray_sched.start() starts a group, and ray_sched.connect() uses one that runs",
+        "init": "client = ray_sched.start() starts a group, and ray_sched.connect() connects to one",
         "remote": "use the decorator @ray_sched.function, or client.submit(function, ...)",
         "task": "use the decorator @ray_sched.function",
         "get": "future.result() returns the result of a call",

@@ -1,4 +1,4 @@
-"""All errors of this package.
+"""The exception classes of ray_sched.
 
 Subclasses of `RefusedError` are the cluster's replies to requests. Each error passes its arguments to
 `Exception`, so that it can be pickled between actors.
@@ -19,28 +19,27 @@ else:
 
 
 class RaySchedError(Exception):
-    """Base class of all errors of this package."""
+    """Base class of all ray_sched exceptions."""
 
 
 class ConfigError(RaySchedError, ValueError):
-    """A setting has a value that is not allowed. The message names the field, the value and what is
-    allowed."""
+    """A setting has an invalid value. The message names the setting, the value and the allowed values."""
 
 
 class PortTakenError(RaySchedError, OSError):
-    """A port that the group needs is taken. The message names the port and, if known, who holds it."""
+    """A port that the group needs is already in use. The message names the port and, if known, its owner."""
 
 
 class NotRunningError(RaySchedError, ConnectionError):
-    """No scheduler group runs there."""
+    """No group is running at the given address, or the client is closed."""
 
 
 class AccessDeniedError(NotRunningError):
-    """The group runs, but does not admit this client. The message says which key or setting is missing."""
+    """The group is running, but refuses this client. The message names the missing access key or setting."""
 
 
 class AlreadyRunningError(RaySchedError):
-    """A scheduler group of that name, or on that host, runs already."""
+    """A group with that name, or on that host, is already running."""
 
 
 class NoLocalModeError(RaySchedError):
@@ -48,11 +47,11 @@ class NoLocalModeError(RaySchedError):
 
 
 class TimedOutError(RaySchedError, _AnyTimeoutError):
-    """No answer came in time. The message says what was missing, and after how long."""
+    """An operation timed out. The message names the operation and the timeout."""
 
 
 class BadMessageError(RaySchedError, ValueError):
-    """A peer sent bytes that cannot be parsed, or a message with invalid content."""
+    """A peer sent a malformed message, or a value cannot be deserialized."""
 
 
 class InvalidArgumentError(BadMessageError):
@@ -60,11 +59,11 @@ class InvalidArgumentError(BadMessageError):
 
 
 class OtherPythonError(BadMessageError):
-    """The executors have another version of Python, so they cannot run this program's byte code."""
+    """The executors run a different Python version, so they cannot run this program's bytecode."""
 
 
 class RefusedError(RaySchedError):
-    """The cluster refused a request. The subclasses are the error codes of the wire protocol."""
+    """The group rejected a request, or a call failed. The subclasses map to the protocol's error codes."""
 
 
 class FunctionNotFoundError(RefusedError, LookupError):
@@ -76,64 +75,64 @@ class NotPinnedError(RefusedError):
 
 
 class ExecutionError(RefusedError):
-    """The function raised an exception. Clients raise an error that is also of that exception's type."""
+    """The function raised an exception. The client's error is also an instance of that exception's class."""
 
 
 class ExecutorDiedError(ExecutionError):
-    """The executor's process ended while it ran the call: it crashed, or the function ended it."""
+    """The executor process crashed or exited while it was running the call."""
 
 
 class OutOfMemoryError(ExecutorDiedError, MemoryError):
-    """Memory ran out, and the executor that used most of it was ended. The message says how much that was."""
+    """Memory ran out, and the executor that used the most was killed. The message says how much it used."""
 
 
 class TimeLimitError(ExecutionError, _AnyTimeoutError):
-    """The function ran longer than its `time_limit_s` and was ended."""
+    """The function exceeded its `time_limit_s` and was terminated."""
 
 
 class CallCancelledError(ExecutionError):
-    """The call was cancelled by somebody else (`ray-sched cancel`)."""
+    """The call was cancelled from outside this program, for example with `ray-sched cancel`."""
 
 
 class ResultLostError(ExecutionError):
-    """A large result is gone, because its machine has failed, and its call has no `retries` left."""
+    """A large result was lost in a node failure, and its call has no `retries` left."""
 
 
 class NotPrimaryError(RefusedError):
-    """Only the primary of several schedulers takes this request. Our client then sends it there."""
+    """Only the primary scheduler accepts this request. A native client resends it there."""
 
 
 class UnknownInputError(RefusedError):
-    """The scheduler does not have a call whose result another one needs. Our client then sends the result."""
+    """The scheduler does not know a dependency of a call. A native client then sends its result."""
 
     advice = b""
-    """Not for users: how the client can send the call instead."""
+    """Internal: how the client can send the call instead."""
 
 
 class NoSuchDagError(RefusedError, LookupError):
-    """No DAG of that name exists."""
+    """No DAG with that name exists."""
 
 
 class NoSuchLimitError(RefusedError, LookupError):
-    """No limit of that name exists."""
+    """No limit with that name exists."""
 
 
 class DeployError(RaySchedError):
-    """A release of an app did not get ready. The earlier one still serves."""
+    """A release of an app did not become ready. The previous release is still live."""
 
 
 class DeadlockError(RaySchedError, RuntimeError):
-    """A function waits for a call that cannot start before it ends, because both have the same lock."""
+    """A function waits for a call that needs a lock that the function holds."""
 
 
 class Retry(RaySchedError):
-    """A function raises this to end its attempt, and to have another one, whatever `retry_on` says.
+    """Raise this in a function to retry its call, regardless of `retry_on`.
 
-    That takes one of the call's `retries`. If none is left, the call fails with this error.
+    It consumes one of the call's `retries`. If none is left, the call fails with this error.
 
     Args:
-        reason: The error of this attempt, as lists of jobs show it.
-        after_s: The seconds until the next attempt. Default: as after other errors.
+        reason: The error message of this attempt, as shown in job listings.
+        after_s: The delay before the retry, in seconds. Default: the call's usual backoff.
 
     Example:
         ```python
@@ -148,22 +147,20 @@ class Retry(RaySchedError):
     def __init__(self, reason: str = "", *, after_s: float | None = None) -> None:
         is_number = isinstance(after_s, (int, float)) and not isinstance(after_s, bool)
         if after_s is not None and not (is_number and 0 <= after_s <= 1e9):
-            raise InvalidArgumentError(
-                f"after_s = {after_s!r} is not allowed: give seconds, from 0 to a billion"
-            )
-        super().__init__(reason or "the function asks for another attempt, which takes one of its `retries`")
+            raise InvalidArgumentError(f"after_s must be a number of seconds from 0 to 1e9, got {after_s!r}")
+        super().__init__(reason or "the function requested a retry, which consumes one of its `retries`")
         self.after_s = after_s
 
 
 class HttpError(RaySchedError):
-    """A function raises `HttpError(status, detail)` to answer an HTTP request with a status from 400 to 599.
+    """Raise `HttpError(status, detail)` in a function to respond with an HTTP status from 400 to 599.
 
-    A caller in Python gets the error itself. With a status below 500, the call has no further attempt.
+    A Python caller receives the exception itself. A call with a status below 500 is not retried.
     """
 
     def __init__(self, status: int, detail: str = "") -> None:
         if not isinstance(status, int) or not 400 <= status <= 599:
-            raise InvalidArgumentError(f"status = {status!r} is not allowed: give a number from 400 to 599")
+            raise InvalidArgumentError(f"status must be an integer from 400 to 599, got {status!r}")
         self.status, self.detail = int(status), str(detail)
         super().__init__(self.status, self.detail)
 
@@ -172,23 +169,23 @@ class HttpError(RaySchedError):
 
 
 class NoResourcesError(RefusedError):
-    """No executor can take the request now. A later try may succeed."""
+    """No executor has capacity for the request. A retry may succeed."""
 
 
 class QueueFullError(NoResourcesError):
-    """Too many calls wait for executors. Our client sends such calls again."""
+    """The queue of waiting calls is full. A native client resends the call automatically."""
 
 
 class DagExistsError(RefusedError):
-    """A DAG of that name exists. Delete it first."""
+    """A DAG with that name already exists. Delete it first."""
 
 
 class InvalidDagError(RefusedError, ValueError):
-    """The DAG's description is not valid. The message says why."""
+    """The DAG's definition is invalid. The message says why."""
 
 
 class KvsError(RaySchedError):
-    """The key-value store refused a request."""
+    """The key-value store rejected a request."""
 
 
 class KeyMissingError(KvsError, LookupError):
@@ -196,7 +193,7 @@ class KeyMissingError(KvsError, LookupError):
 
 
 class LatticeMismatchError(KvsError, TypeError):
-    """The store key holds a value of another lattice type."""
+    """The store key holds a value of a different lattice type."""
 
 
 def why_command(id: str, host: str) -> str:

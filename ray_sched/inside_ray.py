@@ -65,12 +65,12 @@ def _find() -> str | None:
     groups = sorted(group for group, roles in names.roles_by_group().items() if names.INGRESS in roles)
     if len(groups) > 1:
         raise NotRunningError(
-            f"several scheduler groups run in this Ray cluster: connect to one of {', '.join(groups)}"
+            f"several scheduler groups are running in this Ray cluster: connect to one of {', '.join(groups)}"
         )
     if not groups:
         return None
     try:
         ready = ray.get(names.find(groups[0], names.INGRESS).ready.remote(), timeout=_ANSWER_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
-        raise NotRunningError(f"the scheduler group {groups[0]} does not answer: {error}") from None
+        raise NotRunningError(f"the scheduler group {groups[0]} is not responding: {error}") from None
     return str(ready["address"]).partition(":")[0]

@@ -24,7 +24,7 @@ MOVED: Final = {
 
 
 class FormerNames:
-    """A finder for `sys.meta_path`: importing a former name gives the same module as the new name."""
+    """A finder for `sys.meta_path`: importing a former name returns the same module as the new name."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]

@@ -39,7 +39,7 @@ from_script: Final[WeakSet[FunctionType]] = WeakSet()
 """On an executor: the functions that were unpickled with `SCRIPT_MARK`, and their copies."""
 
 executors_python: str | None = None
-"""The executors' version of Python, if it differs from this one, and so their byte code does too.
+"""The executors' version of Python, if it differs from this one, and so their bytecode does too.
 
 It comes from the last group to which this process has connected.
 """
@@ -54,9 +54,9 @@ provides this function.
 
 
 def by_value(call: Callable[..., Any], make: Callable[[Any], Any], argument: Any) -> Callable[..., Any]:
-    """Let a function of this package be pickled with its code: original executors do not have the package.
+    """Let a function of this package be pickled with its code: Cloudburst executors lack the package.
 
-    Our executors pass its tuples on as one argument. If they cannot run its code, they make it anew, as
+    Native executors pass its tuples on as one argument. If they cannot run its code, they recreate it, as
     `make(argument)`.
     """
     made_by[call] = make, argument
@@ -85,7 +85,7 @@ def dumps(obj: Any, protocol: int, on_buffer: OnBuffer | None = None, *, by_name
 def call_before(function: Callable[[bytes], None], argument: bytes) -> bytes:
     """Return bytes to put before a pickle, so that loading it calls a function first.
 
-    A process that has not imported the function's module, such as an original executor, calls `len` instead.
+    A process that has not imported the function's module, such as a Cloudburst executor, calls `len` instead.
     The opcodes are written here, because a pickler would use the memo of the pickle that follows.
     """
     module = f"csys\nmodules.get\n(V{function.__module__}\ntR"  # sys.modules.get(module)
@@ -156,7 +156,7 @@ class Variable(NamedTuple):
 
 
 class _Call:
-    """Its pickle loads as the result of a call. Original executors can load it, too."""
+    """Its pickle loads as the result of a call. Cloudburst executors can load it, too."""
 
     def __init__(self, function: Callable[[Any], Any], argument: Any) -> None:
         self._reduced = function, (argument,)

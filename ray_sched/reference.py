@@ -1,4 +1,4 @@
-"""`CloudburstReference`: an argument that stands for a key. Executors replace it with the key's value.
+"""`CloudburstReference`: an argument that refers to a store key. Executors substitute the key's value.
 
 Programs of the original Cloudburst pickle a reference by the name of its class,
 `cloudburst.shared.reference.CloudburstReference`. If that package is installed, its class is used. Otherwise
@@ -22,7 +22,7 @@ MODULE = f"{PACKAGE}.shared.reference"
 
 
 class CloudburstReference:
-    """Stands for the value of `key`. With `deserialize=False` the function gets the stored bytes."""
+    """A reference to the value of `key`. With `deserialize=False`, the function receives the raw bytes."""
 
     def __init__(self, key: str, deserialize: bool = True) -> None:
         self.key = key

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 def _executors(context: object, option: object, text: str) -> tuple[int, int | None]:
     found = re.fullmatch(r"(\d{1,9})(:(\d{1,9})?)?", text)
     if found is None:
-        raise click.BadParameter("give MIN:MAX, such as 1:8, or MIN: without a maximum, or one number")
+        raise click.BadParameter("expected MIN:MAX such as 1:8, MIN: for no maximum, or a single number")
     least, most = found[1], found[3] if found[2] else found[1]
     return int(least), None if most is None else int(most)
 
@@ -35,7 +35,7 @@ def _size(context: object, option: object, text: str | None) -> int | None:
     try:
         return None if text is None else bytes_in(text)
     except ValueError as allowed:
-        raise click.BadParameter(f"give {allowed}") from None
+        raise click.BadParameter(f"expected {allowed}") from None
 
 
 def variables_in(*files: Path) -> dict[str, str]:
@@ -47,20 +47,20 @@ def variables_in(*files: Path) -> dict[str, str]:
 
 
 def _assignments_in(file: Path) -> Iterator[str]:
-    """Yield the statements that give a variable a value. Errors show no line: it may be secret."""
+    """Yield the statements that assign a variable. Errors show no line: it may be secret."""
     from dotenv.parser import parse_stream
 
     try:
         text = file.read_text("utf-8-sig")
     except UnicodeDecodeError:
-        raise click.UsageError(f"{file} is not text in UTF-8") from None
+        raise click.UsageError(f"{file} is not valid UTF-8") from None
     except OSError as error:
         raise click.UsageError(f"{file} cannot be read: {error.strerror}") from None
     for statement in parse_stream(io.StringIO(text)):
         source, number = statement.original
         if statement.error:  # python-dotenv would go on without the variable
             number += source.removesuffix(source.lstrip()).count("\n")
-            raise click.UsageError(f"{file}, line {number}: write NAME=VALUE, and close each quote")
+            raise click.UsageError(f"{file}, line {number}: expected NAME=VALUE with balanced quotes")
         if statement.value is not None:
             yield source
 
@@ -70,7 +70,7 @@ def _environment(files: Sequence[Path], given: Sequence[str]) -> dict[str, str]:
     for each in given:
         name, has_value, value = each.partition("=")
         if not has_value and name not in os.environ:
-            raise click.UsageError("--env: give NAME=VALUE, or the NAME of a variable that is set")
+            raise click.UsageError("--env: expected NAME=VALUE, or the NAME of a variable that is set")
         variables[name] = value if has_value else os.environ[name]
     return variables
 
@@ -85,7 +85,9 @@ def _project(modules: Sequence[str], env: dict[str, str], options: dict[str, Any
 
 
 def _list_files(project: Project) -> None:
-    click.echo(os.fsencode("\n".join([*project.listing(), f"The release would have {project.summary()}."])))
+    click.echo(
+        os.fsencode("\n".join([*project.listing(), f"The release would contain {project.summary()}."]))
+    )
     project.check_size()
 
 
@@ -119,7 +121,7 @@ def _deploy(client: Client, modules: Sequence[str], env: dict[str, str], setting
         if settings["django"]:
             shell = stack.enter_context(contextlib.closing(ShellDatabases(settings["django"])))
         release = client.deploy(*modules, env=env, **settings)
-        click.echo(f"Release {release.number} of {release.app} serves:")
+        click.echo(f"{release.app} release {release.number} is live:")
         click.echo("\n".join(f"  {name}" for name in sorted(release.functions)))
         for each in client.release_messages() if shell else ():
             is_deployed = (each.app, each.number) == (release.app, release.number)
@@ -146,7 +148,7 @@ def _watch(
                 _deploy(client, modules, read_env(), settings | {"draft": True})
         except DeployError as error:
             click.echo(f"ray-sched: {error}", err=True)
-        click.echo("Watching for changes. Ctrl-C ends that, and leaves the app running.")
+        click.echo("Watching for changes. Press Ctrl-C to stop watching; the app keeps running.")
         while True:
             first, *others = saved.wait()
             click.echo(f"{first}{f' and {len(others)} more' if others else ''} changed.")
@@ -165,60 +167,80 @@ def _watch(
 @click.option(
     "--django",
     metavar="SETTINGS",
-    help="Module with Django's settings. Without MODULE, the app has the tasks of all installed apps.",
+    help="Django settings module. Without MODULE, the tasks of all installed Django apps are deployed.",
 )
-@click.option("--app", metavar="NAME", help="Name of the app.  [default: the first module's top package]")
+@click.option(
+    "--app", metavar="NAME", help="Name of the app.  [default: the first module's top-level package]"
+)
 @click.option(
     "--env",
     metavar="NAME[=VALUE]",
     multiple=True,
-    help="Variable of the environment; without VALUE, the one of this shell. Can be repeated.",
+    help="Set an environment variable. Without VALUE, copy it from this shell. Can be repeated.",
 )
 @click.option(
     "--env-file",
     metavar="FILE",
     multiple=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="File with variables, as python-dotenv reads it. Can be repeated, and may use the variables of "
-    "earlier files. --env overrides them.",
+    help="Read environment variables from a dotenv file, as python-dotenv does. Can be repeated; a file "
+    "may refer to the variables of earlier files. --env takes precedence.",
 )
 @click.option(
     "--include",
     metavar="PATTERN",
     multiple=True,
-    help="Files that the release gets although git ignores them, as in .gitignore. Can be repeated.",
+    help="Include matching files even though git ignores them. Uses .gitignore syntax. Can be repeated.",
 )
 @click.option(
     "--exclude",
     metavar="PATTERN",
     multiple=True,
-    help="Files that the release does not get. Can be repeated.",
+    help="Exclude matching files. Can be repeated.",
 )
-@click.option("--dry-run", is_flag=True, help="Only list the files, and what is left out and why.")
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="List the files that would be included, and those excluded with the reason. Do not deploy.",
+)
 @click.option(
     "--watch",
     is_flag=True,
-    help="For development: deploy again at each save, and show the app's prints and errors. Needs "
+    help="For development: redeploy when a file changes, and show the app's output and errors. Requires "
     "ray-sched[watch].",
 )
-@click.option("--setup", metavar="MODULE:FUNCTION", help="Each executor calls it before the imports.")
-@click.option("--around", metavar="MODULE:FUNCTION", help="It returns a context manager for each attempt.")
+@click.option(
+    "--setup",
+    metavar="MODULE:FUNCTION",
+    help="Initializer that each executor calls before it imports the modules.",
+)
+@click.option(
+    "--around",
+    metavar="MODULE:FUNCTION",
+    help="Function that returns a context manager, which wraps each attempt.",
+)
 @click.option(
     "--executors",
     metavar="MIN:MAX",
     default="1:",
     callback=_executors,
-    help="Least and most executors.  [default: 1, and as many as the kind allows]",
+    help="Minimum and maximum number of executors.  [default: 1, and as many as the kind allows]",
 )
-@click.option("--kind", metavar="NAME", default="cpu", show_default=True, help="What each executor needs.")
 @click.option(
-    "--max-calls", metavar="N", type=click.IntRange(min=1), help="Replace an executor after so many calls."
+    "--kind",
+    metavar="NAME",
+    default="cpu",
+    show_default=True,
+    help="Kind (executor pool) that defines the resources of each executor.",
+)
+@click.option(
+    "--max-calls", metavar="N", type=click.IntRange(min=1), help="Recycle an executor after this many calls."
 )
 @click.option(
     "--max-memory",
     metavar="SIZE",
     callback=_size,
-    help="Replace an executor that uses more memory after a call, such as 2GB.",
+    help="Recycle an executor that uses more memory than this after a call, such as 2GB.",
 )
 @click.option(
     "--timeout-s",
@@ -226,7 +248,7 @@ def _watch(
     type=click.FloatRange(min=0.01),
     default=600.0,
     show_default=True,
-    help="Time that an executor has to get ready.",
+    help="Timeout for an executor to become ready.",
 )
 @host_option
 @keys_option
@@ -240,14 +262,14 @@ def deploy(
     keys: Path | None,
     **settings: Any,
 ) -> None:
-    """Run the functions of these modules as an app, in processes of its own.
+    """Deploy the functions of these modules as an app, on dedicated executors.
 
-    Run it in the project's folder. The release has that folder's files, less what git would ignore. The
-    command returns when the new release serves. If that does not get ready, the command shows why and exits
-    with 1, and the earlier release still serves.
+    Run it in the project folder. The release contains that folder's files, except those that git would
+    ignore. The command returns when the new release is live. If the release does not become ready, the
+    command prints the reason and exits with status 1, and the previous release stays live.
     """
     if not modules and not settings["django"]:
-        raise click.UsageError("name a MODULE, such as shop.tasks, or give --django SETTINGS")
+        raise click.UsageError("specify a MODULE, such as shop.tasks, or --django SETTINGS")
     variables = _environment(env_file, env)
     if dry_run:
         _list_files(_project(modules, variables, settings))
@@ -279,18 +301,18 @@ def apps(host: str | None, keys: Path | None, as_json: bool) -> None:
     "--to",
     metavar="NUMBER",
     type=int,
-    help="Release to go back to.  [default: the one that served before]",
+    help="Release to roll back to.  [default: the previous live release]",
 )
 @host_option
 @keys_option
 def rollback(app: str, to: int | None, host: str | None, keys: Path | None) -> None:
-    """Go back to the files, variables and settings of an earlier release.
+    """Roll back to the files, environment and settings of an earlier release.
 
-    That makes a new release, as `deploy` does. It names the data files that it cannot bring back.
+    This creates a new release, as `deploy` does. The command lists the data files that it cannot restore.
     """
     with connect_to(host, keys) as client, _showing_progress():
         release = client.rollback(app, to)
-    click.echo(f"Release {release.number} of {app} serves. It is a copy of release {release.copy_of}.")
+    click.echo(f"{app} release {release.number} is live. It is a copy of release {release.copy_of}.")
 
 
 @click.command()
@@ -304,7 +326,7 @@ def remove(name: str, host: str | None, keys: Path | None) -> None:
     """
     with connect_to(host, keys) as client:
         client.remove(name)
-    click.echo(f"{name} is removed.")
+    click.echo(f"Removed {name}.")
 
 
 COMMANDS = deploy, apps, rollback, remove

@@ -1,7 +1,7 @@
 """The commands `backup` and `restore`.
 
-`ray-sched backup` copies one state of the store's file while the group goes on. `ray-sched restore` puts such
-a copy in the place of a store.
+`ray-sched backup` takes a consistent snapshot of the store's file while the group runs. `ray-sched restore`
+replaces a store with such a snapshot.
 """
 
 from __future__ import annotations
@@ -32,22 +32,24 @@ def store_of(config: Config) -> str:
 
             if KVS not in group.handles:
                 raise KvsError(
-                    f"the group on {config.host} uses an Anna or has joined another one: run this at the "
-                    "primary, and name a file of jobs beside an Anna with --kvs-path"
+                    f"the group on {config.host} uses an external Anna or has joined another group: run "
+                    "this on the primary; with Anna, pass the jobs file as --kvs-path"
                 )
             facts = group.ask("ready", {KVS: ()}, config.start_timeout_s)[KVS]
     except NotRunningError as error:
-        raise NotRunningError(f"{error}; or name the file of a stopped group with --kvs-path") from None
+        raise NotRunningError(f"{error}; or pass the store file of a stopped group as --kvs-path") from None
     if "error" in facts:
-        raise KvsError(f"the store did not name its file: {facts['error']}; name it with --kvs-path")
+        raise KvsError(f"the store did not report its file: {facts['error']}; pass it as --kvs-path")
     path: str = facts["path"]
     if not path:
         raise KvsError(
-            f"the group on {config.host} has no kvs.path, and so no file to back up; start it with: "
+            f"the group on {config.host} has no kvs.path, so there is no file to back up; start it with: "
             "ray-sched up --kvs-path FILE"
         )
     if not os.path.exists(f"{os.path.realpath(path)}-lock"):
-        raise KvsError(f"the store has {path} open on {config.host}, not here; run this command there")
+        raise KvsError(
+            f"the store file {path} is on {config.host}, not on this machine; run this command there"
+        )
     return path
 
 
@@ -55,7 +57,7 @@ def write_backup(store: str, file: str) -> int:
     """Write `file` as a whole or not at all, and return its size in bytes. Raises KvsError."""
     source, target = (os.path.realpath(os.path.expanduser(path)) for path in (store, file))
     if not os.path.isfile(source):
-        raise KvsError(f"there is no file {store}; name the file that the group had as kvs.path")
+        raise KvsError(f"there is no file {store}; specify the file that the group used as kvs.path")
     try:
         _check_target(source, target)
         if is_open(target):
@@ -64,17 +66,17 @@ def write_backup(store: str, file: str) -> int:
             os.replace(draft, target)
         return os.path.getsize(target)
     except (OSError, sqlite3.OperationalError) as error:
-        raise KvsError(f"cannot write the backup {target}: {_reason(error)}; name another file") from error
+        raise KvsError(f"cannot write the backup {target}: {_reason(error)}; choose another file") from error
 
 
 def restore_backup(file: str, store: str) -> str:
     """Replace a store by a copy of `file`, without the call tokens that it has revoked. Raises KvsError.
 
-    Returns the name under which the earlier store is kept with its log; "" if there was none.
+    Returns the name under which the previous store is saved with its log; "" if there was none.
     """
     source, target = (os.path.realpath(os.path.expanduser(path)) for path in (file, store))
     if not os.path.isfile(source):
-        raise KvsError(f"there is no file {file}; name a file that `ray-sched backup` has written")
+        raise KvsError(f"there is no file {file}; specify a file written by `ray-sched backup`")
     try:
         _check_target(source, target)
         with _copy_beside(source, target) as draft, kept_closed(target):

@@ -34,7 +34,7 @@ keys_option = click.option(
     "--keys",
     metavar="FOLDER",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Your access keys, if the group requires them.  [default: RAY_SCHED_KEYS]",
+    help="Folder with your access keys, if the group requires them.  [default: RAY_SCHED_KEYS]",
 )
 
 

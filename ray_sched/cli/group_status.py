@@ -29,9 +29,9 @@ def attached(config: Config) -> Iterator[Group]:
     ray_address = config.ray_address or (entry.ray_address if entry else "")
     if not ray_address:
         raise NotRunningError(
-            f"the scheduler group on {config.host} is still starting; try again in some seconds"
+            f"the scheduler group on {config.host} is still starting; try again in a few seconds"
             if entry
-            else f"no scheduler group of this user runs on {config.host}; "
+            else f"no scheduler group of this user is running on {config.host}; "
             + running_groups.advice_for(config.host)
         )
     from ray_sched.cluster.launch.ray_cluster import connect, disconnect
@@ -118,9 +118,11 @@ def as_tables(state: dict[str, Any]) -> str:
     if queue["calls"]:
         waiting += f", the oldest for {queue['oldest_s']:.1f} s"
     if queue["retrying"]:
-        waiting += f"; {_amount(queue['retrying'], 'call')} waiting for the next attempt"
+        waiting += f"; {_amount(queue['retrying'], 'call')} waiting for a retry"
     if held := queue["held"] - queue["retrying"]:
-        waiting += f"; {_amount(held, 'call')} waiting for a time, other calls, a limit, a lock or a resume"
+        waiting += (
+            f"; {_amount(held, 'call')} waiting for a start time, dependencies, a limit, a lock or a resume"
+        )
     counted = ", ".join(f"{name} {number}" for name, number in counts.items() if name not in _SIZES)
     executors = [
         (
@@ -165,22 +167,22 @@ def as_tables(state: dict[str, Any]) -> str:
         (
             member["address"],
             "primary" if member["is_primary"] else "joined",
-            "live" if member["is_live"] else f"silent for {member['silent_s']:.0f} s",
+            "live" if member["is_live"] else f"unresponsive for {member['silent_s']:.0f} s",
         )
         for member in state["members"]
     ]
     tables: list[tuple[Sequence[str], Sequence[Sequence[str]]]] = [
         (("PAUSED", "HELD CALLS"), pauses),
-        (("DAG", "PINNED NOWHERE, FOR LACK OF ROOM"), missing),
-        (("EXECUTORS", "WANTED", "THERE", "STARTING", "WHY"), supply),
+        (("DAG", "NOT PINNED (NO CAPACITY)"), missing),
+        (("EXECUTORS", "WANTED", "CURRENT", "STARTING", "WHY"), supply),
         (("MEMBER", "ROLE", "STATE"), members if len(members) > 1 else []),
         (("ACTOR", "STATE"), actors),
         (("EXECUTOR", "TYPE", "PINNED", "UTILIZATION", "RUNNING"), executors),
         (("PROGRAM", "NAME", "WAITING", "RUNNING"), programs),
-        (("CALL", "OF", "FAILED ATTEMPTS", "NEXT ATTEMPT"), retries),
+        (("CALL", "FUNCTION", "FAILED ATTEMPTS", "NEXT ATTEMPT"), retries),
         (("LIMIT", "IN USE", "WAITING"), limits),
         (("LOCK", "FIRST CALL", "CALLS"), locks),
-        (("MACHINE", "LARGE RESULTS", "SIZE"), results),
+        (("NODE", "LARGE RESULTS", "SIZE"), results),
         (("DAG", "FUNCTIONS"), [(dag["name"], ", ".join(dag["functions"])) for dag in state["dags"]]),
         (("FUNCTION",), [(name,) for name in state["functions"]]),
         (("RESERVATION", "STATE"), reservations),

@@ -25,26 +25,26 @@ def _age(context: click.Context, parameter: click.Parameter, text: str | None) -
         return None
     parts = re.fullmatch(r"([0-9]{1,8}(?:\.[0-9]+)?) ?([a-z]+)", text)
     if parts is None or parts[2] not in UNITS_S:
-        raise click.BadParameter("give a number and a unit, such as 90s, 15min, 2h or 7d")
+        raise click.BadParameter("expected a number and a unit, such as 90s, 15min, 2h or 7d")
     return timedelta(seconds=float(parts[1]) * UNITS_S[parts[2]])
 
 
 def _filters(*states: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that adds the filters."""
-    state = click.option("--state", type=click.Choice(states), help="Only the jobs in this state.")
-    function = click.option("--function", metavar="NAME", help="Only the jobs of this function or DAG.")
+    state = click.option("--state", type=click.Choice(states), help="Select jobs in this state.")
+    function = click.option("--function", metavar="NAME", help="Select jobs of this function or DAG.")
     older_than = click.option(
         "--older-than",
         metavar="AGE",
         callback=_age,
-        help="Only the jobs that were accepted longer ago than this, such as 15min, 2h or 7d.",
+        help="Select jobs that were accepted longer ago than this, such as 15min, 2h or 7d.",
     )
     return lambda command: state(function(older_than(command)))
 
 
 def _check_either(ids: Sequence[str], filters: dict[str, Any]) -> None:
     if bool(ids) == any(value is not None for value in filters.values()):
-        raise click.UsageError("give either ids, or some of --function, --state and --older-than")
+        raise click.UsageError("specify either ids or filters (--function, --state, --older-than)")
 
 
 def _count(jobs: int) -> str:
@@ -69,7 +69,7 @@ def _for_each(ids: Sequence[str], act: Callable[[str], str]) -> None:
 @keys_option
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each job, with its traceback.")
 def jobs(host: str | None, keys: Path | None, as_json: bool, **filters: Any) -> None:
-    """List jobs, the oldest first. Times are local."""
+    """List jobs, oldest first. Times are local."""
     from ray_sched.cli import job_lists
 
     with connect_to(host, keys) as client:
@@ -83,11 +83,11 @@ def jobs(host: str | None, keys: Path | None, as_json: bool, **filters: Any) -> 
 @host_option
 @keys_option
 def cancel(ids: Sequence[str], host: str | None, keys: Path | None, **filters: Any) -> None:
-    """Cancel calls, all calls of a program, or the jobs that match filters, even those that run already.
+    """Cancel calls or jobs, including running ones.
 
-    ID is one of these: `future.id` in the program that made the call, the call's idempotency key, or a
-    program's id from `ray-sched status`. A running call ends with its executor's process, which is then
-    restarted. If no waiting or running call matches, the command exits with 1.
+    Pass ids or filters. ID is a call's id (`future.id`), its idempotency key, or a program id from `ray-sched
+    status`, which selects all calls of that program. Cancelling a running call restarts its executor process.
+    The command exits with status 1 if no pending call matches.
     """
     _check_either(ids, filters)
     with connect_to(host, keys) as client:
@@ -95,14 +95,14 @@ def cancel(ids: Sequence[str], host: str | None, keys: Path | None, **filters: A
         def cancel_one(id: str) -> str:
             has_waited = client.cancel_open(id)
             is_over = has_waited and not is_program(id)
-            return f"{id} is cancelled." if is_over else f"{id} is being stopped, if it still runs."
+            return f"{id} is cancelled." if is_over else f"{id} is being terminated, if it is still running."
 
         if ids:
             _for_each(ids, cancel_one)
         states = [job.state for job in client.cancel(**filters)]
     click.echo(f"Cancelled {_count(len(states))}.")
     if running := states.count("running"):
-        click.echo(f"Still being stopped: {_count(running)}.")
+        click.echo(f"Still terminating: {_count(running)}.")
 
 
 @click.command()
@@ -111,21 +111,21 @@ def cancel(ids: Sequence[str], host: str | None, keys: Path | None, **filters: A
 @host_option
 @keys_option
 def retry(ids: Sequence[str], host: str | None, keys: Path | None, **filters: Any) -> None:
-    """Run failed jobs again, with their latest code and all their retries.
+    """Retry failed jobs, with the latest code and a reset retry count.
 
-    Give ids from `ray-sched jobs --state failed`, or filters. The command does not wait for the jobs. If no
-    failed job matches, it exits with 1.
+    Pass ids from `ray-sched jobs --state failed`, or filters. The command does not wait for the jobs. It
+    exits with status 1 if no failed job matches.
     """
     _check_either(ids, filters)
     with connect_to(host, keys) as client:
         if ids:
-            _for_each(ids, lambda id: f"{client.retry(id).id} runs again.")
-        click.echo(f"Queued {_count(len(client.retry(**filters)))} again.")
+            _for_each(ids, lambda id: f"{client.retry(id).id} is requeued.")
+        click.echo(f"Requeued {_count(len(client.retry(**filters)))}.")
 
 
 def _pause_name(name: str | None, all_jobs: bool) -> str:
     if bool(name) == all_jobs:
-        raise click.UsageError("give either a NAME or --all-jobs")
+        raise click.UsageError("specify either NAME or --all-jobs")
     return name or ALL_JOBS
 
 
@@ -139,11 +139,11 @@ def _label(name: str) -> str:
 
 @click.command()
 @click.argument("name", required=False)
-@click.option("--all-jobs", is_flag=True, help="Pause every job. Other calls still run.")
+@click.option("--all-jobs", is_flag=True, help="Pause all jobs. Other calls still run.")
 @host_option
 @keys_option
 def pause(name: str | None, all_jobs: bool, host: str | None, keys: Path | None) -> None:
-    """Hold the jobs and calls of an app, a function, a DAG, a limit or a Django queue.
+    """Pause the jobs and calls of an app, a function, a DAG, a limit or a Django queue.
 
     When the command returns, no further job starts. Running jobs finish, and new ones are accepted. HTTP
     requests that would wait get status 503. The pause survives restarts, deployments and rollbacks.
@@ -158,20 +158,20 @@ def pause(name: str | None, all_jobs: bool, host: str | None, keys: Path | None)
 
 @click.command()
 @click.argument("name", required=False)
-@click.option("--all-jobs", is_flag=True, help="End the pause of `up --paused` or `pause --all-jobs`.")
+@click.option("--all-jobs", is_flag=True, help="Resume after `up --paused` or `pause --all-jobs`.")
 @host_option
 @keys_option
 def resume(name: str | None, all_jobs: bool, host: str | None, keys: Path | None) -> None:
-    """End a pause. Other pauses stay, and the command lists them.
+    """Resume paused jobs and calls.
 
-    If there is no such pause, the command exits with 1.
+    Other pauses stay in effect, and the command lists them. It exits with status 1 if NAME is not paused.
     """
     name = _pause_name(name, all_jobs)
     with connect_to(host, keys) as client:
         was_paused, others = client.resume(name), ", ".join(map(_label, client.pauses()))
     still = f" Still paused: {others}." if others else ""
     if not was_paused:
-        raise RefusedError(f"there is no pause of {_label(name)}.{still}")
+        raise RefusedError(f"not paused: {_label(name)}.{still}")
     click.echo(f"Resumed {_label(name)}.{still}")
 
 

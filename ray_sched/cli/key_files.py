@@ -21,11 +21,11 @@ def new(name: str, folder: Path) -> Path:
     """Create a client's keys, and those of the group and its executors if the folder has none. Raises
     ConfigError.
 
-    Returns a folder to give to the client, with its secret key and the two public keys that it needs. The
+    Returns a folder to hand to the client, with its secret key and the two public keys that it needs. The
     group only needs the client's public key, and refuses the client without it.
     """
     if not name or not all(c.isalnum() or c in "._-" for c in name) or name.startswith("."):
-        raise ConfigError(f"{name!r} is not allowed as a name; use letters, digits, dots and dashes")
+        raise ConfigError(f"the name must consist of letters, digits, dots and dashes, got {name!r}")
     before = os.umask(0o077)
     try:
         clients = folder / CLIENTS

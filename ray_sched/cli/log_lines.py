@@ -39,7 +39,7 @@ def _lines(read_more: _Read, last: int | None, follow: bool) -> Iterator[str]:
         lines, offsets, silent = read_more(offsets, last)
         yield from lines
         if silent:
-            click.echo(f"ray-sched: warning: the lines of {', '.join(silent)} are missing", err=True)
+            click.echo(f"ray-sched: warning: the logs of {', '.join(silent)} are missing", err=True)
         if not follow:
             return
         last = None

@@ -27,7 +27,9 @@ from ray_sched.wire.ports import LAYOUTS
 _WATCH_S: Final = 1.0
 
 _address = click.option(
-    "--address", metavar="HOST:PORT", help="Ray cluster of the group, if another machine started the group."
+    "--address",
+    metavar="HOST:PORT",
+    help="Address of the group's Ray cluster, if the group was started from another machine.",
 )
 _timeout = click.option(
     "--timeout-s",
@@ -35,7 +37,7 @@ _timeout = click.option(
     type=click.FloatRange(min=0.01),
     default=30.0,
     show_default=True,
-    help="Time to wait for the result.",
+    help="Timeout for the result.",
 )
 
 
@@ -85,55 +87,60 @@ def main() -> None:
 @click.option(
     "--executors",
     metavar="N",
-    help="Executors on this machine.  [default: one for each core, at least 3; with --address none, because "
-    "Ray places them]",
+    help="Number of executors on this machine.  [default: one per core, at least 3; none with --address, "
+    "because Ray places them]",
 )
 @click.option(
     "--policy",
     metavar="NAME",
-    help="How executors are chosen: locality, random, round-robin or your own.  [default: locality]",
+    help="Scheduling policy: locality, random, round-robin or a custom one.  [default: locality]",
 )
 @click.option(
     "--kvs",
     metavar="embedded|HOST",
-    help="Key-value store: the group's own, or the address of an Anna routing tier.  [default: embedded]",
+    help="Key-value store: embedded, or the address of an Anna routing tier.  [default: embedded]",
 )
 @click.option(
     "--kvs-path",
     metavar="FILE",
-    help="Keep the embedded store and the jobs in this file; with an Anna, the jobs.",
+    help="Persist the embedded store and the jobs in this file. With Anna, only the jobs.",
 )
 @click.option(
-    "--join", metavar="HOST", help="Form one system with this running group, for more capacity and fail-over."
+    "--join",
+    metavar="HOST",
+    help="Join this running group as a further scheduler, for more capacity and failover.",
 )
 @click.option("--mgmt", metavar="HOST", help="Address of Cloudburst's management node, if you have one.")
 @click.option(
     "--layout",
     metavar="|".join(LAYOUTS),
-    help="Port numbers: high if another program has the classic ones.  [default: classic]",
+    help="Port layout. Use high if the classic ports are in use.  [default: classic]",
 )
-@click.option("--address", metavar="HOST:PORT", help="Use this Ray cluster, instead of starting one.")
+@click.option("--address", metavar="HOST:PORT", help="Use this existing Ray cluster instead of starting one.")
 @click.option(
     "--web-host",
     metavar="HOST",
-    help="Address of the web page and the HTTP API. Whoever reaches it and has the token can run code here. "
-    "[default: this machine only]",
+    help="Listen address of the web page and the HTTP API. Anyone who can reach it and has the token can "
+    "run code here. [default: loopback only]",
 )
-@click.option("--no-web", is_flag=True, flag_value=0, type=int, help="Start no web page and no HTTP API.")
-@click.option("--private", is_flag=True, default=None, help="Admit only your Unix user and root.")
+@click.option("--no-web", is_flag=True, flag_value=0, type=int, help="Disable the web page and the HTTP API.")
 @click.option(
-    "--paused", is_flag=True, default=None, help="Hold all jobs until `ray-sched resume --all-jobs`."
+    "--private", is_flag=True, default=None, help="Accept connections only from your Unix user and root."
+)
+@click.option(
+    "--paused", is_flag=True, default=None, help="Pause all jobs until `ray-sched resume --all-jobs`."
 )
 @click.option("--config", "file", metavar="FILE", help="Read settings from this YAML file.")
-@click.option("--detach", is_flag=True, help="Return when the group is ready, and leave it running.")
+@click.option("--detach", is_flag=True, help="Run the group in the background, and return when it is ready.")
 def up(file: str | None, detach: bool, **options: Any) -> None:
     """Start a group: a scheduler, a key-value store and executors.
 
-    It runs until you press Ctrl-C, and then lets running calls finish. Press it again to stop at once.
+    The group runs until you press Ctrl-C, and then shuts down gracefully: running calls may finish. Press
+    Ctrl-C again to stop immediately.
 
-    The YAML file and environment variables can change more settings than these options: for example,
-    RAY_SCHED_EXECUTOR_BATCH_SIZE=5 sets batch_size in the section executor. Options override variables, and
-    variables override the file.
+    Further settings are available in the YAML file and as environment variables. For example,
+    RAY_SCHED_EXECUTOR_BATCH_SIZE=5 sets executor.batch_size. Options override environment variables, which
+    override the file.
     """
     from ray_sched.cli import starting
 
@@ -148,18 +155,18 @@ def up(file: str | None, detach: bool, **options: Any) -> None:
     "--timeout-s",
     metavar="SECONDS",
     type=click.FloatRange(min=1),
-    help="Time for the whole stop, before everything is killed. Default: 60 more than stop_timeout_s.",
+    help="Timeout for the shutdown, after which all processes are killed.  [default: stop_timeout_s + 60]",
 )
 def down(host: str | None, address: str | None, now: bool, timeout_s: float | None) -> None:
     """Stop a group, and the Ray cluster that `up` started for it.
 
-    No further call starts, and running calls may finish for the group's stop_timeout_s.
+    The shutdown is graceful: no new call starts, and running calls have the group's stop_timeout_s to finish.
     """
     from ray_sched.cli import stopping
 
     config = load_config(host=host, address=address)
     was_running = stopping.stop(config, timeout_s, now=now)
-    state = "is stopped" if was_running else "was gone already; its address is free again"
+    state = "is stopped" if was_running else "had already stopped; its address is free again"
     click.echo(f"The scheduler group on {config.host} {state}.")
 
 
@@ -167,12 +174,14 @@ def down(host: str | None, address: str | None, now: bool, timeout_s: float | No
 @click.argument("file", metavar="FILE")
 @host_option
 @_address
-@click.option("--kvs-path", metavar="STORE", help="Copy this store, even if its group was stopped or killed.")
+@click.option(
+    "--kvs-path", metavar="STORE", help="Back up this store file, even if its group was stopped or killed."
+)
 def backup(file: str, host: str | None, address: str | None, kvs_path: str | None) -> None:
-    """Write the store of a group, with its jobs and schedules, to one file.
+    """Back up the store of a group, including its jobs and schedules, to one file.
 
-    Calls go on meanwhile. An existing FILE is replaced when the new one is complete. `ray-sched up
-    --kvs-path FILE` starts from it.
+    The group keeps running. An existing FILE is replaced atomically. `ray-sched up --kvs-path FILE` starts a
+    group from the backup.
     """
     from ray_sched.cli.backup import store_of, write_backup
 
@@ -183,18 +192,18 @@ def backup(file: str, host: str | None, address: str | None, kvs_path: str | Non
 
 @main.command()
 @click.argument("file", metavar="FILE")
-@click.option("--kvs-path", metavar="STORE", required=True, help="The store of a stopped or killed group.")
+@click.option("--kvs-path", metavar="STORE", required=True, help="Store file of a stopped or killed group.")
 def restore(file: str, kvs_path: str) -> None:
-    """Replace the store of a group by a copy of a backup.
+    """Restore the store of a group from a backup.
 
-    FILE stays as it is. The earlier store is kept beside the new one, as STORE.before-restore-1.
+    FILE is not modified. The previous store is saved next to the new one, as STORE.before-restore-1.
     """
     from ray_sched.cli.backup import restore_backup
 
     earlier = restore_backup(file, kvs_path)
     click.echo(f"{kvs_path} is a copy of {file}.")
     if earlier:
-        click.echo(f"The earlier store is now {earlier}.")
+        click.echo(f"The previous store was saved as {earlier}.")
 
 
 @main.command()
@@ -202,12 +211,13 @@ def restore(file: str, kvs_path: str) -> None:
 @_address
 @keys_option
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
-@click.option("--watch", is_flag=True, help="Repeat every second until Ctrl-C.")
+@click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 def status(host: str | None, address: str | None, keys: Path | None, as_json: bool, watch: bool) -> None:
     """Show the queue, actors, executors, DAGs and functions of a group.
 
-    The columns of an executor: PINNED has the functions that it keeps ready for DAGs, UTILIZATION the share
-    of the last seconds in which it was busy, and RUNNING what it runs now, and for how long.
+    In the table of executors, PINNED lists the functions that are loaded for DAGs. UTILIZATION is the
+    fraction of the last seconds in which the executor was busy. RUNNING shows its current calls and their
+    durations.
     """
     from ray_sched.cli import group_status, reading
 
@@ -231,7 +241,7 @@ def status(host: str | None, address: str | None, keys: Path | None, as_json: bo
 
 
 @main.command()
-@click.option("-f", "--follow", is_flag=True, help="Print new lines as they come, until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Follow the log until Ctrl-C.")
 @click.option(
     "-n",
     "--lines",
@@ -240,7 +250,7 @@ def status(host: str | None, address: str | None, keys: Path | None, as_json: bo
     type=click.IntRange(min=0),
     default=100,
     show_default=True,
-    help="Number of earlier lines to print.",
+    help="Number of recent lines to print.",
 )
 @host_option
 @_address
@@ -249,18 +259,18 @@ def status(host: str | None, address: str | None, keys: Path | None, as_json: bo
 def logs(
     id: str | None, host: str | None, address: str | None, keys: Path | None, follow: bool, last: int
 ) -> None:
-    """Print the logs of a group, and what functions print on all its machines.
+    """Print the logs of a group, and the output of functions on all its nodes.
 
-    With the ID of a call, print what this call has printed and logged.
+    With the ID of a call, print only that call's output and log records.
     """
     from ray_sched.cli import log_lines, reading
 
     if id is not None:
         if follow:
-            raise click.UsageError("--follow is for the logs of the whole group: leave out ID")
+            raise click.UsageError("--follow applies to the logs of the whole group: omit ID")
         lines = reading.first_answer(host, address, keys, lambda group: group.prints(id), bool)
         if not lines:
-            _fail(f"call {id!r} has printed nothing that its executor remembers; see: ray-sched why {id}")
+            _fail(f"no output is retained for call {id!r}; see: ray-sched why {id}")
         click.echo("\n".join(lines))
         return
 
@@ -279,7 +289,7 @@ for _command in (*apps.COMMANDS, tokens.token, node, *job_commands.COMMANDS, *sc
 @keys_option
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of lines.")
 def why(name: str, host: str | None, address: str | None, keys: Path | None, as_json: bool) -> None:
-    """Show what happened to a call, a DAG, a function or an executor.
+    """Show the event history of a call, a DAG, a function or an executor.
 
     NAME is the id of a call or the store key of its result, the name of a DAG or a function, or an executor
     as IP:THREAD.
@@ -292,14 +302,14 @@ def why(name: str, host: str | None, address: str | None, keys: Path | None, as_
     click.echo(json.dumps(report) if as_json else trace_report.as_text(report))
     if not trace_report.is_found(report):
         _fail(
-            f"{name!r} is not known; ask for the id of a call, its result key, the name of a DAG or a "
+            f"{name!r} is not known; expected the id of a call, its result key, the name of a DAG or a "
             "function, or an executor as IP:THREAD"
         )
 
 
 @main.group()
 def keys() -> None:
-    """Create access keys, for a group that admits only clients with such keys."""
+    """Create access keys, which authenticate clients to a group."""
 
 
 @keys.command("new")
@@ -316,8 +326,8 @@ def keys() -> None:
 def keys_new(name: str, folder: Path) -> None:
     """Create the access keys of a client.
 
-    Creates the access keys of the group, too, if the folder has none. A group uses them if the setting
-    security.curve names the folder.
+    This also creates the group's own keys if the folder has none. A group requires access keys if the setting
+    security.curve points to the folder.
     """
     from ray_sched.cli import key_files
 
@@ -338,8 +348,8 @@ To revoke the access of {name}, remove {folder / "clients" / f"{name}.key"}."""
 def call(name: str, args: Sequence[str], host: str | None, keys: Path | None, timeout_s: float) -> None:
     """Call a registered function and print its result.
 
-    ARGS are Python literals, such as 41, 'text' or [1, 2]. Anything else is passed as text. Write -- before a
-    negative number.
+    ARGS are Python literals, such as 41, 'text' or [1, 2]. Anything else is passed as a string. Write --
+    before a negative number.
     """
     with connect_to(host, keys, timeout_s) as client:
         _print_result(client.function(name)(*map(_value, args)).get(timeout_s=timeout_s))
@@ -358,9 +368,9 @@ def dag() -> None:
     "args_by_function",
     multiple=True,
     metavar="FUNCTION=VALUE",
-    help="For a DAG from register_dag: argument for one of its first functions. Repeat it for further ones.",
+    help="For a DAG from register_dag: an argument for one of its source functions. Can be repeated.",
 )
-@click.option("--direct", is_flag=True, help="Has no effect: results always come directly.")
+@click.option("--direct", is_flag=True, help="Ignored: results are always returned directly.")
 @host_option
 @keys_option
 @_timeout
@@ -375,14 +385,14 @@ def dag_call(
 ) -> None:
     """Call a DAG and print its result.
 
-    ARGS and VALUE are Python literals, such as 41, 'text' or [1, 2]. Anything else is passed as text. Write
-    -- before a negative number.
+    ARGS and VALUE are Python literals, such as 41, 'text' or [1, 2]. Anything else is passed as a string.
+    Write -- before a negative number.
     """
     arguments: dict[str, list[Any]] = {}
     for pair in args_by_function:
         function, equals, text = pair.partition("=")
         if not equals or not function:
-            _fail(f"--arg: {pair!r} is not allowed; it must be FUNCTION=VALUE", 2)
+            _fail(f"--arg must be FUNCTION=VALUE, got {pair!r}", 2)
         arguments.setdefault(function, []).append(_value(text))
     with connect_to(host, keys, timeout_s) as client:
         given = arguments or [*map(_value, args)]
@@ -395,22 +405,25 @@ def dag_call(
     "policies",
     multiple=True,
     metavar="NAME",
-    help="Policy to simulate; can be repeated.  [default: all that are installed]",
+    help="Policy to simulate. Can be repeated.  [default: all installed policies]",
 )
-@click.option("--vary", default="", metavar="NAME=V1,V2,...", help="Simulate each of these values.")
+@click.option(
+    "--vary", default="", metavar="NAME=V1,V2,...", help="Run the simulation once for each of these values."
+)
 @click.option(
     "--set",
     "settings",
     multiple=True,
     metavar="NAME=VALUE",
-    help="Setting of the cluster, such as gossip.period_s=1; can be repeated.",
+    help="Override a setting, such as gossip.period_s=1. Can be repeated.",
 )
 @click.option("--config", "file", metavar="FILE", help="Read settings from this YAML file, as `up` does.")
-@click.option("--csv", "csv_file", metavar="FILE", help="Write all figures to this file.")
+@click.option("--csv", "csv_file", metavar="FILE", help="Write all results to this CSV file.")
 @click.option(
     "--timeline",
     metavar="FILE",
-    help="Write the wanted and the present executors of each second to this file, with --node-start-s.",
+    help="With --node-start-s: write the desired and actual number of executors for each second to this "
+    "file.",
 )
 @scenario_options
 def sim(
@@ -422,10 +435,10 @@ def sim(
     timeline: str | None,
     **scenario: Any,
 ) -> None:
-    """Compare policies on a simulated cluster: latency, utilization, cache hits and refusals.
+    """Compare policies on a simulated cluster: latency, utilization, cache hits and rejections.
 
-    Nothing is started, and a simulated minute takes seconds. The simulation runs the scheduler's real code.
-    docs/simulation.md says what is simulated, and how accurate it is.
+    No process is started, and a simulated minute takes seconds. The simulation runs the scheduler's real
+    code. docs/simulation.md describes the model and its accuracy.
 
     \b
     ray-sched sim

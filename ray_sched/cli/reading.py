@@ -58,8 +58,8 @@ def _remote_group(named: str, keys: Path | None) -> Iterator[RemoteGroup]:
     with contextlib.closing(connection):
         if not greeting.membership.address:
             raise ConfigError(
-                f"the group on {connection.host} has version 0.4 or earlier, or is Cloudburst's: run this "
-                "command on its machine, or upgrade it"
+                f"the group on {connection.host} runs version 0.4 or earlier, or is a Cloudburst scheduler: "
+                "run this command on its head node, or upgrade it"
             )
         yield RemoteGroup(connection, REPLY_S)
 
@@ -96,4 +96,6 @@ def with_pauses_of_primary(state: dict[str, Any], keys: Path | None) -> dict[str
 def _check_listens(loopback: str) -> None:
     """Raise NotRunningError at once, and not after a time-out: this is the usual mistake."""
     if not greeting_address(loopback):
-        raise NotRunningError(f"no scheduler group runs on {loopback}; {running_groups.advice_for(loopback)}")
+        raise NotRunningError(
+            f"no scheduler group is running on {loopback}; {running_groups.advice_for(loopback)}"
+        )

@@ -28,8 +28,8 @@ def keep_revoked(store: str, copy: str) -> str:
                 revoked = _revoked(restored, marks, _records(_rows(reader, RECORDS)), _rows(reader, INDEX))
         except (sqlite3.Error, BadMessageError):  # it is lost or damaged
             warning = (
-                f"Warning: the backup has these call tokens: {', '.join(sorted(restored))}. "
-                "No earlier store says which were revoked after the backup. Revoke those again."
+                f"Warning: the backup contains these call tokens: {', '.join(sorted(restored))}. There is "
+                "no previous store that shows which were revoked after the backup. Revoke those again."
             )
             return warning if restored else ""
         # The marks also count when another backup is restored later.

@@ -20,7 +20,7 @@ def _json_of(kind: type, example: str) -> Callable[[object, object, str | None],
         except ValueError:
             value = None
         if not isinstance(value, kind):
-            raise click.BadParameter(f"give JSON, such as '{example}'")
+            raise click.BadParameter(f"expected JSON, such as '{example}'")
         return value
 
     return parse
@@ -30,20 +30,23 @@ def _json_of(kind: type, example: str) -> Callable[[object, object, str | None],
 @click.argument("name")
 @click.argument("function")
 @click.argument("cron")
-@click.option("--args", metavar="JSON", callback=_json_of(list, "[17]"), help="A list of arguments.")
+@click.option(
+    "--args", metavar="JSON", callback=_json_of(list, "[17]"), help="Positional arguments, as a JSON array."
+)
 @click.option(
     "--kwargs",
     metavar="JSON",
     callback=_json_of(dict, '{"order": 17}'),
-    help="Keyword arguments, by name.",
+    help="Keyword arguments, as a JSON object.",
 )
-@click.option("--timezone", metavar="ZONE", default="UTC", show_default=True, help="The time zone of CRON.")
+@click.option("--timezone", metavar="ZONE", default="UTC", show_default=True, help="Time zone of CRON.")
 @host_option
 @keys_option
 def schedule(name: str, function: str, cron: str, host: str | None, keys: Path | None, **rest: Any) -> None:
-    """Make a job at each time of a cron expression. This replaces the schedule NAME.
+    """Enqueue a periodic job whenever a cron expression matches.
 
-    FUNCTION is the name of a deployed or registered function. Put CRON in quotes, as in "30 2 * * *".
+    An existing schedule NAME is replaced. FUNCTION is the name of a deployed or registered function. Quote
+    CRON, as in "30 2 * * *".
     """
     from ray_sched.cli import job_lists
 
@@ -60,7 +63,7 @@ def schedule(name: str, function: str, cron: str, host: str | None, keys: Path |
 def schedules(host: str | None, keys: Path | None, as_json: bool) -> None:
     """List schedules. Times are local.
 
-    SKIPPED counts the times that made no job, because the job before had not ended.
+    SKIPPED counts the runs that were skipped because the previous job had not finished.
     """
     from ray_sched.cli import job_lists
 
@@ -74,11 +77,11 @@ def schedules(host: str | None, keys: Path | None, as_json: bool) -> None:
 @host_option
 @keys_option
 def unschedule(name: str, host: str | None, keys: Path | None) -> None:
-    """Remove a schedule. The jobs that it has made go on."""
+    """Remove a schedule. Jobs that it has enqueued are not affected."""
     with connect_to(host, keys) as client:
         if not client.unschedule(name):
             raise RefusedError(f"there is no schedule {name!r}: `ray-sched schedules` lists all of them")
-    click.echo(f"{name} is removed.")
+    click.echo(f"Removed {name}.")
 
 
 COMMANDS: Final = schedule, schedules, unschedule

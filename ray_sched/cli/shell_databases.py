@@ -52,10 +52,12 @@ class ShellDatabases:
             return ""
         return "\n".join(
             [
-                "Warning: the tasks will run on another database than this shell uses.",
+                "Warning: the tasks will use a different database than this shell.",
                 *(f"  {line}" for line in lines),
-                "Executors get neither the shell's variables nor those that manage.py loads. Deploy again "
-                "with them, for example with --env-file .env or --env DATABASE_URL.",
+                (
+                    "Executors inherit neither the shell's environment variables nor those that manage.py "
+                    "loads. Redeploy with them, for example with --env-file .env or --env DATABASE_URL."
+                ),
             ]
         )
 

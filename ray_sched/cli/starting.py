@@ -55,7 +55,7 @@ def start(config: Config, detach: bool, on_event: OnEvent | None = None) -> int:
     with signals_interrupt(), events:
         code = _watch(supervisor, detach, events, on_event)
     if code is None:
-        on_event({"error": f"the group's supervisor ended unexpectedly; see {log}"})
+        on_event({"error": f"the group's supervisor exited unexpectedly; see {log}"})
         return 1
     return code
 
@@ -142,21 +142,20 @@ def who_can_run_code(config: Config) -> str:
         return "Only you and clients with an access key can run code here."
     if config.host.startswith("127."):
         return "Every user of this machine can run code here as you. To prevent that, start with --private."
-    return f"Everybody who reaches {config.host} can run code here as you."
+    return f"Anyone who can reach {config.host} can run code here as you."
 
 
 def warnings(config: Config) -> Iterator[str]:
     """Yield a warning for each way in which other machines can run code here."""
     if not config.security.curve and not config.host.startswith("127."):
         yield (
-            f"ray-sched: warning: everybody who reaches {config.host} can run code here; set "
-            "security.curve, or close the ports with a firewall (docs/security.md)"
+            f"ray-sched: warning: anyone who can reach {config.host} can run code here; set security.curve, "
+            "or close the ports with a firewall (docs/security.md)"
         )
     if config.web.port and not config.web_host.startswith("127."):
         yield (
-            f"ray-sched: warning: everybody who reaches {config.web_url_host} and has the token can run "
-            "code here, and the token is sent without encryption; put a server with HTTPS in front "
-            "(docs/http.md)"
+            f"ray-sched: warning: anyone who can reach {config.web_url_host} and has the token can run code "
+            "here, and the token is sent unencrypted; use an HTTPS reverse proxy (docs/http.md)"
         )
 
 
@@ -171,7 +170,9 @@ class StartEvents:
 
     def show(self, event: Mapping[str, Any]) -> None:
         if "part" in event and event["facts"].get("is_late"):
-            click.echo(f"  {event['part']:<20} still starts; calls run without it. See: ray-sched status")
+            click.echo(
+                f"  {event['part']:<20} is still starting; calls run without it. See: ray-sched status"
+            )
         elif "part" in event:
             facts = {key: value for key, value in event["facts"].items() if value not in ("", None)}
             self._url = facts.pop("url", self._url)
@@ -192,7 +193,7 @@ class StartEvents:
     def _show_next_steps(self, host: str) -> None:
         command, python = _as_typed("ray-sched"), _as_typed("python3")
         where = "" if host == "127.0.0.1" else f" --host {host}"
-        page = f"\nSee what it does: {self._url}\n" if self._url else ""
+        page = f"\nWeb page: {self._url}\n" if self._url else ""
         click.echo(
             f"""
 The scheduler group on {host} is ready. Try it{"" if self._detached else " in another terminal"}:

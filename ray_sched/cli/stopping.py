@@ -39,7 +39,7 @@ def stop(config: Config, timeout_s: float | None = None, *, now: bool = False) -
     if entry is None:
         if not config.ray_address:
             raise NotRunningError(
-                f"no scheduler group of this user runs on {config.host}, so there is nothing to stop"
+                f"no scheduler group of this user is running on {config.host}, so there is nothing to stop"
             )
         return _stop_actors(config.group_name, config.ray_address, drain_s, timeout_s)
     if entry.pid:
@@ -57,7 +57,7 @@ def stop(config: Config, timeout_s: float | None = None, *, now: bool = False) -
 def drain_lines(event: Mapping[str, Any], *, is_interactive: bool = False) -> str:
     """Return the text for an event of `drain_events`."""
     calls = "1 running call" if event["running"] == 1 else f"{event['running']} running calls"
-    ending = "; press Ctrl-C to stop at once." if is_interactive else "."
+    ending = "; press Ctrl-C to stop immediately." if is_interactive else "."
     longest = (f"  {name}  {id}  for {age_s:.0f} s" for name, id, age_s in event["longest"])
     return "\n".join([f"Waiting up to {event['wait_s']:g} s for {calls}{ending}", *longest])
 

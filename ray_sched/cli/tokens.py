@@ -14,7 +14,7 @@ from ray_sched.cli.common import connect_to, host_option, keys_option
 
 @click.group()
 def token() -> None:
-    """Manage HTTP tokens that only call some functions."""
+    """Manage call tokens: HTTP tokens that may call only some functions."""
 
 
 @token.command("new")
@@ -25,14 +25,14 @@ def token() -> None:
     metavar="NAME",
     multiple=True,
     required=True,
-    help="A function, or an app with all its functions. Repeat it for further ones.",
+    help="A function that the token may call, or an app for all its functions. Can be repeated.",
 )
 @host_option
 @keys_option
 def new(name: str, allowed: Sequence[str], host: str | None, keys: Path | None) -> None:
     """Create a token, and print it. It is shown only once.
 
-    The token calls what it is allowed to, and reads its own calls.
+    The token can call the allowed functions, and read the state of its own calls.
     """
     from ray_sched.web.tokens import new_token
 
@@ -40,7 +40,7 @@ def new(name: str, allowed: Sequence[str], host: str | None, keys: Path | None) 
         known = {*client.list(), *(release.app for release in client.apps())}
         click.echo(new_token(client.kvs, name, allowed))
         if not client.calls.primary().peer.is_durable:
-            click.echo("Warning: the token ends with the group, which has no --kvs-path.", err=True)
+            click.echo("Warning: the group has no --kvs-path, so the token is lost when it stops.", err=True)
     for each in sorted({*allowed} - known):
         click.echo(f"Warning: there is no function or app {each!r} yet.", err=True)
 
@@ -75,7 +75,7 @@ def list_tokens(host: str | None, keys: Path | None, as_json: bool) -> None:
 @host_option
 @keys_option
 def revoke(name: str, host: str | None, keys: Path | None) -> None:
-    """Refuse further requests with a token. Its calls and jobs go on."""
+    """Revoke a token. Calls and jobs that it has submitted are not affected."""
     from ray_sched.web.tokens import revoke_token
 
     with connect_to(host, keys) as client:

@@ -37,13 +37,13 @@ def as_text(report: dict[str, Any]) -> str:
         last = report["events"][-1]
         lines.append(f"last event: {last['what']} ({last['actor']})")
     elif not report["now"]:
-        lines.append(f"Nothing is remembered of {report['asked']!r}. The actors remember back to:")
+        lines.append(f"No events are recorded for {report['asked']!r}. The actors' histories go back to:")
         lines += [
             f"  {role:<{width}}  {_clock(since) if since else 'their start'}"
             for role, since in report["since"].items()
         ]
     if report["silent"]:
-        lines.append(f"no answer from: {', '.join(report['silent'])}")
+        lines.append(f"no response from: {', '.join(report['silent'])}")
     return "\n".join(lines)
 
 

@@ -41,7 +41,7 @@ class SavedFiles:
         try:
             import watchfiles
         except ModuleNotFoundError:
-            raise click.UsageError('--watch needs watchfiles: pip install "ray-sched[watch]"') from None
+            raise click.UsageError('--watch requires watchfiles: pip install "ray-sched[watch]"') from None
         self._project = project
         # An editor that replaces a file ends the watch on it, so these are polled.
         self._env_stamps = {path: _stamp_of(path) for path in (*env_files, Path(project.folder, ".env"))}
@@ -117,7 +117,9 @@ class AppOutput:
                 self._show()
 
         if not self._client.calls.primary().peer.has_pauses:  # the same version has added the logs of apps
-            click.echo("This group has version 0.4 or earlier: see its prints in `ray-sched logs`.", err=True)
+            click.echo(
+                "This group runs version 0.4 or earlier: see its output with `ray-sched logs`.", err=True
+            )
             self._readers.remove(self._new_prints)
         self._show()
         threading.Thread(target=follow, name="app-output", daemon=True).start()

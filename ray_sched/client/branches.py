@@ -1,8 +1,8 @@
 """Finds the tests in a DAG's function that a placeholder cannot see: `y is None`, `isinstance`, `type`.
 
-Python calls no method of an object for these. So this module follows the byte code while the function runs,
-as a debugger does, and keeps a copy of the top of Python's stack. It knows the values of variables,
-attributes, items of lists and dictionaries, and results of Python functions.
+Python calls no method of an object for these. So this module follows the bytecode while the function runs, as
+a debugger does, and keeps a copy of the top of Python's stack. It knows the values of variables, attributes,
+items of lists and dictionaries, and results of Python functions.
 
 A placeholder is never None, and is no instance of the program's classes. The DAG takes that branch, and its
 executors check that the real value would have taken it, too.
@@ -70,7 +70,7 @@ class _Watcher:
         return self.on_event
 
     def _is_followed(self, frame: FrameType) -> bool:
-        """Return whether to follow the byte code of a frame.
+        """Return whether to follow the bytecode of a frame.
 
         Following is slow, so only code with tests is followed. In an installed package, the function must
         also get a placeholder.

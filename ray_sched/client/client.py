@@ -60,27 +60,27 @@ def _pack_item(
 
 
 class OwnGroup(Protocol):
-    """A group that ends with its client."""
+    """A group that stops when its client is closed."""
 
     host: str
     """The group's address, for `ray-sched status --host`."""
 
     @property
     def url(self) -> str:
-        """The address of its web page, with the token."""
+        """The URL of the group's web page, including the token."""
 
     def stop(self) -> None: ...
 
 
 class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
-    """Runs functions and DAGs on a cluster. `ray_sched.connect` returns it.
+    """Runs functions and DAGs on a group. Create one with `ray_sched.connect` or `ray_sched.start`.
 
-    It is a `concurrent.futures.Executor`: `submit` and `map` work as you know them, and the end of a `with`
-    block waits for all calls. Threads can share a client. Functions can use it, too: on an executor, it is
-    connected to the executor's scheduler. After a fork, it connects again by itself.
+    A client is a `concurrent.futures.Executor`: it has `submit` and `map`, and leaving a `with` block waits
+    for all pending calls. It is thread-safe, and reconnects automatically after a fork. Remote functions can
+    use it, too: on an executor, it connects to that executor's scheduler.
 
-    Every method raises `TimedOutError` if the scheduler does not reply in time. It may have carried out the
-    request. Invalid arguments raise `InvalidArgumentError`, or `InvalidDagError`, before anything is sent.
+    Every method raises `TimedOutError` if the scheduler does not reply in time. The request may still have
+    taken effect. Invalid arguments raise `InvalidArgumentError` or `InvalidDagError` before anything is sent.
 
     Example:
         ```python
@@ -109,7 +109,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         self.is_shared = is_shared
         """Whether the functions of an executor share this client, so that none of them may close it."""
         self._latest_functions = LatestFunctions(self._unnamed)
-        """The functions that `submit` and `map` have used lately."""
+        """The functions that `submit` and `map` have used recently."""
         self._closures = Closures(self)
         self._is_shut_down = False
         self._maps: list[MappedCalls] = []
@@ -120,7 +120,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
     @property
     def connect_again(self) -> Callable[[], Client] | None:
-        """Not for users: a function that opens another client like this one; None if this one is closed."""
+        """Internal: a function that opens another client like this one; None if this one is closed."""
         return None if self.is_closed else self._another
 
     def _another(self) -> Client:
@@ -131,7 +131,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self._reopen is None:
-            raise TypeError("this client cannot be sent: use ray_sched.connect() in the function")
+            raise TypeError("this client cannot be pickled: call ray_sched.connect() inside the function")
         return self._reopen, (self._host, self._timeout_s)
 
     # --- functions ---
@@ -150,12 +150,12 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]: ...
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call a function on an executor, and return the future of its result.
+        """Schedule `fn(*args, **kwargs)` on an executor, and return a `Future` for its result.
 
         Args:
-            fn: Any function. It needs no decorator.
-            *args: Its arguments.
-            **kwargs: Its keyword arguments.
+            fn: Any callable. It needs no decorator.
+            *args: Positional arguments for `fn`.
+            **kwargs: Keyword arguments for `fn`.
 
         Example:
             ```python
@@ -213,21 +213,23 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         progress: bool = False,
         errors: str = "raise",
     ) -> Iterator[Any]:
-        """Call a function for each item on the executors, and return an iterator over the results, in order.
+        """Apply a function to each item in parallel, and return an iterator over the results, in order.
 
-        The calls start at once, and get the values that the program has now. By default, an iterator is read
-        up to 10,000 items or 256 MB ahead of the results that you have taken. So it may be endless.
+        The calls are submitted immediately, and see the current values of the program's variables. An input
+        iterator is consumed lazily, by default up to 10,000 items or 256 MB ahead of the results that you
+        have read. It may therefore be infinite.
 
         Args:
-            fn: Any function.
-            *iterables: Its arguments: one iterable for each parameter.
-            timeout: Seconds from now after which a missing result raises `TimedOutError`; None for no limit.
-            chunksize: How many items an executor gets at once, up to 1,000. By default, the group chooses
-                that by their run time.
-            buffersize: Read only so many items ahead of the results that you have taken.
-            progress: Show a bar with the number of results.
-            errors: With "return", a call that fails has its error in the place of its result. By default, the
-                first error is raised. It names the item.
+            fn: Any callable.
+            *iterables: The arguments: one iterable for each parameter of `fn`.
+            timeout: The timeout for all results, in seconds from this call. After it, a missing result raises
+                `TimedOutError`. None means no timeout.
+            chunksize: The number of items that are sent to an executor together, up to 1,000. Default: chosen
+                automatically from their run time.
+            buffersize: The maximum number of items to submit ahead of the results that you have read.
+            progress: Show a progress bar.
+            errors: With "return", a failed call yields its exception in place of its result. By default, the
+                first exception is raised, with a note that identifies the item.
 
         Example:
             ```python
@@ -235,9 +237,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             ```
         """
         if chunksize is not None and (not isinstance(chunksize, Integral) or chunksize < 1):
-            raise InvalidArgumentError(
-                f"chunksize = {chunksize!r} is not allowed: give a whole number from 1 on"
-            )
+            raise InvalidArgumentError(f"chunksize must be an integer >= 1, got {chunksize!r}")
         remote, blocks = self._remote(fn), None
         title, chunk_size = remote.title, min(int(chunksize or 0), MAX_ITEMS)
         if tracing.current() is not None:
@@ -277,19 +277,20 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
     def cancel(
         self, id: str | None = None, *, force: bool = True, timeout_s: float | None = None, **filters: Any
     ) -> Any:
-        """Cancel any call by its id, also one of another program. That program gets `CallCancelledError`.
+        """Cancel a call by its id. If another program submitted it, that program gets `CallCancelledError`.
 
         Args:
-            id: The call's id, as `ray-sched status` and `Future.id` show it.
-            force: Stop the function even if it runs. This restarts its executor's process.
-            timeout_s: Seconds to wait for the scheduler's reply. Default: that of `connect`.
-            **filters: In place of an id: cancel all jobs that match the filters of `jobs`.
+            id: The call's id, as shown by `ray-sched status` and `Future.id`.
+            force: Terminate the function if it is running. This restarts its executor process.
+            timeout_s: The request timeout in seconds. Default: the client's timeout.
+            **filters: Instead of an id: cancel all jobs that match these filters. See `jobs`.
 
         Returns:
-            Whether no executor had the call yet. With filters: the jobs that are cancelled or being stopped.
+            True if the call was cancelled before it was dispatched to an executor. With filters: the jobs
+            that were cancelled or are being terminated.
 
         Raises:
-            RefusedError: No job that can be cancelled matches the filters.
+            RefusedError: No cancellable job matches the filters.
         """
         if has_filters(id, filters):
             return self._cancel_jobs(Selection(**filters), force)
@@ -301,17 +302,17 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         return any(answers)
 
     def future(self, id_or_key: str, *, timeout_s: float | None = None) -> Future[Any]:
-        """Return the future of an earlier call, also of one that another program made.
+        """Return the future of an existing call. Any program may have submitted it.
 
-        The call may still wait or run. Its result is kept for a day (`kvs.result_ttl_s`) if its function ran
-        for a second or longer, or if it has the option `key` or `detached`.
+        The call may be pending or finished. A result is retained for a day (`kvs.result_ttl_s`) if its
+        function ran for a second or longer, or if the call has the option `key` or `detached`.
 
         Args:
-            id_or_key: The call's id, `Future.id`, or its `key`.
-            timeout_s: Seconds to wait for the scheduler's reply. Default: that of `connect`.
+            id_or_key: The call's id (`Future.id`) or its idempotency key.
+            timeout_s: The request timeout in seconds. Default: the client's timeout.
 
         Raises:
-            KeyMissingError: No such call is known.
+            KeyMissingError: The call is unknown.
 
         Example:
             ```python
@@ -326,19 +327,19 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
     def register(
         self, function: Any, name: str, *, consistency: str = "normal", timeout_s: float | None = None
     ) -> RemoteFunction[..., Any]:
-        """Register a function as in Cloudburst: executors call it as `function(library, ...)`.
+        """Register a Cloudburst-style function, which executors call as `function(library, ...)`.
 
-        For functions that need no library, use `function`.
+        For a function that does not take the library, use `function`.
 
         Args:
-            function: The function, or a class with a `run` method as a tuple `(cls, args)`. Of a class, each
-                executor makes one object, `cls(library, *args)`, and calls `run(library, ...)`.
-            name: The name of the function. It replaces the function of that name.
-            consistency: As in `function`.
-            timeout_s: Seconds to wait for the scheduler's reply. Default: that of `connect`.
+            function: The function, or a tuple `(cls, args)` for a class with a `run` method. Each executor
+                creates one instance, `cls(library, *args)`, and calls its `run(library, ...)`.
+            name: The name to register. An existing function with that name is replaced.
+            consistency: See `function`.
+            timeout_s: The request timeout in seconds. Default: the client's timeout.
 
         Raises:
-            InvalidArgumentError: The object is not a function, or cannot be pickled.
+            InvalidArgumentError: The object is not callable, or cannot be pickled.
             RefusedError: The scheduler cannot store the function.
         """
         check_consistency(consistency)
@@ -350,9 +351,12 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
     def _remote(self, function: Any) -> Any:
         if self._is_shut_down:
-            raise RuntimeError("the client was shut down: connect again")
+            raise RuntimeError("the client was shut down: create a new one with ray_sched.connect()")
         if self.calls.shutdown.has_left:
-            raise RuntimeError("cannot schedule new futures after interpreter shutdown: make calls earlier")
+            raise RuntimeError(
+                "cannot schedule new futures after interpreter shutdown: submit calls before the program "
+                "exits"
+            )
         if isinstance(function, RemoteFunction) and tracing.current() is None:
             return function.of_client(self)
         if isinstance(function, (RemoteFunction, RemoteDag)):
@@ -380,19 +384,20 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
     ) -> Callable[[Callable[P, R]], RemoteDag[P, R]]: ...
 
     def dag(self, function: Any = None, *, name: str | None = None, num_replicas: int = 0) -> Any:
-        """Make a DAG of a Python function that calls remote functions. Also a decorator.
+        """Build a DAG by tracing a Python function that calls remote functions. Usable as a decorator.
 
-        The Python function runs once, in this program, to find out which functions it calls with which
-        arguments. Calls of the DAG run only these functions, on the executors. So the Python function can
-        pass results on, but not look into them.
+        The Python function runs once, in this program, with placeholders as arguments. A call of the DAG runs
+        only the recorded remote calls, on the executors. The Python function can therefore pass results on,
+        but cannot inspect them.
 
         Args:
-            function: The Python function.
-            name: Register the DAG under this name. It replaces the DAG of that name.
-            num_replicas: On how many executors each function is pinned at least. 0: `scheduler.num_replicas`.
+            function: The Python function to trace.
+            name: Register the DAG under this name. An existing DAG with that name is replaced.
+            num_replicas: The minimum number of executors on which each function is pinned. 0 means
+                `scheduler.num_replicas`.
 
         Raises:
-            InvalidDagError: The function looks into a result, or calls no remote function. Without a `name`,
+            InvalidDagError: The function inspects a result, or calls no remote function. Without a `name`,
                 the first call of the DAG raises this.
 
         Example:
@@ -422,21 +427,22 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         timeout_s: float | None = None,
         **options: Unpack[Changes],
     ) -> Future[Any]:
-        """Call a DAG by its name.
+        """Call a registered DAG by name, and return a `Future` for its result.
 
-        The future raises `NoSuchDagError` if no DAG of that name exists.
+        The future raises `NoSuchDagError` if no DAG with that name exists.
 
         Args:
             name: The name of the DAG.
-            args: For each function, a list of arguments. Results of functions before it follow them. For a
-                DAG that was written as a Python function: a list of its arguments.
-            direct_response: Has no effect. Programs for the original Cloudburst pass it.
-            output_key: Store the result at this key of the key-value store.
-            consistency: "single" or "multi" for [causal values](cloudburst.md#function-semantics).
-            client_id: The name of this writer in causal values.
-            continuation: A DAG that is called with the result.
-            timeout_s: Seconds in which the scheduler must accept the call. Default: that of `connect`.
-            **options: As for `RemoteDag.options`.
+            args: A mapping from function names to lists of arguments. The results of upstream functions are
+                appended to these. For a DAG from `dag`: the list of its arguments.
+            direct_response: Ignored. It is accepted for compatibility with Cloudburst.
+            output_key: Write the result to this store key.
+            consistency: "single" or "multi" for [causal values](cloudburst.md#functions-and-values).
+            client_id: The id of this writer in the vector clocks of causal values.
+            continuation: A DAG to call with the result.
+            timeout_s: The timeout for the scheduler to accept the call, in seconds. Default: the client's
+                timeout.
+            **options: See `RemoteDag.options`.
         """
         return self.calls.maker.call_dag(
             name,
@@ -450,10 +456,10 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         )
 
     def delete_dag(self, name: str, *, timeout_s: float = 60.0) -> None:
-        """[Delete a DAG](dags.md#delete-a-dag). Its earlier calls finish, and then its pins are released.
+        """[Delete a DAG](dags.md#delete-a-dag). Its pins are released after its pending calls finish.
 
         Raises:
-            NoSuchDagError: No DAG of that name exists.
+            NoSuchDagError: No DAG with that name exists.
         """
         check_name("a DAG", name)
         for calls in self.calls.opened():
@@ -464,9 +470,9 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
     # --- the client as a whole ---
 
     def joblib(self) -> contextlib.AbstractContextManager[Any]:
-        """Return a context in which joblib, and scikit-learn's `n_jobs`, use the executors.
+        """Return a context manager in which joblib and scikit-learn's `n_jobs` use the executors.
 
-        [joblib and scikit-learn](joblib.md) has the details.
+        See [joblib and scikit-learn](joblib.md).
 
         Example:
             ```python
@@ -479,26 +485,26 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         return joblib_backend.config(self)
 
     def count_executors(self) -> ExecutorCounts:
-        """Not for users: ask the scheduler how many executors the group has, and can have."""
+        """Internal: return the group's current and maximum number of executors."""
         _, *about = self._connection.request(
             ports.CONNECT, [WANTS_REASON], "count the executors", self._timeout_s, attempts=READ_ATTEMPTS
         )
         return ExecutorCounts.parse(b"".join(about).decode())
 
     def __call__(self, graph: Any, keys: Any, /, **options: Any) -> Any:
-        """Compute keys of a graph of [Dask](dask.md). Dask calls this for `compute(scheduler=client)`."""
+        """Compute keys of a [Dask](dask.md) graph. Dask calls this for `compute(scheduler=client)`."""
         if self._is_shut_down:
-            raise RuntimeError("the client was shut down: connect again")
+            raise RuntimeError("the client was shut down: create a new one with ray_sched.connect()")
         return computing.compute(self, graph, keys, options)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Close the client when all its calls are done, as any `concurrent.futures.Executor` does.
+        """Close the client after its pending calls finish, like `concurrent.futures.Executor.shutdown`.
 
-        From now on, `submit` and `map` raise `RuntimeError`.
+        Afterwards, `submit` and `map` raise `RuntimeError`.
 
         Args:
-            wait: Wait until all calls are done. Otherwise a thread does.
-            cancel_futures: Cancel the calls that no executor has yet.
+            wait: Block until all calls are done. If False, a background thread waits for them.
+            cancel_futures: Cancel the calls that have not been dispatched to an executor.
         """
         if not self.is_connected:
             self.close()
@@ -537,14 +543,14 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         self._latest_functions = LatestFunctions(self._unnamed)
 
     def close(self) -> None:
-        """Close the client at once. Futures without a result raise `NotRunningError`."""
+        """Close the client immediately. Pending futures raise `NotRunningError`."""
         if self.is_shared:
             return
         self._is_shut_down = self.is_closed = True
         if not self.is_connected:  # the connection is that of the parent process
             return
         for mapped in self._maps:
-            mapped.stop(NotRunningError("the client was closed before all calls of the map were made"))
+            mapped.stop(NotRunningError("the client was closed before all calls of the map were submitted"))
         self._shared.close()
         self.calls.close(ends_group=self.group is not None)
         self._connection.close()
@@ -556,7 +562,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         return self
 
     def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
-        """Wait for all calls. If an error ends the block or this wait, cancel the waiting calls."""
+        """Wait for all calls. If the block or this wait raises, cancel the waiting calls."""
         if self.is_shared or not self.is_connected:
             self.shutdown(wait=False)
         elif error is not None:

@@ -1,4 +1,4 @@
-"""How an original client gets results: from the store, or as a direct response."""
+"""How a Cloudburst client gets results: from the store, or as a direct response."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from ray_sched.wire.sockets import bind_pull, new_context
 WAIT_S: Final = 1.0
 """How long our store holds the request for a result that does not exist yet."""
 POLL_S: Final = 0.001
-"""Pause between two requests. An original Anna answers each at once."""
+"""The polling interval. An external Anna answers each request immediately."""
 
 
 class CloudburstFuture:
@@ -40,7 +40,7 @@ class CloudburstFuture:
 
 
 def stored_object(lattice: Lattice) -> Any:
-    """Return the object in a lattice. Sets and causal values are lists, as for original clients."""
+    """Return the object in a lattice. Sets and causal values are lists, as for Cloudburst clients."""
     if isinstance(lattice, (SingleCausal, MultiCausal)):
         return [loads(value) for value in sorted(lattice.values)]
     return object_in(lattice)

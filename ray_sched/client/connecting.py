@@ -37,7 +37,7 @@ REACH_S: Final = 0.2
 """How long the group may take to connect to this client, on top of the network's delay."""
 PAUSE_S: Final = 0.1
 HOW_TO_START: Final = (
-    "To get a group, run `ray-sched up` in a terminal, or use ray_sched.start() in place of connect()."
+    "To start a group, run `ray-sched up` in a terminal, or use ray_sched.start() instead of connect()."
 )
 
 
@@ -51,32 +51,33 @@ def connect(
     prints: bool = True,
     env: EnvChoice | None = None,
 ) -> Client:
-    """Connect to a scheduler, and return its client.
+    """Connect to a running group, and return a client.
 
-    Results are unpickled here, which can run any code. So connect only to schedulers that you trust.
+    The client unpickles results, which can execute arbitrary code. Connect only to groups that you trust.
 
     Args:
-        host: The IP address or the name of the scheduler's machine, or HOST:PORT for a [forwarded
-            port](deploy.md#remote-access-and-port-forwarding).
-            For [several schedulers](schedulers.md), separate hosts by commas.
-            Default: the variable `RAY_SCHED_HOST`; in a Ray job, task or
-            actor the scheduler in the same Ray cluster; else this machine. Inside a function that an
-            executor runs, it is the scheduler of that executor.
-        timeout_s: Seconds that a request waits while the scheduler is silent. A busy one may take longer.
-        local_ip: The address of this machine to which executors and the key-value store send. Default: the
-            one from which `host` is reached.
-        kvs_routing_ports: 4 for an original Anna in cluster mode, else 1.
-        keys: The folder with this client's keys, if the scheduler requires them (`ray-sched keys new`).
-            Default: the variable `RAY_SCHED_KEYS`. The group's owner needs none on its machine.
-        prints: Show what functions print and log on this program's standard error.
-        env: The [environment variables](code.md#environment-variables) that this client's functions get: a
+        host: The IP address or hostname of the head node, or HOST:PORT for a [forwarded
+            port](deploy.md#from-a-laptop). Separate the hosts of [several schedulers](schedulers.md) with
+            commas. Default: the environment variable `RAY_SCHED_HOST`; in a Ray job, task or actor, the group
+            in the same Ray cluster; otherwise localhost. Inside a remote function, the default is the
+            executor's scheduler.
+        timeout_s: The request timeout in seconds. It counts only while the scheduler is unresponsive, so a
+            request to a busy scheduler may take longer.
+        local_ip: This machine's address, to which executors and the key-value store send replies. Default:
+            the address of the interface that reaches `host`.
+        kvs_routing_ports: The number of routing ports of the store: 4 for Anna in cluster mode, otherwise 1.
+        keys: The folder with this client's access keys, if the group requires them (`ray-sched keys new`).
+            Default: the environment variable `RAY_SCHED_KEYS`. The group's owner needs no keys on the head
+            node.
+        prints: Forward the output and log records of remote functions to this program's stderr.
+        env: The [environment variables](code.md#environment-variables) to pass to this client's functions: a
             list of names, whose values are read at each call, or a mapping of names to values.
 
     Raises:
-        AccessDeniedError: The group requires other access keys, or is private to other users.
-        NotRunningError: No scheduler answered within `timeout_s` seconds.
-        ConfigError: `local_ip` is not an address of this machine, `keys` is not a folder of keys, or the
-            group has to be [upgraded](upgrading.md) first.
+        AccessDeniedError: The group requires different access keys, or is private to other users.
+        NotRunningError: No scheduler responded within `timeout_s` seconds.
+        ConfigError: `local_ip` is not an address of this machine, `keys` is not a folder of access keys, or
+            the group must be [upgraded](upgrading.md) first.
 
     Example:
         ```python
@@ -209,7 +210,7 @@ def open_connection(
         return _open_with_keys((addresses or [host])[0], host, local_ip, own_keys, timeout_s)
     if spreads:
         random.SystemRandom().shuffle(addresses)
-    failure = NotRunningError(f"no scheduler answers at any of {', '.join(addresses)}. {HOW_TO_START}")
+    failure = NotRunningError(f"no scheduler responds at any of {', '.join(addresses)}. {HOW_TO_START}")
     while True:
         for address in filter(greeting_address, addresses):
             try:
@@ -281,7 +282,7 @@ def _is_reached(connection: Connection, connected_s: float) -> bool:
     connection.subscribe(lambda call_id, value: reached.set())
     request = [REACH + connection.reply_to.encode()]
     try:
-        connection.request(ports.RELAY, request, "find the way back", REACH_S + 2 * connected_s)
+        connection.request(ports.RELAY, request, "check the reverse connection", REACH_S + 2 * connected_s)
     except TimedOutError:  # a firewall may admit only the other ports
         return True
     return reached.wait(REACH_S + 2 * connected_s)

@@ -230,7 +230,7 @@ class _Registration:
 
 
 class RemoteDag(Generic[P, R]):
-    """A DAG that was written as a Python function. Calling it returns a `Future` at once."""
+    """A DAG that was traced from a Python function. Calling it returns a `Future` immediately."""
 
     def __init__(self, client: Session, registration: _Registration, options: Options = DEFAULTS) -> None:
         self._client = client
@@ -261,9 +261,9 @@ class RemoteDag(Generic[P, R]):
         return self._registration.title
 
     def options(self, **changes: Unpack[Changes]) -> RemoteDag[P, R]:
-        """Return the same DAG with other options for its calls, as `RemoteFunction.options` does.
+        """Return a copy of this DAG with different call options, like `RemoteFunction.options`.
 
-        The time limit applies to all functions that one executor runs in a row.
+        The time limit covers all functions that one executor runs consecutively.
         """
         return RemoteDag(self._client, self._registration, self._options.of_dag(changes))
 
@@ -282,9 +282,11 @@ class RemoteDag(Generic[P, R]):
         return self._call(values, self._options)
 
     def enqueue(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
-        """Make a job that calls the DAG, as `RemoteFunction.enqueue` does."""
+        """Enqueue a job that calls the DAG, like `RemoteFunction.enqueue`."""
         if tracing.current() is not None:
-            raise InvalidDagError(f"a DAG cannot enqueue {self!r}: do that in one of its functions")
+            raise InvalidDagError(
+                f"cannot enqueue {self!r} while tracing a DAG: enqueue it inside one of the DAG's functions"
+            )
         self._client.warn_unless_durable(stacklevel=3)
         values, began = self._values(args, keywords), time.monotonic()
         with self._client.calls.unless_primary_down():
@@ -310,8 +312,8 @@ class RemoteDag(Generic[P, R]):
     def _check_lasts(self, delay_s: float) -> None:
         if delay_s > EXPIRES_S - 2 * RENEW_S and GENERATED_MARK in self._registration.name:
             raise InvalidDagError(
-                f"DAG {self.title!r} expires after a day, so it cannot run that late: give it a name, as in "
-                '@client.dag(name="report")'
+                f"the unnamed DAG {self.title!r} expires after a day, before the job would run: name it, as "
+                'in @client.dag(name="report")'
             )
 
     def _values(self, args: Sequence[Any], keywords: dict[str, Any]) -> Sequence[Any]:

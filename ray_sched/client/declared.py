@@ -143,17 +143,18 @@ def function(
 
 
 def function(function: Any = None, /, **options: Any) -> Any:
-    """Return a remote function that connects when it is first called. Also a decorator.
+    """Return a remote function that connects lazily, at its first call. Usable as a decorator.
 
-    At the top of a module, its name is `module.function`. In a script, a notebook or another function, it
-    belongs to this program. [Jobs](jobs.md#defining-jobs) says which group it uses.
+    A module-level function is registered as `module.function`. A function that is defined in a script, a
+    notebook or another function is private to this program. See [Jobs](jobs.md#defining-jobs) for the group
+    that it connects to.
 
     Args:
         function: A Python function.
-        **options: Those of `Client.function`, which include the options of calls.
+        **options: The options of `Client.function`, which include the call options.
 
     Raises:
-        InvalidArgumentError: The object is not a function, or a value is not allowed.
+        InvalidArgumentError: The object is not callable, or an option is invalid.
 
     Example:
         ```python
@@ -179,7 +180,7 @@ def function(function: Any = None, /, **options: Any) -> Any:
         check_callable(decorated, qualified_name(decorated))
         if isinstance(decorated, RemoteFunction):
             raise InvalidArgumentError(
-                f"{decorated!r} is a remote function already: use its method `options`"
+                f"{decorated!r} is already a remote function: use its `options` method"
             )
         name = settings.get("name")
         name = _name_of(decorated) if name is None else check_name("a function", name)
@@ -234,7 +235,7 @@ class DeclaredFunction(RemoteFunction[P, R]):
 
     @property
     def has_options(self) -> bool:
-        """Whether the function has other options than its source file gives it."""
+        """Whether the function's options differ from those of its decorator."""
         return super().has_options and self._options.values != self._declaration.options.values
 
     def with_options(self, options: Options) -> RemoteFunction[P, R]:
@@ -262,7 +263,9 @@ class DeclaredFunction(RemoteFunction[P, R]):
 
     def __call__(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
         if tracing.current() is not None and super().has_options:
-            raise InvalidDagError(f"{self!r} has options: in a DAG, use those of the DAG instead")
+            raise InvalidDagError(
+                f"{self!r} has call options: inside a DAG, set the options on the DAG instead"
+            )
         return super().__call__(*args, **keywords)
 
     def __reduce__(self) -> Any:
@@ -286,7 +289,7 @@ class _Version(NamedTuple):
     imported_at: float
     """When the program that has registered the function started, in Unix seconds."""
     code: str = ""
-    """The hash of the function's own byte code."""
+    """The hash of the function's own bytecode."""
 
 
 class _Bound(NamedTuple):
@@ -400,7 +403,9 @@ class _Declaration:
             if known.imported_at > imported_at or not is_program:
                 if known.code != own.code and is_program and not self._has_warned:
                     self._has_warned = True
-                    log.warning("%s runs with other code, that of a program which has started later", name)
+                    log.warning(
+                        "%s runs different code, which a more recently started program has registered", name
+                    )
                 return None
             if snapshot is not None and snapshot.is_current():
                 return snapshot

@@ -48,7 +48,7 @@ def plain(function: Callable[..., Any]) -> Callable[..., Any]:
 
     def ray_sched_begin(library: object, /, *args: Any, **keywords: Any) -> Any:
         if not hasattr(library, "completed"):
-            raise RuntimeError("an original executor runs neither generators nor async functions")
+            raise RuntimeError("a Cloudburst executor cannot run generators or async functions")
         return function(*args, **keywords)
 
     call: Any = ray_sched_call
@@ -86,7 +86,7 @@ def nested_call(remote: RemoteFunction[..., Any]) -> Callable[..., Any]:
 def applying(callables: Iterable[Any]) -> Callable[..., Any]:
     """Return a function that calls its first argument with the others.
 
-    It refers to the code of these callables: large variables travel only with the function of a call.
+    It refers to the code of these callables: large variables are sent only with the function of a call.
     """
     own_modules.find()
     code = map(_code_of, callables)
@@ -139,7 +139,9 @@ def with_handler(client: Any, options: Options) -> Options:
         return options
     remote = client._remote(handler)
     if not isinstance(remote, RemoteFunction):
-        raise InvalidArgumentError(f"on_failure is {handler!r}: give a function, which may call that")
+        raise InvalidArgumentError(
+            f"on_failure must be a function, got {handler!r}: wrap it in a function that calls it"
+        )
     remote._registered()
     return replace(options, on_failure=remote.as_handler())
 
@@ -150,11 +152,11 @@ def header_for_schedule(
     """Return the header of a schedule's jobs. Raises InvalidArgumentError."""
     if options.key is not None or options.is_delayed:
         raise InvalidArgumentError(
-            f"{title(name)!r}: the jobs of a schedule take neither `key`, `delay_s` nor `at`"
+            f"{title(name)!r}: a scheduled job cannot have the options `key`, `delay_s` or `at`"
         )
     if needs.futures:
         raise InvalidArgumentError(
-            f"{title(name)!r}: a schedule takes no future as an argument: give its result"
+            f"{title(name)!r}: a schedule cannot take a future as an argument: pass its result"
         )
     header = with_handler(client, options.of_job).header(name)
     header.note, header.queue, header.database = options.note, options.queue, options.database
@@ -175,7 +177,7 @@ class NameOfOthers:
 
 
 class RemoteFunction(HasFunction, Generic[P, R]):
-    """A function that runs on executors. Calling it returns a `Future` at once.
+    """A function that runs on executors. Calling it returns a `Future` immediately.
 
     `ray_sched.function`, `Client.function` and `Client.register` return remote functions.
 
@@ -188,8 +190,8 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
     if not TYPE_CHECKING:  # type checkers would accept these names
         remote = NameOfOthers("f(3) returns a future, and f(3).result() its result")
-        delay = NameOfOthers("f.enqueue(3) makes a job")
-        apply_async = NameOfOthers("f.options(delay_s=60).enqueue(3) makes a job with options")
+        delay = NameOfOthers("f.enqueue(3) enqueues a job")
+        apply_async = NameOfOthers("f.options(delay_s=60).enqueue(3) enqueues a job with options")
 
     _pickled_fingerprint = ""
     """A copy on an executor lacks the Python function, and must share idempotency keys with the original."""
@@ -217,7 +219,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
     @property
     def name(self) -> str:
-        """The name under which the function is registered. Reading it registers the function if necessary."""
+        """The function's registered name. Reading it registers the function if necessary."""
         name = self.of_client()._name
         return name if isinstance(name, str) else name.register()
 
@@ -235,7 +237,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
     @property
     def call_options(self) -> Options:
-        """Not for users: the options of this function's calls."""
+        """Internal: the options of this function's calls."""
         return self._options
 
     @property
@@ -249,12 +251,12 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return call if instance is None else partial(call, instance)
 
     def options(self, **changes: Unpack[Changes]) -> RemoteFunction[P, R]:
-        """Return the same function with other options for its calls.
+        """Return a copy of this function with different call options.
 
-        [Options of calls](options.md) lists them, for example `retries`, `time_limit_s` and `key`.
+        See [Call options](options.md), for example `retries`, `time_limit_s` and `key`.
 
         Raises:
-            InvalidArgumentError: A value is not allowed.
+            InvalidArgumentError: An option has an invalid value.
 
         Example:
             ```python
@@ -274,7 +276,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return self
 
     def is_deployed(self, client: Session) -> bool:
-        """Return whether its code belongs to an app. Not for users."""
+        """Internal: return whether the function's code belongs to an app."""
         return False
 
     def for_dag(self, client: Session) -> RemoteFunction[P, R]:
@@ -282,7 +284,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return self
 
     def __call__(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
-        """Call the function on an executor."""
+        """Submit a call of the function, and return its `Future`."""
         if (trace := tracing.current()) is not None:
             if self.function is None:
                 self.function = self._client.stored_function(self.name)
@@ -293,15 +295,16 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return self.of_client()._call(args, keywords)
 
     def enqueue(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
-        """Make a [job](jobs.md): a call that outlives this program. Return its future when it is on disk.
+        """Enqueue a background [job](jobs.md), and return its future once the job is persisted.
 
-        The program need not keep the future. Neither its end nor that of a `with` block waits for the job.
+        The job outlives this program, and the future can be discarded. Neither the program's exit nor the end
+        of a `with` block waits for the job.
 
         Raises:
-            RefusedError: The job was not accepted, for instance because the disk or the queue is full.
-            NotRunningError: The group is down. It does not have the job.
-            TimedOutError: The group has not answered. It may have the job: with the option `key`, you can
-                safely try again.
+            RefusedError: The job was rejected, for example because the disk or the queue is full.
+            NotRunningError: The group is down. The job was not enqueued.
+            TimedOutError: The group did not respond. The job may have been enqueued. With an idempotency key
+                (the option `key`), it is safe to retry.
 
         Example:
             ```python
@@ -310,7 +313,9 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             ```
         """
         if tracing.current() is not None:
-            raise InvalidDagError(f"a DAG cannot enqueue {self!r}: do that in one of its functions")
+            raise InvalidDagError(
+                f"cannot enqueue {self!r} while tracing a DAG: enqueue it inside one of the DAG's functions"
+            )
         remote = self.of_client()
         client = remote._client
         client.warn_unless_durable(stacklevel=3)
@@ -342,11 +347,13 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return header, arguments.SerializeToString()
 
     def as_handler(self) -> Handler:
-        """Return the function as another one's `on_failure`. Not for users."""
+        """Internal: return the function as another function's `on_failure`."""
         try:
             self._in_position([None], {})
         except TypeError as error:
-            raise InvalidArgumentError(f"on_failure gets one argument, the failed job: {error}") from None
+            raise InvalidArgumentError(
+                f"on_failure must accept one argument, the failed job: {error}"
+            ) from None
         return Handler(
             self._handler_name(), replace(self._options, on_failure=None).message().SerializeToString()
         )
@@ -370,7 +377,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         return name
 
     def stream(self: RemoteFunction[P, list[T]], /, *args: P.args, **keywords: P.kwargs) -> Stream[T]:
-        """Call a generator on an executor, and return its items as they come.
+        """Call a generator function on an executor, and return a `Stream` of its items.
 
         Example:
             ```python
@@ -390,13 +397,15 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         consistency: str | None = None,
         timeout_s: float | None = None,
     ) -> Future[R]:
-        """Call the function, and choose where its result goes.
+        """Call the function with Cloudburst's options, and return its `Future`.
 
         Args:
             *args: The function's arguments.
-            response_key: Store the result at this key of the key-value store.
-            consistency: "normal", "single" or "multi": see `Client.register`. Default: that of the function.
-            timeout_s: Seconds in which the scheduler must accept the call. Default: that of `connect`.
+            response_key: Write the result to this store key.
+            consistency: "normal", "single" or "multi". See `Client.register`. Default: the function's
+                consistency.
+            timeout_s: The timeout for the scheduler to accept the call, in seconds. Default: the client's
+                timeout.
         """
         return self.of_client()._call(args, {}, response_key or "", consistency, timeout_s)
 
@@ -459,7 +468,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         )
 
     def block_maker(self, chunk_size: int) -> BlockMaker | None:
-        """Not for users: return the `BlockMaker` of a `fixed` function. See `Calls.block_maker`."""
+        """Internal: return the `BlockMaker` of a `fixed` function. See `Calls.block_maker`."""
         return self._client.calls.maker.block_maker(
             self.name,
             chunk_size,

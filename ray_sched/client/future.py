@@ -69,11 +69,12 @@ _NO_OPERATIONS: Final = Operations()
 
 
 class Future(CompactFuture[R], Generic[R]):
-    """The result of a call, which may not be there yet.
+    """The eventual result of a call.
 
-    It is a `concurrent.futures.Future`, so `as_completed` and `wait` work with it. In asyncio, `await` it. As
-    an argument of another call, also within a list or a dictionary, it is replaced by its result; that call
-    starts when the result is there. A large result stays on its machine until `result` is called.
+    It is a `concurrent.futures.Future`, so `as_completed` and `wait` accept it. It is also awaitable in
+    asyncio. Pass it as an argument of another call, directly or inside a list or a dictionary, to make that
+    call depend on it: the call starts when the result is ready, and receives the result. A large result stays
+    on its node until `result` is called.
 
     Example:
         ```python
@@ -91,9 +92,9 @@ class Future(CompactFuture[R], Generic[R]):
     stays_open: Callable[[str], bool]
     """Set with `locks`. Returns True if the call with a given id will not end soon."""
     keyed: Any = None
-    """Not for users: the `OpenCall` of a call with an idempotency key, until its arguments are compared."""
+    """Internal: the `OpenCall` of a call with an idempotency key, until its arguments are compared."""
     source_id = ""
-    """Not for users: the id or idempotency key of the found or joined call whose result this future has."""
+    """Internal: the id or idempotency key of the found or joined call whose result this future has."""
     argument_bytes = 0
     """The size of the call's arguments, unless they are only numbers and short texts."""
 
@@ -113,16 +114,16 @@ class Future(CompactFuture[R], Generic[R]):
         CompactFuture.__init__(self)
         self._operations = operations
         self.host = host
-        """Not for users: the host of the call's group."""
+        """Internal: the host of the call's group."""
         self.what = what
         self.number = next(self.numbers)
         self.id = id
         """The call's id."""
         self.key = key
-        """The store key at which the result is stored; None if it is sent to this client."""
+        """The store key to which the result is written; None if it is sent to this client."""
 
     def move(self, host: str, operations: Operations) -> None:
-        """Not for users: let the future belong to another scheduler, which gets its call."""
+        """Internal: let the future belong to another scheduler, which gets its call."""
         self.host, self._operations = host, operations
 
     @property
@@ -131,20 +132,20 @@ class Future(CompactFuture[R], Generic[R]):
         return why_command(self.key or self.id, self.host)
 
     def result(self, timeout: float | None = None) -> R:
-        """Wait for the result and return it.
+        """Wait for the call to finish, and return its result.
 
         Args:
-            timeout: Seconds to wait; None to wait without a limit.
+            timeout: The timeout in seconds. None means no timeout.
 
         Raises:
-            Exception: The error that the function raised. It is also an `ExecutionError`.
-            ExecutorDiedError: The executor's process ended while it ran the function.
-            OutOfMemoryError: The executor was ended because memory ran out.
-            TimeLimitError: The function reached its `time_limit_s`.
-            RefusedError: The call could not run. Its subclass says why, for instance `FunctionNotFoundError`.
-            TimedOutError: There is no result yet. You can call `result` again.
-            BadMessageError: The result cannot be read here, for instance because a module is missing.
-            ResultLostError: The result was large, and its machine has failed.
+            Exception: The exception that the function raised. It is also an `ExecutionError`.
+            ExecutorDiedError: The executor process crashed or exited while it was running the function.
+            OutOfMemoryError: The executor was killed because memory ran out.
+            TimeLimitError: The function exceeded its `time_limit_s`.
+            RefusedError: The call could not run. Its subclass says why, for example `FunctionNotFoundError`.
+            TimedOutError: The timeout expired. The call continues, and you can call `result` again.
+            BadMessageError: The result cannot be deserialized, for example because a module is missing.
+            ResultLostError: The result was large, and was lost in a node failure.
             NotRunningError: The client was closed.
             CancelledError: The call was cancelled.
         """
@@ -155,19 +156,21 @@ class Future(CompactFuture[R], Generic[R]):
         return result
 
     def get(self, timeout_s: float = 60.0) -> R:
-        """Return the result, as `result` does, but wait for 60 seconds at most by default."""
+        """Return the result, like `result`, but with a default timeout of 60 seconds."""
         if timeout_s is None:
-            raise InvalidArgumentError("timeout_s is None: give a number of seconds, or use result()")
+            raise InvalidArgumentError(
+                "timeout_s must be a number of seconds, got None: use result() to wait without a timeout"
+            )
         return self.result(timeout_s)
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Wait for the call, and return the error that `result` would raise; None if it has a result.
+        """Wait for the call to finish, and return the exception that `result` would raise, or None.
 
         Args:
-            timeout: Seconds to wait; None to wait without a limit.
+            timeout: The timeout in seconds. None means no timeout.
 
         Raises:
-            TimedOutError: There is no result yet.
+            TimedOutError: The timeout expired.
             CancelledError: The call was cancelled.
         """
         # Only fetching a large result would show an error. asyncio needs that: it calls `result` unguarded.
@@ -178,21 +181,21 @@ class Future(CompactFuture[R], Generic[R]):
 
     @property
     def large(self) -> LargeResult | None:
-        """Not for users: the handle of the result, if that is large."""
+        """Internal: the handle of the result, if that is large."""
         return self.raw_result if type(self.raw_result) is LargeResult else None
 
     @property
     def is_in_store(self) -> bool:
-        """Not for users: True if the scheduler has only named the store key of the result."""
+        """Internal: True if the scheduler has only named the store key of the result."""
         return callable(self.raw_result) and self.large is None
 
     @property
     def at_hand(self) -> bytes | None:
-        """Not for users: the serialized result, if it has come in a message."""
+        """Internal: the serialized result, if it has come in a message."""
         return self.raw_result if type(self.raw_result) is bytes else None
 
     def done(self, timeout_s: float = 0.0) -> bool:
-        """Return whether the call has a result or an error. Wait for it for up to `timeout_s` seconds."""
+        """Return whether the call has finished. Wait up to `timeout_s` seconds for that."""
         if timeout_s <= 0 and not self.has_ended():
             timeout_s = nesting.pause_for_polling()
         if timeout_s > 0:
@@ -200,27 +203,30 @@ class Future(CompactFuture[R], Generic[R]):
         return self.has_ended()
 
     def running(self) -> bool:
-        """Ask the scheduler whether an executor has the call. If so, `cancel` needs `force`."""
+        """Return whether the call was dispatched to an executor. This queries the scheduler.
+
+        If it was, `cancel` needs `force`.
+        """
         return not self.has_ended() and self._operations.is_running(self)
 
     def progress(self) -> Progress | None:
-        """Return what the function has last reported with `current_call().progress`. This asks the scheduler.
+        """Return the latest report from `current_call().progress`. This queries the scheduler.
 
-        Returns None before the first report of an attempt, and when the call has ended.
+        Returns None before the first report of an attempt, and after the call has finished.
 
         Raises:
-            TimedOutError: The scheduler does not answer.
+            TimedOutError: The scheduler did not respond.
         """
         return None if self.has_ended() else self._operations.progress_of(self)
 
     def cancel(self, force: bool = False) -> bool:
-        """Cancel the call if no executor has it yet.
+        """Cancel the call if it has not been dispatched to an executor.
 
         Args:
-            force: Stop the function even if it runs. This restarts its executor's process.
+            force: Terminate the function if it is running. This restarts its executor process.
 
         Returns:
-            Whether the call is cancelled. Then `result` raises `concurrent.futures.CancelledError`.
+            True if the call is cancelled. `result` then raises `concurrent.futures.CancelledError`.
         """
         if not self.has_ended() and self._operations.cancel(self, force) and super().cancel():
             self.set_running_or_notify_cancel()
@@ -230,11 +236,11 @@ class Future(CompactFuture[R], Generic[R]):
         """Return a reference to the result's store key, for use inside lists and other arguments.
 
         Raises:
-            InvalidArgumentError: The call has no key.
+            InvalidArgumentError: The call has no result key.
         """
         if self.key is None:
             raise InvalidArgumentError(
-                f"{self!r} has no result key: name one in the call, or pass the future itself"
+                f"{self!r} has no result key: set one in the call, or pass the future itself"
             )
         return CloudburstReference(self.key)
 
@@ -271,7 +277,8 @@ class Future(CompactFuture[R], Generic[R]):
     def __reduce__(self) -> tuple[Any, ...]:
         if (name_of := placeholders.naming.get()) is None:
             raise TypeError(
-                "a future can only be sent as an argument of a call: pass it, or use its result()"
+                "a future can only be serialized as an argument of a call: pass it as one, or use its "
+                "result()"
             )
         return placeholders.result_of, (name_of(self),)
 
@@ -283,10 +290,14 @@ class Future(CompactFuture[R], Generic[R]):
         return f"Future({self.what}, id={self.id!r})"
 
     def check_wait(self) -> None:
-        """Not for users: raise DeadlockError if this thread would wait for ever."""
+        """Internal: raise DeadlockError if this thread would wait forever."""
         for lock, (holder, is_own) in nesting.held_locks().items() if self.locks else ():
             if lock in self.locks and not self.has_ended() and (is_own or self.stays_open(holder)):
-                who = "this call has" if is_own else f"call {holder} has, and that may wait for this one"
+                who = (
+                    "this call holds"
+                    if is_own
+                    else f"call {holder} holds while it may be waiting for this call"
+                )
                 raise DeadlockError(
                     f"{self.what} needs the lock {lock!r}, which {who}: call the Python function directly, "
                     "or do not wait for the result" + ("" if is_own else ", or make this call a job")
@@ -309,10 +320,10 @@ class Future(CompactFuture[R], Generic[R]):
                 raise self.timed_out(timeout) from None
 
     def timed_out(self, timeout_s: float | None) -> TimedOutError:
-        """Not for users: return the error for a wait that has ended without a result."""
+        """Internal: return the error for a wait that has ended without a result."""
         return TimedOutError(
-            f"no result of {self.what} has come within {timeout_s:.3g} s: wait longer, or see what "
-            f"happened to it: {self.why}"
+            f"no result of {self.what} arrived within {timeout_s:.3g} s: increase the "
+            f"timeout, or inspect the call with: {self.why}"
         )
 
     def _received(self) -> bytes | Lattice | Content:

@@ -55,7 +55,7 @@ def wait_for_own_jobs() -> None:
 
 @dataclass(frozen=True)
 class Job:
-    """A job, as `Client.jobs` lists it. Its times are in UTC, and None until they are known."""
+    """A job, as returned by `Client.jobs`. Timestamps are in UTC, and None until they are known."""
 
     id: str
     """The job's id, for `Client.retry`, `Client.future` and `Client.cancel`."""
@@ -64,34 +64,34 @@ class Job:
     state: str
     """One of waiting, running, done, failed and cancelled."""
     attempts: int
-    """How many attempts have begun."""
+    """The number of attempts that have started."""
     accepted_at: datetime
     """When the scheduler accepted it."""
     due_at: datetime | None
-    """When it may start, if it has a delay or pauses between attempts."""
+    """The earliest start time, if the job is delayed or in backoff before a retry."""
     started_at: datetime | None
-    """When its latest attempt began."""
+    """When the latest attempt started."""
     ended_at: datetime | None
-    """When it ended."""
+    """When the job finished."""
     error: str | None
-    """The error of the latest attempt that has failed, unless the job is done."""
+    """The error of the latest failed attempt. None if the job is done."""
     traceback: str | None
     """The traceback of that error."""
     key: str | None
     """The job's idempotency key, the option `key`."""
     schedule: str | None
-    """The name of the schedule that has made it."""
+    """The name of the schedule that enqueued it."""
     progress: Progress | None = None
-    """How far it is, while it runs: see `current_call`."""
+    """The latest progress report of a running job. See `current_call`."""
     arguments: str | None = None
-    """The start of a failed job's arguments, unless `web.arguments` hides them."""
+    """A truncated preview of a failed job's arguments, unless `web.arguments` hides them."""
     prints: tuple[str, ...] = ()
-    """The last 50 lines that a failed job has printed in its last attempt."""
+    """The last 50 lines of output from a failed job's last attempt."""
 
 
 @dataclass(frozen=True)
 class Schedule:
-    """A schedule, as `Client.schedules` lists it. Its times are in UTC."""
+    """A schedule, as returned by `Client.schedules`. Timestamps are in UTC."""
 
     name: str
     """The schedule's name, for `Client.unschedule`."""
@@ -102,15 +102,15 @@ class Schedule:
     timezone: str
     """The time zone of that expression."""
     next_at: datetime | None
-    """When it makes its next job; None if the expression has no further time."""
+    """The next run time. None if the expression never matches again."""
     last_at: datetime | None
-    """The time for which it made its latest job."""
+    """The scheduled time of the latest job."""
     last_job: str | None
     """The id of its latest job."""
     skipped: int
-    """How many times were skipped, because the job before them had not ended."""
+    """The number of runs that were skipped because the previous job had not finished."""
     skipped_at: datetime | None
-    """The latest time that was skipped."""
+    """The time of the latest skipped run."""
 
 
 class JobRequests:
@@ -127,7 +127,9 @@ class JobRequests:
     def page(self, wanted: pb.ListJobs) -> pb.JobPage:
         """Return one page of jobs. Raises InvalidArgumentError for a state that does not exist."""
         if wanted.state and wanted.state not in STATES:
-            raise InvalidArgumentError(f"there is no state {wanted.state[:100]!r}: use {', '.join(STATES)}")
+            raise InvalidArgumentError(
+                f"state must be one of {', '.join(STATES)}, got {wanted.state[:100]!r}"
+            )
         return self._ask(message_types.LIST_JOBS, wanted, pb.JobPage, "list jobs", READ_ATTEMPTS)
 
     def listed(self, wanted: pb.ListJobs) -> Iterator[pb.Job]:
@@ -162,7 +164,7 @@ class JobRequests:
     def retry(self, id: str) -> None:
         retried = self._ask(message_types.RETRY, pb.Retry(ids=[id]), pb.Retried, f"retry job {id!r}")
         if id in retried.refused:
-            raise RefusedError(f"job {id!r} cannot run again: {retried.refused[id]}")
+            raise RefusedError(f"cannot retry job {id!r}: {retried.refused[id]}")
 
     def schedule(self, schedule: pb.Schedule) -> None:
         self._ask(message_types.SCHEDULE, schedule, pb.Schedule, f"schedule {schedule.name!r}")
@@ -184,7 +186,7 @@ class JobRequests:
         )
 
     def pause(self, name: str) -> None:
-        """Pause a name. Raises RefusedError if nothing has it, so that a typing error does not pass."""
+        """Pause a name. Raises RefusedError for an unknown name, which catches typos."""
         message, what = pb.SetPause(name=name, is_paused=True), f"pause {name!r}"
         if self._ask(message_types.SET_PAUSE, message, cb.GenericResponse, what, READ_ATTEMPTS).success:
             return
@@ -237,11 +239,11 @@ class Jobs(StoredValues):
     def jobs(self, **filters: Unpack[JobFilters]) -> builtins.list[Job]:
         """Return the jobs of all programs, in the order in which they were accepted.
 
-        Failed jobs are listed for a week (`scheduler.failed_job_ttl_s`), and other ended ones for a day.
+        Failed jobs are retained for a week (`scheduler.failed_job_ttl_s`), and other finished jobs for a day.
 
         Args:
-            **filters: Only the jobs that match all of [these](jobs.md#bulk-operations): `state`,
-                `function`, `since` and `older_than`.
+            **filters: Return only the jobs that match all of these [filters](jobs.md#bulk-operations):
+                `state`, `function`, `since` and `older_than`.
 
         Example:
             ```python
@@ -253,7 +255,7 @@ class Jobs(StoredValues):
         return [*self.iter_jobs(**filters)]
 
     def iter_jobs(self, **filters: Unpack[JobFilters]) -> Iterator[Job]:
-        """Yield the jobs that `jobs` returns, reading them as needed. Use it if there may be millions."""
+        """Like `jobs`, but fetch the jobs lazily, page by page. Use it if there may be millions."""
         selection = Selection(**filters)
         for job in self._job_requests().listed(selection.message()):
             if selection.is_old_enough(job):
@@ -266,10 +268,10 @@ class Jobs(StoredValues):
     def retry(self, **filters: Unpack[JobFilters]) -> builtins.list[Future[Any]]: ...
 
     def retry(self, id: str | None = None, **filters: Any) -> Any:
-        """Run a failed job again, with the same id and all its retries. Return its future.
+        """Retry a failed job, with the same id and a reset retry count. Return its future.
 
-        With the filters of `jobs` in place of an id, run all failed jobs again that match, and return a list
-        of their futures.
+        With the filters of `jobs` instead of an id, retry all matching failed jobs, and return a list of
+        their futures.
 
         Raises:
             RefusedError: There is no such job, or it has not failed.
@@ -295,7 +297,7 @@ class Jobs(StoredValues):
         return jobs
 
     def cancel_open(self, name: str) -> bool:
-        """Not for users: cancel a call by its name. Raises RefusedError if nothing waits or runs."""
+        """Internal: cancel a call by its name. Raises RefusedError if no such call is pending."""
         if not self.peer.has(Feature.JOBS):  # such a scheduler does not report it
             return self.calls.futures.cancel(check_name("a call", name), True, self._timeout_s)
 
@@ -306,8 +308,8 @@ class Jobs(StoredValues):
         replies = [cancel_at(holder.connection) for holder in holders]
         if all(reply.response_id == message_types.NONE_OPEN for reply in replies):
             raise RefusedError(
-                f"no call that waits or runs has the id, idempotency key or program {name!r}: for the jobs "
-                "of a function, use --function NAME"
+                f"no pending call has the id, idempotency key or program {name!r}: to cancel the jobs of a "
+                "function, use --function NAME"
             )
         return any(reply.success for reply in replies)
 
@@ -315,7 +317,7 @@ class Jobs(StoredValues):
         """Return the selected jobs in these states, the oldest first. Raises InvalidArgumentError."""
         if selection.state not in (None, *states):
             allowed = " or ".join(sorted({*states}))
-            raise InvalidArgumentError(f"state = {selection.state!r} is not allowed here: give {allowed}")
+            raise InvalidArgumentError(f"state must be {allowed} for this operation, got {selection.state!r}")
         requests, found = self._job_requests(), {}
         for state in [selection.state] if selection.state else states:
             listed = filter(selection.is_old_enough, requests.listed(selection.message(state)))
@@ -326,7 +328,7 @@ class Jobs(StoredValues):
         return self.calls.primary().finder.future_of_job(f"job {id!r}", id, self._timeout_s)
 
     def job_with_note(self, id: str) -> tuple[Job | None, bytes]:
-        """Not for users: return a listed job and its `CallHeader.note`."""
+        """Internal: return a listed job and its `CallHeader.note`."""
         wanted = pb.ListJobs(ids=[id[:MAX_NAME_BYTES].encode(errors="replace").decode()], with_notes=True)
         with self.calls.unless_primary_down():
             found = self._job_requests().page(wanted).jobs
@@ -342,22 +344,21 @@ class Jobs(StoredValues):
         *,
         timezone: str = "UTC",
     ) -> None:
-        """Make a job at each time of a cron expression. This replaces the schedule of that name.
+        """Enqueue a periodic job whenever a cron expression matches. Replaces the schedule with that name.
 
         Args:
             name: The name of the schedule.
-            function: A function, a [task of Django](django.md), a DAG with a name, or the name of a
-                registered function. The jobs have its options, which must not include `key`, `delay_s` or
-                `at`.
-            cron: Minute, hour, day, month and day of the week, such as "30 2 * * *", or a name such as
-                "@daily". With six fields, the first one is the second.
-            args: The function's arguments.
-            kwargs: Its keyword arguments.
+            function: A function, a [Django task](django.md), a named DAG, or the name of a registered
+                function. The jobs inherit its options, which must not include `key`, `delay_s` or `at`.
+            cron: A cron expression (minute, hour, day of month, month, day of week) such as "30 2 * * *", or
+                an alias such as "@daily". With six fields, the first is the second.
+            args: Positional arguments for the function.
+            kwargs: Keyword arguments for the function.
             timezone: The time zone of the expression, such as "Europe/Berlin".
 
         Raises:
-            InvalidArgumentError: The options or arguments are not allowed.
-            RefusedError: The expression or the time zone is wrong, or the disk is full.
+            InvalidArgumentError: An option or an argument is invalid.
+            RefusedError: The expression or the time zone is invalid, or the disk is full.
 
         Example:
             ```python
@@ -370,9 +371,7 @@ class Jobs(StoredValues):
             timezone=check_name("a time zone", timezone),
         )
         if not isinstance(args, (list, tuple)):
-            raise InvalidArgumentError(
-                f"schedule {name!r}: give args as a tuple, not a {type(args).__name__}"
-            )
+            raise InvalidArgumentError(f"schedule {name!r}: args must be a tuple, got {type(args).__name__}")
         if nesting.is_importing():  # an executor imports the module, perhaps an old one, that has this line
             return
         requests = self._job_requests()
@@ -409,7 +408,7 @@ class Jobs(StoredValues):
         if not hasattr(backend, "remote_function"):
             raise InvalidArgumentError(
                 f"the task {task.module_path} has the backend {task.backend!r}, which is not "
-                "ray_sched.django.Backend: give task.using(backend=...)"
+                "ray_sched.django.Backend: pass task.using(backend=...)"
             )
         return backend.remote_function(task, self, args, keywords)
 
@@ -418,21 +417,22 @@ class Jobs(StoredValues):
         return [*map(_schedule, self._job_requests().schedules())]
 
     def unschedule(self, name: str) -> bool:
-        """Remove a schedule, and return whether it existed. The jobs that it has made go on."""
+        """Remove a schedule, and return whether it existed. Jobs that it has enqueued are not affected."""
         return self._job_requests().unschedule(check_name("a schedule", name))
 
     def limit(self, name: str, *, concurrency: int | None = None, rate: str | None = None) -> None:
-        """Create or change a [limit](limits.md) for the calls of all programs that have the option
-        `limit=name`.
+        """Create or update a concurrency or rate [limit](limits.md).
+
+        It applies to the calls of all programs that have the option `limit=name`.
 
         Args:
             name: The name of the limit.
-            concurrency: How many of these calls may run at once.
-            rate: How many attempts may begin in any second, minute, hour or 24 hours: "5/s", "100/min",
-                "1000/h" or "10000/day".
+            concurrency: The maximum number of these calls that run concurrently.
+            rate: The maximum number of attempts that start in any second, minute, hour or 24 hours: "5/s",
+                "100/min", "1000/h" or "10000/day".
 
         Raises:
-            InvalidArgumentError: Neither is given, or a value is not allowed.
+            InvalidArgumentError: Neither `concurrency` nor `rate` is set, or a value is invalid.
 
         Example:
             ```python
@@ -450,27 +450,29 @@ class Jobs(StoredValues):
         Running jobs finish, and new ones are accepted. The pause lasts until `resume`.
 
         Args:
-            name: An app, a function, a DAG, a limit, or a Django queue such as "django/default/mail".
-                "*" pauses all jobs.
+            name: An app, a function, a DAG, a limit, or a Django queue such as "django/default/mail". "*"
+                pauses all jobs.
 
         Raises:
-            RefusedError: Nothing has this name.
-            BadMessageError: The group has a version without pauses.
+            RefusedError: The name is unknown.
+            BadMessageError: The group's version does not support pausing.
         """
         self._pause_requests().pause(check_name("a pause", name))
 
     def resume(self, name: str) -> bool:
-        """End the pause of this name, and return whether there was one."""
+        """Resume a paused name, and return whether it was paused."""
         return self._pause_requests().resume(check_name("a pause", name))
 
     def pauses(self) -> dict[str, int]:
-        """Return the name of each pause, with the number of calls that it holds."""
+        """Return a mapping from each paused name to the number of calls that it holds back."""
         return self._pause_requests().pauses()
 
     def _pause_requests(self) -> JobRequests:
         requests = self._job_requests()
         if not self.calls.primary().peer.has_pauses:
-            raise BadMessageError("this group has version 0.4 or earlier, which cannot pause: upgrade it")
+            raise BadMessageError(
+                "this group runs version 0.4 or earlier, which does not support pausing: upgrade it"
+            )
         return requests
 
     def _job_requests(self) -> JobRequests:
@@ -486,11 +488,9 @@ def _parts(ids: Sequence[str]) -> Iterator[Sequence[str]]:
 def limit_message(name: str, concurrency: Any, rate: Any) -> pb.SetLimit:
     """Return the message that sets a limit. Raises InvalidArgumentError."""
     if concurrency is None and rate is None:
-        raise InvalidArgumentError(f"limit {name!r} limits nothing: give concurrency, rate, or both")
+        raise InvalidArgumentError(f"limit {name!r} requires concurrency, rate, or both")
     if concurrency is not None and (type(concurrency) is not int or not 0 < concurrency < 2**31):
-        raise InvalidArgumentError(
-            f"concurrency = {concurrency!r} is not allowed: give a whole number from 1 on"
-        )
+        raise InvalidArgumentError(f"concurrency must be an integer >= 1, got {concurrency!r}")
     if rate is None:
         return pb.SetLimit(name=name, concurrency=concurrency)
     parts = (
@@ -498,7 +498,7 @@ def limit_message(name: str, concurrency: Any, rate: Any) -> pb.SetLimit:
     )
     if parts is None:
         raise InvalidArgumentError(
-            f'rate = {rate!r} is not allowed: give a whole number per s, min, h or day, such as "100/min"'
+            f'rate must be an integer per s, min, h or day, such as "100/min", got {rate!r}'
         )
     return pb.SetLimit(name=name, concurrency=concurrency, rate=int(parts[1]), window_s=WINDOWS_S[parts[2]])
 

@@ -1,4 +1,4 @@
-"""`Client.map`: many calls of one function. Consecutive items with small arguments travel as a block.
+"""`Client.map`: many calls of one function. Consecutive items with small arguments are sent as a block.
 
 A call gets the values that the program had when it called `map`, and only the program's own threads read its
 iterables. When the calls are made depends on the iterables:
@@ -99,11 +99,9 @@ class Mapping:
         title: str = "",
     ) -> None:
         if errors not in ("raise", "return"):
-            raise InvalidArgumentError(f'errors = {errors!r} is not allowed: give "raise" or "return"')
+            raise InvalidArgumentError(f'errors must be "raise" or "return", got {errors!r}')
         if ahead is not None and (not isinstance(ahead, int) or ahead < 1):
-            raise InvalidArgumentError(
-                f"buffersize = {ahead!r} is not allowed: give a whole number from 1 on"
-            )
+            raise InvalidArgumentError(f"buffersize must be an integer >= 1, got {ahead!r}")
         self._returns_errors = errors == "return"
         self._until = None if timeout_s is None else time.monotonic() + timeout_s
         self._title = title
@@ -178,12 +176,14 @@ class Mapping:
         """
         if self.is_sent:
             return
-        reason = "the program has taken only some results: take all, or close() them"
+        reason = "the program consumed only some of the results: consume all of them, or close() the iterator"
         if self._is_constant or not self._is_read:
             self.send_all()
             reason = "" if self._error is None else repr(self._error)
         if reason:
-            warnings.warn(f"the rest of a map does not run: {reason}", RuntimeWarning, stacklevel=1)
+            warnings.warn(
+                f"the remaining items of a map were not submitted: {reason}", RuntimeWarning, stacklevel=1
+            )
 
     def stop(self, error: Exception | None = None) -> None:
         """Make no further calls. Whoever waits for their results gets the error, or CancelledError."""
@@ -265,7 +265,9 @@ class Mapping:
 
     def _send_more(self) -> None:
         if os.getpid() != self._pid:
-            raise NotRunningError("the map was begun before a fork: only the parent process gets its results")
+            raise NotRunningError(
+                "the map was started before a fork: only the parent process can read its results"
+            )
         if not self._is_constant:
             self._read_ahead()
         elif not self._made.parts:
@@ -329,8 +331,8 @@ class Mapping:
 @functools.cache
 def _suggest_batches() -> None:
     log.warning(
-        "The calls of a large map were so short that their overhead took most of the time. Lists of items "
-        "are faster: client.map(lambda batch: [f(x) for x in batch], batches)."
+        "The calls of a large map were so short that scheduling overhead dominated. Batch the items to "
+        "speed it up: client.map(lambda batch: [f(x) for x in batch], batches)."
     )
 
 

@@ -22,9 +22,9 @@ from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES
 T = TypeVar("T")
 
 OF_FUNCTIONS: Final = "ray_sched/options/"
-"""Prefix of the store key for the `CallOptions` that `@ray_sched.function` has given a function."""
+"""Prefix of the store key for the `CallOptions` that `@ray_sched.function` has set for a function."""
 
-_SECONDS: Final = Number(0, 1e9, "give seconds, from 0 to a billion")
+_SECONDS: Final = Number(0, 1e9, "a number of seconds from 0 to 1e9")
 
 
 class Where(enum.Flag):
@@ -75,29 +75,28 @@ class Changes(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class Options:
-    """How a call is run. The constructor raises InvalidArgumentError for a value that is not allowed.
+    """How a call is run. The constructor raises InvalidArgumentError for an invalid value.
 
     Stored functions contain pickles without the newer fields, so each field needs a default.
     """
 
     retries: int = _option(
         0,
-        Number(0, 2**32 - 1, "give a whole number, 0 or more", is_whole=True, caps=True),
+        Number(0, 2**32 - 1, "an integer >= 0", is_whole=True, caps=True),
         "retries",
         Where.ALL,
-        "The maximum number of retries after a failed attempt. See [Retries](#retries-and-backoff). "
-        "Default: 0.",
+        "The maximum number of [retries](#retries-and-backoff) after a failed attempt. Default: 0.",
     )
     retry_on: tuple[type[BaseException], ...] = _option(
         (Exception,),
         Errors(),
         "retry_on",
         Where.DASK | Where.BY_NAME,
-        "The exception types that trigger a retry. Default: all.",
+        "The exception classes that trigger a retry. Default: all.",
     )
     retry_delay_s: tuple[float, ...] | None = _option(
         None,
-        Span(_SECONDS, "give the seconds of the first pause, or (first, longest), from 0 to a billion"),
+        Span(_SECONDS, "a number of seconds from 0 to 1e9, or a pair (initial, maximum) of such numbers"),
         "retry_delay_s",
         Where.ALL,
         "The initial retry delay in seconds, or a pair of the initial and the maximum delay. See "
@@ -108,23 +107,23 @@ class Options:
         Handlers(),
         "on_failure",
         Where.BY_NAME,
-        "A function that runs when the [last attempt of a job](jobs.md#failure-handlers) has failed. "
-        "Calls that are not jobs ignore it.",
+        "A failure handler: a function that is called when the [last attempt of a "
+        "job](jobs.md#failure-handlers) has failed. It is ignored for calls that are not jobs.",
     )
     time_limit_s: float | None = _option(
         None,
-        Number(0.001, 4e6, "give seconds, from 0.001 to 4 million", wire_factor=1000),
+        Number(0.001, 4e6, "a number of seconds from 0.001 to 4e6", wire_factor=1000),
         "time_limit_ms",
         Where.ALL,
         "The timeout for each attempt, in seconds. See [Timeouts](#timeouts).",
     )
     priority: int = _option(
         0,
-        Number(-(2**31) + 2, 2**31 - 2, "give a whole number", is_whole=True),
+        Number(-(2**31) + 2, 2**31 - 2, "an integer from -2147483646 to 2147483646", is_whole=True),
         "priority",
         Where.ALL,
-        "Waiting calls with a higher number start first. To prevent starvation, every eighth start goes to "
-        "the oldest call with a lower priority. Default: 0.",
+        "Waiting calls with a higher priority start first. To prevent starvation, every eighth start goes "
+        "to the oldest call with a lower priority. Default: 0.",
     )
     key: str | None = _option(
         None,
@@ -134,77 +133,78 @@ class Options:
         "An [idempotency key](#idempotency-keys). Calls of a function with the same key run only once.",
     )
     fingerprint: str = ""
-    """Not for users: with an idempotency key, the function's hash (see `uploads/fingerprints.py`)."""
+    """Internal: with an idempotency key, the function's hash (see `uploads/fingerprints.py`)."""
     key_ttl_s: float | None = _option(
         None,
         _SECONDS,
         "key_ttl_s",
         Where.HTTP | Where.BY_NAME,
-        "The time to live of an idempotency key after its call has finished, in seconds. With 0, the key is "
-        "[released when the call starts](#key-expiration). Default: an hour.",
+        "The time to live of the idempotency key after its call has finished, in seconds. With 0, the key "
+        "is [released when the call starts](#key-expiration). Default: one hour.",
     )
     note: bytes = b""
-    """`CallHeader.note`. Not for users."""
+    """Internal: `CallHeader.note`."""
     queue: str = ""
-    """`CallHeader.queue`. Not for users."""
+    """Internal: `CallHeader.queue`."""
     database: bytes = b""
-    """`CallHeader.database`. Not for users."""
+    """Internal: `CallHeader.database`."""
     detached: bool = _option(
         False,
         Flag(),
         "detached",
         Where.NOWHERE,
-        "The call is a [job](jobs.md): it continues if your program dies, and its result is retained.",
+        "Run the call as a background [job](jobs.md). It continues if your program exits or crashes, and "
+        "its result is retained.",
     )
     executor: str | None = _option(
         None,
-        Name('give the name of a kind of executor, such as "gpu"'),
+        Name('the name of an executor kind, such as "gpu"'),
         "kind",
         Where.DASK,
-        'The [kind of executor](kinds.md) that runs the call, such as `"gpu"`.',
+        'The [kind](kinds.md) (executor pool) that runs the call, such as `"gpu"`.',
     )
     delay_s: float | None = _option(
         None,
         _SECONDS,
         "delay_s",
         Where.HTTP,
-        "The call is a job that starts after this many seconds.",
+        "Run the call as a delayed job that starts after this many seconds.",
     )
     at: datetime | None = _option(  # noqa: RUF009  # it returns a field
         None,
         Time(),
         "at_unix_s",
         Where.NOWHERE,
-        "The call is a job that starts at this `datetime`, which must be timezone-aware. A time in the past "
-        "starts it immediately.",
+        "Run the call as a delayed job that starts at this timezone-aware `datetime`. With a time in the "
+        "past, it starts immediately.",
     )
     limit: str | None = _option(
         None,
         Name(),
         "limit",
         Where.ALL,
-        "The name of a concurrency or rate limit. See [Limits](limits.md).",
+        "The name of a concurrency limit or rate limit. See [Limits](limits.md).",
     )
     lock: str | None = _option(
         None,
         Name(),
         "lock",
         Where.HTTP | Where.BY_NAME,
-        "Calls with the same lock run one at a time, in the order in which they were accepted. See "
-        "[Locks](limits.md#locks).",
+        "The name of a mutex. Calls with the same lock run one at a time, in the order in which they were "
+        "accepted. See [Locks](limits.md#locks).",
     )
     max_waiting: int | None = _option(
         None,
-        Number(1, 2**32 - 1, "give a whole number, 1 or more", is_whole=True, caps=True),
+        Number(1, 2**32 - 1, "an integer >= 1", is_whole=True, caps=True),
         "max_waiting",
         Where.BY_NAME,
-        "The group accepts the call only if fewer than this many calls of its function are waiting. See "
-        "[Back-pressure](http.md#back-pressure-and-load-shedding).",
+        "The maximum queue length: the call is rejected if this many calls of its function are already "
+        "waiting. See [Back-pressure](http.md#too-many-requests).",
     )
     declared: tuple[str, ...] = ()
-    """The options that come from a decorator, so that a release may replace them. Not for users."""
+    """Internal: the options that come from a decorator, so that a release may replace them."""
     cleared: tuple[str, ...] = ()
-    """Not for users: the options that the caller has reset to their defaults, overriding a release."""
+    """Internal: the options that the caller has reset to their defaults, overriding a release."""
 
     def __post_init__(self) -> None:
         for name, option in DECLARED.items():
@@ -212,12 +212,12 @@ class Options:
             if value is default:
                 continue
             if not option.values.allows(value):
-                raise InvalidArgumentError(f"{name} = {value!r} is not allowed: {option.values.advice}")
+                raise InvalidArgumentError(f"{name} must be {option.values.expected}, got {value!r}")
             object.__setattr__(self, name, option.values.normal(value))
         if self.key and is_too_long(self.key, MAX_CALL_KEY_BYTES):
             raise too_long("the idempotency key", self.key, MAX_CALL_KEY_BYTES)
         if self.at is not None and self.delay_s is not None:
-            raise InvalidArgumentError("give delay_s or at, not both")
+            raise InvalidArgumentError("delay_s and at are mutually exclusive")
         if self.is_delayed:
             object.__setattr__(self, "detached", True)
 
@@ -234,10 +234,10 @@ class Options:
         return [name for name in NAMES if getattr(self, name) != getattr(Options, name)]
 
     def changed(self, changes: Changes) -> Options:
-        """Return these options with other values. Raises BadMessageError, and TypeError for other names."""
+        """Return a modified copy. Raises InvalidArgumentError, and TypeError for an unknown name."""
         for name in changes:
             if name not in DECLARED:
-                raise TypeError(f"there is no option {name!r}: use {', '.join(NAMES)}")
+                raise TypeError(f"unknown option {name!r}: expected one of {', '.join(NAMES)}")
         start = {"delay_s": None, "at": None} if "delay_s" in changes or "at" in changes else {}
         defaults = [name for name, value in changes.items() if _is_default(name, value)]
         cleared = [name for name in self.cleared if name not in changes]
@@ -247,7 +247,7 @@ class Options:
         return replace(self, **given, declared=declared, cleared=tuple(sorted(cleared)))
 
     def of_decorator(self) -> Options:
-        """Return these options as those that a function's source file gives it."""
+        """Return these options, marked as set by a function's decorator."""
         chosen = [*self.chosen(), "retry_on"] if self.retries else self.chosen()
         declared = tuple(name for name in options_in(Where.BY_NAME) if name in chosen)
         return replace(self, declared=declared, cleared=()) if chosen else DEFAULTS
@@ -270,7 +270,9 @@ class Options:
     def of_dag(self, changes: Changes) -> Options:
         """Return the `changed` options for the call of a DAG. Raises InvalidDagError."""
         if "executor" in changes:
-            raise InvalidDagError("a DAG has no kind of executor: give one to each of its functions")
+            raise InvalidDagError(
+                "a DAG does not take the option `executor`: set it on each of its functions"
+            )
         return self.changed(changes) if changes else self
 
     @classmethod

@@ -26,11 +26,11 @@ class DagFunction:
 
     Args:
         name: The name under which the function is registered.
-        gpu: Run it on executors with a GPU only.
-        batching: Run it once for many calls: each of its arguments is a list with one item for each call.
-        multiexec: Run it once for each result before it, until its own result is valid.
-        invalid_results: With `multiexec`, the results that do not count.
-        executor: The [kind of executor](kinds.md) that runs it. `gpu=True` means "gpu".
+        gpu: Run the function only on executors with a GPU.
+        batching: Run it once for a batch of calls. Each argument is then a list with one item per call.
+        multiexec: Run it once for each upstream result, until it returns a valid result.
+        invalid_results: With `multiexec`, the return values that count as invalid.
+        executor: The [kind](kinds.md) (executor pool) that runs it. `gpu=True` means "gpu".
 
     Example:
         ```python
@@ -48,13 +48,13 @@ class DagFunction:
 
 @dataclass(frozen=True)
 class Continuation:
-    """A DAG that is called with the result of another one, for `Client.call_dag`.
+    """A DAG to call with the result of another DAG, for `Client.call_dag`.
 
     Args:
         name: The name of the DAG.
-        args: Arguments for its functions, as in `Client.call_dag`. The result of the first DAG comes after
-            the arguments of each function that has no function before it.
-        continuation: What is called with the result of this DAG.
+        args: Arguments for its functions, as in `Client.call_dag`. The result of the first DAG is appended to
+            the arguments of each source function.
+        continuation: The next continuation, which is called with the result of this DAG.
 
     Example:
         ```python
@@ -76,20 +76,20 @@ def build_dag(
     """Return the message that creates a DAG. Raises InvalidDagError."""
     check_name("a DAG", name, InvalidDagError)
     if isinstance(functions, str) or not functions:
-        raise InvalidDagError(f"DAG {name!r}: give its functions as a list of at least one")
+        raise InvalidDagError(f"DAG {name!r}: functions must be a non-empty list")
     dag = cb.Dag(name=name)
     for function in functions:
         dag.functions.append(_function_reference(name, function))
     known = {reference.name for reference in dag.functions}
     if len(known) < len(dag.functions):
-        raise InvalidDagError(f"DAG {name!r}: a function is in it twice")
+        raise InvalidDagError(f"DAG {name!r}: a function is listed twice")
     for link in connections:
         if not isinstance(link, (tuple, list)) or len(link) != 2:
-            raise InvalidDagError(f"DAG {name!r}: {link!r} is not a connection, a pair (source, sink)")
+            raise InvalidDagError(f"DAG {name!r}: a connection must be a pair (source, sink), got {link!r}")
         for end in link:
             if end not in known:
                 raise InvalidDagError(
-                    f"DAG {name!r}: the connection {link!r} names {end!r}, which is not in it"
+                    f"DAG {name!r}: the connection {link!r} refers to {end!r}, which is not in the DAG"
                 )
         dag.connections.add(source=link[0], sink=link[1])
     for function_name in colocated:
@@ -103,8 +103,8 @@ def check_replicas(dag: str, number: Any) -> int:
     """Return a valid number of replicas. Raises InvalidDagError."""
     if isinstance(number, bool) or not isinstance(number, int) or number < 0:
         raise InvalidDagError(
-            f"DAG {dag!r}: num_replicas = {number!r} is not allowed; give a whole number, 0 for "
-            "scheduler.num_replicas"
+            f"DAG {dag!r}: num_replicas must be an integer >= 0 (0 means scheduler.num_replicas), got "
+            f"{number!r}"
         )
     return number
 
@@ -143,7 +143,8 @@ def build_arguments(
 ) -> cb.Arguments:
     """Return the arguments of a function. For `what`, `needs` and `shares` see `add_arguments`.
 
-    `in_position` are the keywords whose parameters follow those of `args`, in order. Raises BadMessageError.
+    `in_position` are the keywords whose parameters follow those of `args`, in order. Raises
+    InvalidArgumentError.
     """
     arguments = cb.Arguments()
     if not keywords:
@@ -184,7 +185,7 @@ def build_dag_call(
     call = first = cb.DagCall()
     while True:
         if not isinstance(args, Mapping):
-            raise InvalidArgumentError(f"DAG {name!r}: give arguments as {{function: [argument, ...]}}")
+            raise InvalidArgumentError(f"DAG {name!r}: args must have the form {{function: [argument, ...]}}")
         for function, given in args.items():
             check_name(f"DAG {name!r}: a function", function)
             what = f"DAG {name!r}, function {function!r}"
@@ -193,7 +194,7 @@ def build_dag_call(
             return first
         if not isinstance(continuation, Continuation):
             raise InvalidArgumentError(
-                f"DAG {name!r}: {continuation!r} is not a Continuation: give Continuation(dag, args)"
+                f"DAG {name!r}: continuation must be a Continuation(dag, args), got {continuation!r}"
             )
         name, args = check_name("a DAG", continuation.name), continuation.args
         call.continuation.name = name
@@ -204,7 +205,7 @@ def build_dag_call(
 
 def check_consistency(name: str) -> cb.ConsistencyType:
     if name not in CONSISTENCIES:
-        raise InvalidArgumentError(f"consistency {name!r} is not one of {', '.join(CONSISTENCIES)}")
+        raise InvalidArgumentError(f"consistency must be one of {', '.join(CONSISTENCIES)}, got {name!r}")
     return CONSISTENCIES[name]
 
 
@@ -213,7 +214,7 @@ def _function_reference(dag: str, function: str | DagFunction) -> cb.Dag.Functio
         function = DagFunction(function)
     check_name(f"DAG {dag!r}: a function", function.name, InvalidDagError)
     if function.invalid_results and not function.multiexec:
-        raise InvalidDagError(f"DAG {dag!r}: {function.name!r} has invalid results, but is not multiexec")
+        raise InvalidDagError(f"DAG {dag!r}: {function.name!r} has invalid_results, which requires multiexec")
     try:
         invalid_results = [form for result in function.invalid_results for form in forms_of(result)]
     except Exception as error:

@@ -62,7 +62,7 @@ from ray_sched.wire.codec import parse
 RENEW_S: Final = 3600.0
 """Functions without a public name expire after a day, so a client in use registers them again every hour."""
 CREATE_RETRY_S: Final = 0.5
-"""Pause before a DAG without room is created again."""
+"""The retry delay for creating a DAG when there is no capacity."""
 RESTART_S: Final = 1.0
 """No group stops and starts again in less time."""
 _Names = list[str]  # inside the class, `list` is a method
@@ -101,7 +101,7 @@ class Session:
         self._timeout_s = timeout_s
         self._shows_prints = shows_prints
         self.environment = SentEnvironment()
-        """Not for users: the environment variables that this client sends with its functions."""
+        """Internal: the environment variables that this client sends with its functions."""
         self._has_warned = False
         self._open(contact, None)
         self._found_at: dict[str, float] = {}
@@ -150,7 +150,7 @@ class Session:
             if self.is_connected:
                 return
             if self.is_closed:
-                raise NotRunningError("the client is closed: connect again")
+                raise NotRunningError("the client is closed: create a new one with ray_sched.connect()")
             self._open(self._contact.reopen(self._timeout_s), self._renewals)
             self.is_connected = True
 
@@ -169,7 +169,7 @@ class Session:
     def register_message(self, message: cb.Function, timeout_s: float | None = None) -> None:
         """Register a function. One whose name identifies its content is skipped if it was registered lately.
 
-        Large functions go straight to the key-value store, in parts, so that nobody waits behind them.
+        Large functions go straight to the key-value store, in parts, so that they block no other request.
         """
         self.register_program(message, timeout_s)
         name, now = message.name, time.monotonic()
@@ -259,22 +259,25 @@ class Session:
         replace: bool = False,
         num_replicas: int = 0,
     ) -> None:
-        """Create a DAG of registered functions, and pin them on executors. Waits if these have to start.
+        """Create a DAG of registered functions, and pin them. Waits if executors must start first.
 
         Args:
             name: The name of the DAG.
-            functions: The names of its functions, or `DagFunction`s.
-            connections: Pairs (source, sink) of function names: the sink gets the result of the source.
-            colocated: Functions that should be on the same node.
-            timeout_s: Seconds to wait for the scheduler's reply.
-            wait_s: Seconds to try again if there is no room and no executor starts by itself.
-            replace: Replace the DAG of that name, if there is one. Calls go on meanwhile.
-            num_replicas: On how many executors each function is pinned at least. 0: `scheduler.num_replicas`.
+            functions: Function names or `DagFunction` objects.
+            connections: The edges, as pairs (source, sink) of function names. The sink receives the result of
+                the source.
+            colocated: Functions that should be placed on the same node.
+            timeout_s: The request timeout in seconds.
+            wait_s: How long to keep retrying, in seconds, if there is no capacity and the group does not
+                scale up.
+            replace: Replace an existing DAG with that name, without interrupting calls.
+            num_replicas: The minimum number of executors on which each function is pinned. 0 means
+                `scheduler.num_replicas`.
 
         Raises:
-            DagExistsError: A DAG of that name exists.
+            DagExistsError: A DAG with that name already exists.
             FunctionNotFoundError: One of the functions is not registered.
-            InvalidDagError: The functions and connections are not a DAG.
+            InvalidDagError: The functions and connections do not form a DAG.
             NoResourcesError: There are not enough free executors.
 
         Example:
@@ -291,7 +294,7 @@ class Session:
     def register_dag_message(
         self, dag: cb.Dag, *, timeout_s: float = 60.0, wait_s: float = 0.0, replace: bool, num_replicas: int
     ) -> None:
-        """Create a DAG from its message, as `register_dag` does. Not for users."""
+        """Internal: create a DAG from its message, as `register_dag` does."""
         name = dag.name
         if any(function.kind for function in dag.functions):
             self.peer.require(Feature.KINDS, f"DAG {name!r}", InvalidDagError)
@@ -319,7 +322,7 @@ class Session:
             time.sleep(min(CREATE_RETRY_S, left_s))
 
     def _renew_dag(self, name: str, functions: Sequence[str], register: Callable[[], object]) -> None:
-        """Create a DAG again if the group was started anew. Raises NoSuchDagError if somebody deleted it."""
+        """Recreate a DAG after the group has restarted. Raises NoSuchDagError if it was deleted."""
         if all(function in self.list(function) for function in functions):
             raise NoSuchDagError(f"no DAG {name!r} exists: it was deleted")
         for function in functions:
@@ -338,7 +341,7 @@ class Session:
             self._has_warned = True
             warnings.warn(
                 "this group loses its jobs and schedules when it stops: start it with --kvs-path FILE (the "
-                "setting kvs.path) to keep them on disk",
+                "setting kvs.path) to persist them",
                 stacklevel=stacklevel,
             )
 
@@ -360,8 +363,8 @@ class Session:
             primary = self._contact.primary
             group = f"store of the primary, {primary}," if primary else f"group on {self._host}"
             raise NotRunningError(
-                f"the {group} does not answer, so no job of {title(name)!r} was made: is it "
-                "running (`ray-sched up`)?"
+                f"the {group} is not responding, so no job of {title(name)!r} was enqueued: is it running "
+                "(`ray-sched up`)?"
             ) from error
         if not exists:
             if (register := register or self.calls.renewals.by_name.get(name)) is None:
@@ -374,7 +377,7 @@ class Session:
         self._found_at[name] = now
 
     def check_access(self) -> None:
-        """Not for users: raise AccessDeniedError if the group refuses this client now."""
+        """Internal: raise AccessDeniedError if the group refuses this client now."""
         check_access(self._connection.route, self._connection.keys)
 
     def timeout_or_default(self, timeout_s: float | None) -> float:

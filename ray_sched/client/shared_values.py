@@ -42,7 +42,7 @@ CHECK_S: Final = 1.0
 
 
 class Shared(Generic[T]):
-    """Stands for a value that `Client.share` has uploaded. Functions get the value in its place."""
+    """A handle for a value that `Client.share` has uploaded. Functions receive the value instead."""
 
     def __init__(self, key: str) -> None:
         self.key = key

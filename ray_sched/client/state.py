@@ -122,19 +122,21 @@ def _state_of(client: Any) -> State:
 
 
 class Counter:
-    """A number in the key-value store to which many programs and functions can add at the same time."""
+    """A counter in the key-value store. Programs and functions can increment it concurrently."""
 
     def __init__(self, state: State, key: str) -> None:
         self._state = state
         self.key = check_name("a counter", key)
 
     def add(self, number: int = 1) -> None:
-        """Add a whole number, which may be negative, and wait until it is stored.
+        """Add an integer, which may be negative, and wait until it is stored.
 
         Raises InvalidArgumentError, KvsError.
         """
         if isinstance(number, bool) or not isinstance(number, int):
-            raise InvalidArgumentError(f"counter {self.key!r}: {number!r} is not a whole number")
+            raise InvalidArgumentError(
+                f"counter {self.key!r}: the increment must be an integer, got {number!r}"
+            )
         self._state.add(self.key, number)
 
     @property
@@ -147,9 +149,9 @@ class Counter:
 
 
 class SharedSet:
-    """A set in the key-value store to which many programs and functions can add at the same time.
+    """A set in the key-value store. Programs and functions can add to it concurrently.
 
-    Its members can be any objects that can be pickled and hashed.
+    Its members can be any picklable, hashable objects.
     """
 
     def __init__(self, state: State, key: str) -> None:
@@ -157,7 +159,7 @@ class SharedSet:
         self.key = check_name("a set", key)
 
     def add(self, *members: Any) -> None:
-        """Add members, and wait until they are stored. Raises KvsError, and TypeError if one has no hash."""
+        """Add members, and wait until they are stored. Raises KvsError; TypeError if one is unhashable."""
         for member in members:
             hash(member)
         self._state.kvs.put(self.key, set_lattice(members))
@@ -182,10 +184,10 @@ class SharedSet:
 
 
 class SharedDict(MutableMapping[Any, Any]):
-    """A dictionary in the key-value store that many programs and functions can change at the same time.
+    """A dictionary in the key-value store. Programs and functions can update it concurrently.
 
-    The last write of an entry wins. Its keys are strings, numbers, or tuples of these. Equal keys, such
-    as 1 and 1.0, name the same entry.
+    The last write of an entry wins. Its keys are strings, numbers, or tuples of these. Equal keys, such as 1
+    and 1.0, name the same entry.
     """
 
     def __init__(self, state: State, key: str) -> None:
@@ -200,7 +202,7 @@ class SharedDict(MutableMapping[Any, Any]):
         normal = _normalized(entry)
         if not isinstance(normal, (str, int, numbers.Number, bytes, tuple, type(None))):
             raise InvalidArgumentError(
-                f"dict {self.key!r}: {entry!r} cannot be a key: use a string or a number"
+                f"dict {self.key!r}: a key must be a string or a number, got {entry!r}"
             )
         forms = [normal, entry]
         if with_equal_numbers and isinstance(normal, int) and abs(normal) <= 2**53:

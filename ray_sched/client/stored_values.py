@@ -46,14 +46,14 @@ class StoredValues(Session):
         self.state.after_fork(lambda: self._kvs)
 
     def share(self, value: T) -> T:
-        """Upload a value once, and return an object that stands for it in calls.
+        """Upload a value once, and return a handle to pass to many calls, like `ray.put`.
 
-        Functions get the value in its place, and type checkers take it for the value. The value is kept as
-        long as this object, or a call or job that may use it, exists.
+        Functions receive the value instead of the handle, and type checkers treat the handle as the value.
+        The value is retained while the handle exists, or a call or job that may use it.
 
         Raises:
             InvalidArgumentError: The value cannot be pickled.
-            KvsError: The store refused the request.
+            KvsError: The store rejected the request.
 
         Example:
             ```python
@@ -65,14 +65,14 @@ class StoredValues(Session):
         return cast(T, self._shared.add(_pickled(value, "the shared value")))
 
     def get(self, key: str) -> Any:
-        """Return the value at a store key. The value of a set is a list.
+        """Return the value of a store key. A set is returned as a list.
 
-        With the id or idempotency key of a call, return its result, or raise its error (see `future`).
+        Given the id or idempotency key of a call, return its result or raise its exception. See `future`.
 
         Raises:
             KeyMissingError: The key does not exist, or the call has no result yet.
-            BadMessageError: The value cannot be read here.
-            KvsError: The store refused the request.
+            BadMessageError: The value cannot be deserialized.
+            KvsError: The store rejected the request.
         """
         lattice = self._kvs.get(check_name("a store key", key))
         if lattice is not None and not is_fallback_error(lattice):
@@ -87,29 +87,31 @@ class StoredValues(Session):
         return future.result()
 
     def put(self, key: str, value: Any) -> None:
-        """Store a value at a store key. The last write wins.
+        """Write a value to a store key. The last write wins.
 
         Raises:
             InvalidArgumentError: The value cannot be pickled.
             LatticeMismatchError: The key holds a counter or a set.
-            KvsError: The store refused the request.
+            KvsError: The store rejected the request.
         """
         check_name("a store key", key)
         self._kvs.put_bytes(key, _pickled(value, f"the value for the store key {key!r}"))
 
     def delete(self, key: str) -> None:
-        """Delete a value, counter, set or dictionary. An original Anna deletes only values from `put`.
+        """Delete a value, counter, set or dictionary. With an external Anna, only values from `put`.
 
-        It does not delete a function: use `remove` for that.
+        To delete a function, use `remove`.
 
         Raises:
-            KvsError: The store refused the request.
+            KvsError: The store rejected the request.
         """
         if not self.state.delete(check_name("a store key", key)) and self.kvs.existing([FUNCTIONS + key]):
-            warnings.warn(f"{key!r} is a function, which stays: use client.remove({key!r})", stacklevel=2)
+            warnings.warn(
+                f"{key!r} is a function, and was not deleted: use client.remove({key!r})", stacklevel=2
+            )
 
     def counter(self, key: str) -> Counter:
-        """Return a number to which many programs and functions can add at the same time.
+        """Return a distributed counter that programs and functions can increment concurrently.
 
         Example:
             ```python
@@ -120,7 +122,7 @@ class StoredValues(Session):
         return Counter(self.state, key)
 
     def set(self, key: str) -> SharedSet:
-        """Return a set to which many programs and functions can add at the same time.
+        """Return a distributed set that programs and functions can add to concurrently.
 
         Example:
             ```python
@@ -131,7 +133,7 @@ class StoredValues(Session):
         return SharedSet(self.state, key)
 
     def dict(self, key: str) -> SharedDict:
-        """Return a dictionary that many programs and functions can change at the same time.
+        """Return a distributed dictionary that programs and functions can update concurrently.
 
         Example:
             ```python

@@ -114,7 +114,9 @@ class Items:
         is_done = self.future.has_ended()
         if not self._unread and (self._is_broken or (is_done and self._read < self._count())):
             self.close()
-            raise TimedOutError(f"item {self._read} of {self.future.what} was lost on the way: call it again")
+            raise TimedOutError(
+                f"item {self._read} of {self.future.what} was lost in transit: repeat the call"
+            )
         return is_done or bool(self._unread)
 
     def _count(self) -> int:
@@ -155,9 +157,12 @@ class Items:
 
 
 class Stream(Generic[T]):
-    """The items of a remote generator, for `for` and `async for`. Its error is raised after them.
+    """A sync and async iterator over the items of a remote generator.
 
-    The generator is stopped when this object is no longer used, by `close`, and at the end of a `with` block.
+    If the generator raises an exception, the stream raises it after the last item.
+
+    The generator is stopped by `close`, at the end of a `with` block, or when this object is
+    garbage-collected.
     """
 
     def __init__(self, items: Items) -> None:

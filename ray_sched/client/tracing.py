@@ -23,7 +23,7 @@ MOST_ALONE: Final = 20
 """Calls of a DAG in which each has a function of its own."""
 MOST_PARALLEL: Final = 100
 """Functions that run at the same time."""
-_ADVICE: Final = "make this test in a remote function"
+_ADVICE: Final = "move this condition into a remote function"
 
 Template = tuple[str, Any]
 """How to make an argument: its kind (value, input, step, list, tuple, dict or again), and what that needs."""
@@ -36,8 +36,8 @@ class _Placeholder:
 
     def _unknown(self, *_: Any) -> NoReturn:
         raise InvalidDagError(
-            f"{self.name} is not known yet: a DAG only passes results from function to function, also in "
-            "lists, tuples and dictionaries; put what looks into them into a function of its own"
+            f"{self.name} is not known yet: a DAG only passes results between functions, directly or in "
+            "lists, tuples and dictionaries; move the code that inspects them into a remote function"
         )
 
     __bool__ = __iter__ = __len__ = __getitem__ = __call__ = __int__ = __float__ = _unknown
@@ -49,7 +49,7 @@ class _Placeholder:
         raise InvalidDagError(
             f"{self.name} is not known yet, and is inside another object, such as a named tuple, an "
             "OrderedDict or a closure: pass it as an argument, or in a plain list, tuple or dict. For such "
-            "objects, put what looks into them into a function"
+            "objects, move the code that inspects them into a remote function"
         )
 
     def __getattr__(self, name: str) -> Any:
@@ -140,7 +140,7 @@ class Trace:
             raise InvalidDagError(f"{value.name} is not known yet in {place}: {_ADVICE}")
 
     def _assume(self, value: _Placeholder, test: str, operand: Any, what: str, place: str) -> None:
-        message = f"{value.name} {what}, but the DAG has only the other branch of {place}: {_ADVICE}"
+        message = f"{value.name} {what}, but the DAG was traced with the other branch of {place}: {_ADVICE}"
         assumption = Assumption(test, operand, message)
         if isinstance(value, _Input):
             if all(known.message != message for _, known in self._about_inputs):
@@ -153,7 +153,9 @@ class Trace:
         if isinstance(function.function, tuple):
             raise InvalidDagError(f"{function!r} is a class with a `run` method: use it with register_dag")
         if function.has_options:
-            raise InvalidDagError(f"{function!r} has options: in a DAG, use those of the DAG instead")
+            raise InvalidDagError(
+                f"{function!r} has call options: inside a DAG, set the options on the DAG instead"
+            )
         name = getattr(function.function, "__name__", None) or function.name
         return self._add(function, name, args, keywords)
 
@@ -168,7 +170,9 @@ class Trace:
     def end_with(self, result: Any) -> None:
         """Make sure that the last call returns the DAG's result, and that it comes after all others."""
         if not self.calls:
-            raise InvalidDagError("the function calls no remote function: make those with client.function")
+            raise InvalidDagError(
+                "the function calls no remote function: create remote functions with client.function"
+            )
         for call in self.calls:
             if not call.steps:  # all other calls come after one of these
                 call.before = [
@@ -354,7 +358,7 @@ def _made_step(content: tuple[Any, ...]) -> Any:
             result = function(*arguments, **named)
             if type(result).__name__ in {"generator", "coroutine", "async_generator"}:
                 if not hasattr(library, "completed"):
-                    raise RuntimeError("an original executor runs neither generators nor async functions")
+                    raise RuntimeError("a Cloudburst executor cannot run generators or async functions")
                 result = library.completed(result)
             results[number] = result
         # `make` refers to itself. That cycle would keep all results until the next garbage collection.

@@ -56,7 +56,7 @@ class ActorClient:
             raise unwrap_error(self.role, error) from None
         except FutureTimeoutError:
             raise TimedOutError(
-                f"the {self.role} actor did not answer {method} within {timeout_s:g} s"
+                f"the {self.role} actor did not respond to {method} within {timeout_s:g} s"
             ) from None
 
     def notify(self, method: str, *args: Any) -> bool:

@@ -127,7 +127,7 @@ def log_reached_file_limit() -> None:
             limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
             log.warning(
                 "this process has reached its limit of %d open files, so new clients cannot connect: raise "
-                "it with ulimit -n, or LimitNOFILE in systemd, and start the group again",
+                "it with ulimit -n, or LimitNOFILE in systemd, and restart the group",
                 limit,
             )
 
@@ -165,7 +165,7 @@ def run_or_exit(run: Callable[[], None]) -> None:
     try:
         run()
     except BaseException:
-        log.exception("a thread of this actor failed, and the actor restarts")
+        log.exception("a thread of this actor failed, so the actor restarts")
         exit_for_restart()
 
 

@@ -72,8 +72,8 @@ class KindState:
         if self.crashes >= MAX_CRASHES:
             self.is_broken, self.start_at = True, now + CRASH_PAUSE_S
             self.error = (
-                f"its setup has ended {MAX_CRASHES} or more executors in a row: it crashes, needs more "
-                "memory, or takes longer than executor.load_timeout_s"
+                f"its setup has killed {MAX_CRASHES} or more executors in a row: it crashes, runs out of "
+                "memory, or exceeds executor.load_timeout_s"
             )
 
     def bounds_while_loading(self) -> tuple[int, float]:
@@ -108,7 +108,7 @@ def state_of_release(config: Config, name: str, wanted: WantedRelease, before: K
     if is_nameless(name):  # it needs only partners
         to_add = ""
     elif 0 < config.executor.max_count <= config.executors_on_host:
-        to_add = "raise executor.max_count, because an app needs executors of its own"
+        to_add = "raise executor.max_count, because an app needs dedicated executors"
     else:
         to_add = ray_nodes.to_add(settings, not config.ray_address)
     scaling = Scaling(name, config.executor.idle_timeout_s)

@@ -1,7 +1,7 @@
 """Starts executors anywhere in the Ray cluster, and watches all of them.
 
-They are ordinary actors that ask Ray for what their kind needs. If there is no room, Ray's
-autoscaler adds a node. A thread of the Policy starts and ends as many as `core.placement.scaling` decides.
+They are ordinary actors that ask Ray for what their kind needs. If there is no capacity, Ray's autoscaler
+adds a node. A thread of the Policy starts and stops as many as `core.placement.scaling` decides.
 
 The thread always has a call waiting in each executor, which fails within milliseconds if the executor's
 process dies. Executors are detached actors, so that a restarted Policy finds them by name.
@@ -59,7 +59,7 @@ MAX_RETRY_S: Final = 5.0
 START_S: Final = 60.0
 """Time that an executor on its group's host has to start before another one is started for it."""
 SLOW_S: Final = 10.0
-"""An executor that has not started after this time counts as having no room."""
+"""An executor that has not started after this time counts as lacking capacity."""
 SCALE_S: Final = 1.0
 """Longest time between two decisions."""
 FAILED_S: Final = 60.0
@@ -199,7 +199,7 @@ class Executors:
             except queue.Empty:
                 continue
             except Exception:  # Ray's control store may be away for a while
-                log.exception("the executors of the Ray cluster were not checked")
+                log.exception("failed to check the executors of the Ray cluster")
                 self._stopping.wait(FIRST_RETRY_S)
 
     def _look(self, now: float) -> None:
@@ -220,7 +220,7 @@ class Executors:
         for name, watched in self._watched.items():
             is_drained = watched.info is not None and watched.info.node in draining
             if is_drained and name.startswith(own) and not watched.is_leaving:
-                log.info("actor=%s leaves, because Ray drains its node", name)
+                log.info("actor=%s is removed, because Ray is draining its node", name)
                 watched.is_leaving = True
                 watched.handle.depart.remote(False)
         is_own_cluster = not self._config.ray_address
@@ -253,7 +253,7 @@ class Executors:
             self._on_supply(new)
 
     def _is_lasting(self, kind: str) -> bool:
-        """Return whether the supply of a kind is reported while nobody wants its executors."""
+        """Return whether the supply of a kind is reported while none of its executors is needed."""
         return not is_nameless(kind) or self._kinds[kind].is_broken
 
     def _scale_kind(
@@ -308,7 +308,7 @@ class Executors:
             self._start(kind, now, is_extra=True)
 
     def _of_others(self, kind: str) -> int:
-        """Return how many known executors of a kind somebody else has started."""
+        """Return how many known executors of a kind this group did not start."""
         own = {each.address for each in self._watched.values() if each.is_placed}
         return sum(each == kind for address, each in self._demand.known.items() if address not in own)
 
@@ -317,7 +317,7 @@ class Executors:
         return sum(now - each.since < START_S and each.kind == kind for each in restarting)
 
     def _has_to_make_room(self, kind: str, now: float) -> bool:
-        """Return whether another kind has no executor, and no room for one."""
+        """Return whether another kind has no executor, and no capacity for one."""
         return any(
             other != kind and supply.wanted and not supply.there and self._lacks_room(other, now)
             for other, supply in (self._supply or {}).items()
@@ -334,7 +334,7 @@ class Executors:
 
     def _end_surplus(self, change: Change) -> None:
         for name in change.withdraw:
-            log.info("actor=%s found no room, and is not needed any more", name)
+            log.info("actor=%s found no capacity, and is no longer needed", name)
             self._kill(name)
         for name in change.leave:
             self._leave(self._watched[name])
@@ -345,7 +345,7 @@ class Executors:
         if is_nameless(kind):
             return state.error if state.is_broken else self._to_add_for_partner(kind)
         if state.is_broken:
-            return f"correct executor.kinds.{state.release.kind if state.release else kind}: {state.error}"
+            return f"fix executor.kinds.{state.release.kind if state.release else kind}: {state.error}"
         if state.release is not None:  # its calls wait while its executors are replaced
             return state.to_add
         # Before they have reported, their calls would fail for this reason.
@@ -355,7 +355,7 @@ class Executors:
         return state.to_add
 
     def _lacks_room(self, kind: str, now: float) -> bool:
-        """Return whether executors of other kinds may have taken the room for this one."""
+        """Return whether executors of other kinds may have taken the capacity for this one."""
         placed = [each for each in self._watched.values() if each.reserves]
         is_slow = any(each.kind == kind and now - each.since >= SLOW_S for each in placed)
         return not self._kinds[kind].to_add and (is_slow or len(placed) >= self._most)
@@ -374,17 +374,17 @@ class Executors:
         elif state.is_spare:
             reasons.append("a spare for deploy --watch")
         elif state.least and state.release is not None:
-            reasons.append(f"the app keeps {state.least}")
+            reasons.append(f"the app's minimum is {state.least}")
         elif state.least:
             reasons.append(f"executor.kinds.{kind}.count is {state.least}")
         if state.error:
-            reasons.append(f"the last one did not start: {state.error.splitlines()[-1]}")
+            reasons.append(f"the last one failed to start: {state.error.splitlines()[-1]}")
         waited_s = now - min((each.since for each in starting), default=now)
         if waited_s >= SLOW_S:  # in steps, because each change is sent to the Ingress
             since = f"{waited_s // SLOW_S * SLOW_S:g} s"
             reasons.append(
-                f"Ray has had no room for {len(starting)} of them for {since}, and has added no node"
-                + (", or it sets up their runtime_env" if state.settings.runtime_env else "")
+                f"Ray has had no capacity for {len(starting)} of them for {since}, and has added no node"
+                + (", or it is installing their runtime_env" if state.settings.runtime_env else "")
             )
         return "; ".join(reasons)
 
@@ -574,7 +574,7 @@ class Executors:
             self._forget(name)
         elif watched.is_placed and watched.phase is ReleasePhase.LOADING:
             self._on_crashed(
-                watched.kind, "its executor ended while it loaded: it crashes, or needs more memory"
+                watched.kind, "its executor exited while loading: it crashed or ran out of memory"
             )
             self._kill(name)
         else:
@@ -591,7 +591,7 @@ class Executors:
 
     def _on_failed(self, kind: str, error: str, *, is_broken: bool = False) -> None:
         """Note that an executor could not start, and delay the next one."""
-        log.warning("kind=%s did not start: %s", kind, error)
+        log.warning("kind=%s failed to start: %s", kind, error)
         if (state := self._kinds.get(kind)) is not None:
             state.on_failed(error, time.monotonic(), is_broken=is_broken)
 

@@ -118,7 +118,7 @@ class Group:
         deadline = began + config.start_timeout_s
         if roles := _in_order(names.roles_by_group().get(config.group_name, [])):
             raise AlreadyRunningError(
-                f"a scheduler group {config.group_name!r} runs in this Ray cluster already "
+                f"a scheduler group {config.group_name!r} is already running in this Ray cluster "
                 f"({', '.join(roles)}); stop it with: ray-sched down, or choose another --host"
             )
         group = cls(config.group_name, {}, [(config.host, port) for port in group_ports(config)])
@@ -168,7 +168,7 @@ class Group:
         handles = _find_all(name)
         if not handles:
             raise NotRunningError(
-                f"no scheduler group {name!r} runs in this Ray cluster; start one with: ray-sched up"
+                f"no scheduler group {name!r} is running in this Ray cluster; start one with: ray-sched up"
             )
         if names.POLICY in handles and any(map(names.is_placed, handles)):
             # Calls to executors that wait for a node would get no answer.
@@ -229,7 +229,7 @@ class Group:
                 yield None
                 continue
             except RayError as error:  # the next Ingress has to be asked, too
-                log.info("the Ingress did not say how many calls run: %s", error)
+                log.info("the Ingress did not report the number of running calls: %s", error)
             if running == 0:
                 return
             yield running
@@ -290,7 +290,7 @@ class Group:
             if _has_answer(answer, deadline):
                 yield role, _get(role, answer, deadline, timeout_s)
             else:
-                log.warning("%s still starts after start_timeout_s = %g s", role, timeout_s)
+                log.warning("%s is still starting after start_timeout_s = %g s", role, timeout_s)
                 yield role, {LATE: True}
 
     def _await_free_core(self, timeout_s: float) -> None:
@@ -331,7 +331,7 @@ class Group:
                 return
             if time.monotonic() > deadline:
                 raise TimedOutError(
-                    f"still there {timeout_s:g} s after the stop of group {self.name!r}: {', '.join(left)}"
+                    f"still running {timeout_s:g} s after group {self.name!r} was stopped: {', '.join(left)}"
                 )
             time.sleep(_POLL_S)
 
@@ -364,7 +364,7 @@ def _start(config: Config, cls: str, role: str, options: Mapping[str, Any], args
     try:
         return start_actor(cls, name, options, args)
     except ValueError as error:  # a group of this name starts at the same time
-        raise AlreadyRunningError(f"the actor {name} is in this Ray cluster already: {error}") from None
+        raise AlreadyRunningError(f"the actor {name} already exists in this Ray cluster: {error}") from None
 
 
 def _hash_seed(on_host: Mapping[str, Any], timeout_s: float) -> str:
@@ -375,7 +375,7 @@ def _hash_seed(on_host: Mapping[str, Any], timeout_s: float) -> str:
     try:
         return str(ray.get(on_node.remote(), timeout=timeout_s) or new_hash_seed())
     except GetTimeoutError:
-        raise TimedOutError(f"Ray has started no process within {timeout_s:g} s: see its logs") from None
+        raise TimedOutError(f"Ray did not start a process within {timeout_s:g} s: see its logs") from None
 
 
 def _on_host(config: Config) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -394,7 +394,9 @@ def _on_host(config: Config) -> tuple[dict[str, Any], dict[str, Any]]:
     gpus, wanted = int(node["Resources"].get("GPU", 0)), config.kinds[GPU].num_gpus
     share = gpus_of_each(wanted, count, gpus)
     if share < wanted:
-        log.warning("executor.gpu_count is %d, but Ray knows %d GPUs here: each gets %g", count, gpus, share)
+        log.warning(
+            "executor.gpu_count is %d, but Ray detects %d GPUs here: each gets %g", count, gpus, share
+        )
     return options, {**options, "num_gpus": share}
 
 

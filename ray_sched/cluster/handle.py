@@ -80,7 +80,7 @@ class Upload(NamedTuple):
     """A function that is ready to be registered."""
 
     messages: Sequence[bytes]
-    """Serialized `Function`s: the program's source files if they travel separately, then the function."""
+    """Serialized `Function`s: the program's source files if they are sent separately, then the function."""
     options: bytes
     """The serialized `CallOptions` from its decorator."""
 

@@ -14,13 +14,13 @@ def get_scheduler(group: str | None = None, address: str | None = None, timeout_
     [Its methods](ray.md#methods) take and return Python values: `ray.get(handle.call.remote("square", 3))`.
 
     Args:
-        group: name of the group, by default its host address. Not needed if there is only one.
-        address: `HOST:PORT` of the group's Ray cluster. By default the one that this process is connected to,
-            or that of this user's group on this machine.
-        timeout_s: seconds to wait for the connection.
+        group: The name of the group, which defaults to its host address. Optional if there is only one group.
+        address: `HOST:PORT` of the group's Ray cluster. Default: the cluster that this process is connected
+            to, or that of this user's group on this machine.
+        timeout_s: The connection timeout in seconds.
 
     Raises:
-        NotRunningError: there is no such group, or there are several and `group` is not given.
+        NotRunningError: There is no such group, or there are several and `group` is not set.
     """
     import ray
 
@@ -38,10 +38,11 @@ def get_scheduler(group: str | None = None, address: str | None = None, timeout_
     if group is None:
         groups = sorted(names.roles_by_group())
         if not groups:
-            raise NotRunningError("no scheduler group runs in this Ray cluster")
+            raise NotRunningError("no scheduler group is running in this Ray cluster")
         if len(groups) > 1:
             raise NotRunningError(
-                f"several scheduler groups run in this Ray cluster: name one of {', '.join(groups)}"
+                "several scheduler groups are running in this Ray cluster: specify one of "
+                f"{', '.join(groups)}"
             )
         group = groups[0]
     return SchedulerHandle(names.find(group, names.SCHEDULER))

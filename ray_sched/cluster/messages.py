@@ -35,7 +35,7 @@ class ExecutorTimedOut(NamedTuple):
 
 
 class ExecutorEnded(NamedTuple):
-    """The process of an original executor has ended. Usually the next one follows."""
+    """The process of a Cloudburst executor has exited. Usually a new one replaces it."""
 
     address: Address
     at: float
@@ -160,7 +160,9 @@ class GossipState(NamedTuple):
 
 
 class HandedOverResults(NamedTuple):
-    """The latest calls of a DAG that went to original executors, which do not report the end of a call."""
+    """The latest calls of a DAG that were sent to Cloudburst executors, which do not report the end of a
+    call.
+    """
 
     keys: set[str]
     """The store keys of their results."""

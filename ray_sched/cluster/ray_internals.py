@@ -38,7 +38,7 @@ def _guarded(purpose: str, level: int = logging.DEBUG) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # another version of Ray may raise anything
-        log.log(level, "Ray did not %s: %r", purpose, error)
+        log.log(level, "Ray failed to %s: %r", purpose, error)
 
 
 def reread_variables() -> None:
@@ -63,7 +63,7 @@ def reread_variables() -> None:
 
 def after_shutdown(undo: Callable[[], None]) -> None:
     """Call `undo` when `ray.shutdown` has ended the present connection. Fallback: it is never called."""
-    with _guarded("say when its connection ends"):
+    with _guarded("report when its connection closes"):
         import ray
 
         weakref.finalize(ray.get_runtime_context().worker.node, undo).atexit = False
@@ -86,7 +86,7 @@ def without_helpers(later: list[Callable[[], None]]) -> Iterator[None]:
         return remember
 
     with contextlib.ExitStack() as undo:
-        with _guarded("leave out its helper processes"):
+        with _guarded("skip its helper processes"):
             from ray._private.node import Node
 
             for name in ("start_monitor", "start_log_monitor", "start_api_server"):
@@ -139,7 +139,7 @@ def _forget_module(name: str) -> None:
 
 def logs_folder() -> Path | None:
     """Return the folder with the logs of this process's node. Fallback: None."""
-    with _guarded("say where its logs are"):
+    with _guarded("report its log folder"):
         import ray
 
         if not ray.is_initialized():  # `get_runtime_context` would start a cluster
@@ -150,7 +150,7 @@ def logs_folder() -> Path | None:
 
 def draining_nodes() -> set[str]:
     """Return the ids of the nodes that are about to be taken away. Fallback: none."""
-    with _guarded("say which nodes are drained"):
+    with _guarded("report its draining nodes"):
         from ray._private.state import state
 
         return {*state.get_draining_nodes()}
@@ -163,7 +163,7 @@ def may_add_nodes(needs: Mapping[str, float]) -> bool:
     It is False if the autoscaler has said that it cannot, or if it only watches nodes that were started by
     hand.
     """
-    with _guarded("say whether it adds nodes"):
+    with _guarded("report whether it autoscales"):
         import ray
         from ray._raylet import GcsClient  # type: ignore[attr-defined]
         from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
@@ -185,7 +185,7 @@ def may_add_nodes(needs: Mapping[str, float]) -> bool:
 
 def is_in_mode(mode: int) -> bool:
     """Return whether this process is connected in this mode, such as `ray.LOCAL_MODE`. Fallback: False."""
-    with _guarded("say in which mode it runs"):
+    with _guarded("report its mode"):
         import ray
 
         return bool(ray.is_initialized() and ray.get_runtime_context().worker.mode == mode)

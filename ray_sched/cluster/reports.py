@@ -39,14 +39,14 @@ def _parse(request: bytes) -> tuple[str, list[Any]]:
             return name, arguments
     except (ValueError, TypeError, KeyError, RecursionError):
         pass
-    raise BadMessageError(f"this group has no report {request[:100]!r}: upgrade it")
+    raise BadMessageError(f"this group does not support the report {request[:100]!r}: upgrade it")
 
 
 def _report(group: Group, name: str, arguments: list[Any]) -> Any:
     if name in OF_INGRESS:
         found = group.ask(name, {names.INGRESS: tuple(arguments)})[names.INGRESS]
         if isinstance(found, dict) and set(found) == {"error"}:
-            raise NoResourcesError(f"the Ingress does not answer, try again: {found['error']}")
+            raise NoResourcesError(f"the Ingress is not responding, try again: {found['error']}")
         return found
     found = getattr(group, name)(*arguments)
     if name == "status" and "url" in found.get(names.WEB, {}):

@@ -1,8 +1,8 @@
 """Shows pins in Ray: one small placement group for each pin, on the node of its executor.
 
-Every node has room for 1,000 of them. A thread compares them with Ray's list after each change and every
-`reservation_check_s`, and repairs what differs: for instance after a restart, the loss of a node, or if
-somebody has removed one.
+Every node has capacity for 1,000 of them. A thread compares them with Ray's list after each change and every
+`reservation_check_s`, and repairs what differs: for instance after a restart, the loss of a node, or if one
+was removed.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ class Reservations:
                     bundle_label_selector=[{"ray.io/node-id": node}],  # nodes can share an address
                 )
             except Exception as error:  # a busy Ray may still be removing the one before
-                log.info("a placement group is made later: %s", error)
+                log.info("creating a placement group is postponed: %s", error)
                 continue
             requested.add(name)
             self._changed.set()  # look again whether Ray has made it

@@ -42,7 +42,7 @@ class Watched:
 
     @property
     def reserves(self) -> bool:
-        """Whether the executor takes room in the cluster, and counts for `executor.max_count`."""
+        """Whether the executor reserves resources in the cluster, and counts for `executor.max_count`."""
         return self.is_placed and self.partner is None
 
     @property

@@ -42,101 +42,118 @@ def setting(
 class PolicyConfig:
     name: str = setting(
         "locality",
-        "How executors are picked: `random`, `round-robin`, `locality`, or a policy of your own.",
+        "The scheduling policy that selects an executor: `random`, `round-robin`, `locality`, or a custom "
+        "policy.",
         kind="policy",
     )
     random_threshold: float = setting(
         0.2,
-        "Share of calls (0 to 1) that go to a random executor, even an overloaded one.",
+        "The fraction of calls (0 to 1) that are sent to a random executor, even an overloaded one.",
         minimum=0,
         maximum=1,
     )
     overload: str = setting(
         "refuse",
-        "What happens when all executors are overloaded: `refuse` the call with NO_RESOURCES, or "
-        "`keep-last`: send it anyway.",
+        "What to do when all executors are overloaded: `refuse` rejects the call with NO_RESOURCES, and "
+        "`keep-last` dispatches it anyway.",
         choices=("refuse", "keep-last"),
     )
     max_utilization: float = setting(
         1.0,
-        "An executor is overloaded above this utilization (0 to 1); 1: never. The original scheduler uses "
-        "0.7.",
+        "The utilization (0 to 1) above which an executor is overloaded. 1 disables the check. Cloudburst "
+        "uses 0.7.",
         minimum=0,
         maximum=1,
     )
     max_recent_calls: int = setting(
         0,
-        "An executor is overloaded after this many calls within `window_s`; 0: never. The original scheduler "
-        "uses 1000.",
+        "The number of calls within `window_s` after which an executor is overloaded. 0 disables the "
+        "check. Cloudburst uses 1000.",
         minimum=0,
     )
     window_s: float = setting(
         5.0,
-        "Time for which an overloaded executor gets no calls, and in which recent calls are counted.",
+        "The window in which recent calls are counted, and for which an overloaded executor receives no "
+        "calls.",
         minimum=0.1,
     )
-    seed: int = setting(0, "Seed of the random picks; 0: a new one for each start.", minimum=0)
+    seed: int = setting(0, "The seed for random selection. 0 means a new seed at each start.", minimum=0)
 
 
 @dataclass(frozen=True)
 class SchedulerConfig:
     max_waiting_calls: int = setting(
-        1_000_000, "Calls that may wait for executors. Further calls are refused.", minimum=0
+        1_000_000,
+        "The maximum number of calls that wait for an executor. Further calls are rejected.",
+        minimum=0,
     )
-    max_waiting_bytes: int = setting(2**30, "Total size of the calls that may wait for executors.", minimum=0)
+    max_waiting_bytes: int = setting(
+        2**30, "The maximum total size of the calls that wait for an executor.", minimum=0
+    )
     unread_bytes: int = setting(
         2**25,
-        "Calls that make [large results](pipelines.md#memory) wait while so many bytes of earlier ones wait "
-        "for a slower step.",
+        "The back-pressure threshold for [large results](pipelines.md#memory): producers wait while this "
+        "many bytes of earlier results are waiting for a slower step.",
         minimum=0,
         kind="size",
     )
     max_message_bytes: int = setting(
         sizes.MAX_MESSAGE_BYTES,
-        "Size of the largest call, function or DAG. One that is up to twice as large is refused with a "
-        "reason; anything larger closes the client's connection.",
+        "The maximum size of a call, function or DAG. A message of up to twice this size is rejected with "
+        "an error. A larger one closes the client's connection.",
         minimum=1024,
     )
     failed_job_ttl_s: int = setting(
-        7 * 86_400, "Failed jobs are kept for this time, and can be run again.", minimum=1
+        7 * 86_400, "How long failed jobs are retained, and can be retried.", minimum=1
     )
-    max_functions: int = setting(100_000, "Functions that may be registered.", minimum=1)
-    max_dags: int = setting(10_000, "DAGs that may exist.", minimum=1)
-    num_replicas: int = setting(1, "Executors on which each function of a DAG is pinned.", minimum=1)
+    max_functions: int = setting(100_000, "The maximum number of registered functions.", minimum=1)
+    max_dags: int = setting(10_000, "The maximum number of DAGs.", minimum=1)
+    num_replicas: int = setting(
+        1, "The number of executors on which each function of a DAG is pinned.", minimum=1
+    )
     pin_timeout_s: float = setting(
-        10.0, "Time that an executor has to answer a pin, and then each further one.", minimum=0.05
+        10.0, "The timeout for an executor to acknowledge a pin, and then each further pin.", minimum=0.05
     )
     executor_timeout_s: float = setting(
         15.0,
-        "An executor that sends no status for this long gets no calls. If one of ours gives no sign of life "
-        "either, its calls fail or have their next attempt.",
+        "An executor that sends no status for this long receives no calls. If a native executor also shows "
+        "no other sign of life, its calls fail or are retried.",
         minimum=1,
     )
     silent_call_timeout_s: float = setting(
         3600.0,
-        "Calls at a silent executor of the original system fail after this time. Such an executor sends "
-        "nothing while a function runs.",
+        "The timeout after which the calls on an unresponsive Cloudburst executor fail. A Cloudburst "
+        "executor sends no status while a function runs.",
         minimum=1,
     )
 
 
 @dataclass(frozen=True)
 class KindConfig:
-    count: int = setting(0, "Executors of this kind that stay even if idle.", minimum=0)
+    count: int = setting(
+        0, "The minimum number of executors of this kind. They are not scaled down when idle.", minimum=0
+    )
     max_count: int = setting(
         0,
-        "Most executors of this kind; 0: as many as the work can use, and on a single machine as many as "
-        "its cores allow.",
+        "The maximum number of executors of this kind. 0 means as many as the load can use, limited on a "
+        "single machine by its cores.",
         minimum=0,
     )
-    num_cpus: float = setting(1.0, "CPUs of each. NumPy and PyTorch use so many threads.", minimum=0.001)
-    num_gpus: float = setting(0.0, "GPUs of each; for the kind `gpu`, 1 by default.", minimum=0)
-    memory: int = setting(
-        0, "Memory that Ray reserves for each: bytes, or for example `16GB`.", minimum=0, kind="size"
+    num_cpus: float = setting(
+        1.0, "CPUs per executor. NumPy and PyTorch use this many threads.", minimum=0.001
     )
-    labels: Mapping[str, Any] = setting({}, "Labels that its node must have, as in Ray's `label_selector`.")
+    num_gpus: float = setting(0.0, "GPUs per executor. The default for the kind `gpu` is 1.", minimum=0)
+    memory: int = setting(
+        0,
+        "The memory that Ray reserves per executor: bytes, or a size such as `16GB`.",
+        minimum=0,
+        kind="size",
+    )
+    labels: Mapping[str, Any] = setting(
+        {}, "The labels that the executor's node must have, as in Ray's `label_selector`."
+    )
     runtime_env: Mapping[str, Any] = setting(
-        {}, "What Ray sets up for it: `pip`, `env_vars`, `image_uri`, and others."
+        {}, "The executor's Ray runtime environment: `pip`, `env_vars`, `image_uri` and others."
     )
 
 
@@ -144,75 +161,88 @@ class KindConfig:
 class ExecutorConfig:
     count: int = setting(
         -1,
-        "Executors on the group's own host, which always stay. -1: one for each core that the group may use, "
-        "and at least 3; none in an existing Ray cluster, where Ray places executors.",
+        "The number of executors on the head node. They are never scaled down. -1 means one per usable "
+        "core and at least 3, or none in an existing Ray cluster, where Ray places the executors.",
         minimum=0,
     )
     gpu_count: int = setting(
-        0, "How many of them are GPU executors. Each gets [its own GPU](kinds.md#gpus).", minimum=0
+        0,
+        "How many of the executors on the head node are GPU executors. Each has [its own "
+        "GPU](kinds.md#gpus).",
+        minimum=0,
     )
     kinds: Mapping[str, KindConfig] = setting(
-        {}, "[Kinds of executors](kinds.md) by name. In a variable, give them as JSON."
+        {}, "The [kinds](kinds.md) (executor pools), by name. In an environment variable, write them as JSON."
     )
-    max_async_calls: int = setting(100, "Calls of async functions that an executor runs at once.", minimum=1)
+    max_async_calls: int = setting(
+        100, "The maximum number of concurrent calls of async functions per executor.", minimum=1
+    )
     max_extra_processes: int = setting(
-        4, "[Extra processes](executors.md#process-isolation) for each executor.", minimum=0
+        4,
+        "The maximum number of [extra processes](executors.md#process-isolation) per executor.",
+        minimum=0,
     )
     functions_per_executor: int = setting(
         0,
-        "Functions that may be pinned on one executor; 0: one with a management node, else any number.",
+        "The maximum number of functions pinned on one executor. 0 means one with a management node, and "
+        "otherwise no limit.",
         minimum=0,
     )
     idle_timeout_s: float = setting(
         60.0,
-        "Executors that Ray has placed leave when they were not needed for this long. Then the nodes' CPUs "
-        "are free for others, and Ray's autoscaler can remove empty nodes. 0: they stay.",
+        "The idle timeout after which executors that Ray has placed are removed. This frees their CPUs, "
+        "and lets Ray's autoscaler remove empty nodes. 0 disables scale-down.",
         minimum=0,
     )
     min_count: int = setting(
-        0, "Executors of the group that stay even if idle, including those on its own host.", minimum=0
+        0, "The minimum number of executors in the group, including those on the head node.", minimum=0
     )
     max_count: int = setting(
         0,
-        "Most executors of the group, including those on its own host; 0: as many as its work can use.",
+        "The maximum number of executors in the group, including those on the head node. 0 means as many "
+        "as the load can use.",
         minimum=0,
     )
     scheduler_ips: tuple[str, ...] = setting(
-        (), "Schedulers that executors report to; empty: their own group's.", kind="address"
+        (),
+        "The schedulers that executors report to. If empty, they report to their own group's.",
+        kind="address",
     )
     load_timeout_s: float = setting(
         300.0,
-        "Time that the imports of a function may take. After that its pin is refused and the executor "
-        "restarts.",
+        "The timeout for loading a function and its imports. After it, the pin is rejected and the "
+        "executor restarts.",
         minimum=0.1,
     )
-    batch_size: int = setting(20, "Largest batch that a batching function gets at once.", minimum=1)
+    batch_size: int = setting(20, "The maximum batch size for a batching function.", minimum=1)
     reference_timeout_s: float = setting(
         0.0,
-        "Time that a call waits for the store keys that its arguments name; 0: as long as it takes.",
+        "The timeout for the store keys that a call's arguments refer to. 0 means no timeout.",
         minimum=0,
     )
     schedule_timeout_s: float = setting(
-        600.0, "Time that a function of a DAG call waits for the functions before it.", minimum=0.1
+        600.0,
+        "The timeout for a function of a DAG call to receive the results of its upstream functions.",
+        minimum=0.1,
     )
     cache_bytes: int = setting(
         2**30,
-        "Size of the cache for large values of the key-value store, which the executors of a machine "
-        "share; 0: no cache.",
+        "The size of the cache for large values from the store. The executors of a node share it. 0 "
+        "disables the cache.",
         minimum=0,
     )
     result_memory_bytes: int = setting(
         0,
-        "[Large results](pipelines.md#memory) go to the disk while so much shared memory is in use on their "
-        "machine; 0: a quarter of its memory.",
+        "[Large results](pipelines.md#memory) spill to disk while this much shared memory is in use on "
+        "their node. 0 means a quarter of the node's memory.",
         minimum=0,
         kind="size",
     )
-    result_dir: str = setting("", "Folder for large results on the disk. Empty: `runtime_dir`.")
+    result_dir: str = setting("", "The folder for spilled results. If empty, `runtime_dir` is used.")
     runtime_dir: str = setting(
         "",
-        "Folder for files that outlive a killed process, such as the calls that wait. Empty: "
-        "`ray_sched-<user id>` in the temporary folder.",
+        "The folder for files that survive a process crash, such as the journal of pending calls. If "
+        "empty, `ray_sched-<user id>` in the temporary folder is used.",
     )
 
 
@@ -220,40 +250,48 @@ class ExecutorConfig:
 class KvsConfig:
     host: str = setting("embedded", "`embedded`, or the address of an Anna routing tier.", kind="address")
     path: str = setting(
-        "", "File that keeps the embedded store; empty: its content ends with the group.", kind="file"
+        "",
+        "The file in which the embedded store is persisted. If empty, its content is lost when the "
+        "group stops.",
+        kind="file",
     )
     routing_ports: int = setting(
-        1, "Routing threads of an external Anna: 1 in its local mode, 4 in its cluster mode.", minimum=1
+        1,
+        "The number of routing threads of an external Anna: 1 in its local mode, 4 in its cluster mode.",
+        minimum=1,
     )
     consistency: str = setting(
         "normal",
-        "How functions are stored: `normal` (the last write wins) or `causal`.",
+        "The consistency with which functions are stored: `normal` (the last write wins) or `causal`.",
         choices=("normal", "causal"),
     )
     result_ttl_s: int = setting(
-        86_400, "Results expire after this time unless the caller chose their store key; 0: never.", minimum=0
+        86_400,
+        "The time to live of results, unless the caller chose their store key. 0 means that they never "
+        "expire.",
+        minimum=0,
     )
     max_bytes: int = setting(
         2**32,
-        "Memory for the content of the embedded store. Writes that would exceed it are refused. With "
-        "`kvs.path`, large values are only on the disk, and do not count.",
+        "The memory limit of the embedded store. Writes that would exceed it are rejected. With "
+        "`kvs.path`, large values are stored only on disk, and do not count.",
         minimum=1 << 20,
     )
-    timeout_s: float = setting(3.0, "Time that one try of a request to the store may take.", minimum=0.05)
+    timeout_s: float = setting(3.0, "The timeout for one attempt of a request to the store.", minimum=0.05)
     cache_age_s: float = setting(
         0.0,
-        "With `kvs.host`: time for which functions may read a cached large value without asking the store. "
-        "That is faster with an Anna, but the value may be outdated.",
+        "With `kvs.host`: how long functions may read a cached large value without revalidating it. This "
+        "is faster with Anna, but the value may be stale.",
         minimum=0,
     )
 
 
 @dataclass(frozen=True)
 class GossipConfig:
-    period_s: float = setting(5.0, "Time between two updates to the other schedulers.", minimum=0.1)
+    period_s: float = setting(5.0, "The interval between updates to the other schedulers.", minimum=0.1)
     peers: tuple[str, ...] = setting(
         (),
-        "Addresses of other schedulers, in addition to those that the management node names.",
+        "The addresses of other schedulers, in addition to those that the management node reports.",
         kind="address",
     )
 
@@ -262,19 +300,23 @@ class GossipConfig:
 class SecurityConfig:
     curve: str = setting(
         "",
-        "Folder with the access keys: only peers with such a key can connect. Empty: no keys are needed.",
+        "The folder with the access keys. Only peers with an access key can connect. If empty, no keys are "
+        "required.",
         kind="folder",
     )
     functions_call: bool = setting(
         False,
-        "With access keys: functions may call and enqueue functions, and do all else that a client can.",
+        "With access keys: allow functions to call and enqueue functions, and to do everything else that a "
+        "client can.",
     )
     private: bool = setting(
         False,
-        "Only the group's Unix user and root can connect. `start()` turns this on, unless it gets a `host`.",
+        "Allow only the group's Unix user and root to connect. `start()` enables this unless `host` is set.",
     )
     users: tuple[str, ...] = setting(
-        (), "Further Unix users who can connect, by name or id. This makes the group private.", kind="user"
+        (),
+        "Additional Unix users who can connect, by name or id. Setting this makes the group private.",
+        kind="user",
     )
 
     @property
@@ -293,27 +335,31 @@ PAGE_PORT: Final = 8266
 class WebConfig:
     host: str = setting(
         "",
-        "Address of the web page and the HTTP API; empty: the group's host if that is a loopback address, "
-        "else 127.0.0.1. `0.0.0.0`: all addresses of the machine.",
+        "The listen address of the web page and the HTTP API. `0.0.0.0` means all interfaces. If empty, it "
+        "is the group's host if that is a loopback address, and otherwise 127.0.0.1.",
         kind="listen address",
     )
     port: int = setting(
         PAGE_PORT,
-        "Their port; 0: there are none. If the default one is taken, they get the next free one, which "
-        "`ray-sched up` prints.",
+        "The port of the web page and the HTTP API. 0 disables both. If the default port is in use, the "
+        "next free one is used, and `ray-sched up` prints it.",
         minimum=0,
         maximum=65535,
     )
-    token: str = setting("", "Token that requests need; empty: a new one for each start.", kind="name")
+    token: str = setting(
+        "",
+        "The token that authenticates requests. If empty, a new one is generated at each start.",
+        kind="name",
+    )
     arguments: str = setting(
         "short",
-        "What the page shows of the arguments of calls: their beginning (`short`), or nothing (`hidden`).",
+        "How the page shows the arguments of calls: truncated (`short`), or not at all (`hidden`).",
         choices=("short", "hidden"),
     )
     origins: tuple[str, ...] = setting(
         (),
-        "Origins whose pages may [call functions](http.md#cors) with a call token, such as "
-        "`https://shop.example`; `*`: all.",
+        "CORS: the origins whose pages may [call functions](http.md#pages-of-other-origins) with a call "
+        "token, such as `https://shop.example`. `*` allows all.",
         kind="origin",
     )
 
@@ -373,43 +419,42 @@ class Constants:
 @dataclass(frozen=True)
 class Config:
     host: str = setting(
-        "127.0.0.1", "IP address that the group listens on and names in its messages.", kind="address"
+        "127.0.0.1", "The IP address that the group listens on and advertises to peers.", kind="address"
     )
-    group: str = setting("", "Name of the group; empty: its host.", kind="name")
+    group: str = setting("", "The name of the group. If empty, its host is used.", kind="name")
     join: str = setting(
         "",
-        "Host of a running group. This one becomes a further [member](schedulers.md) of its system; empty: "
-        "it joins nobody.",
+        "The host of a running group to join as a [member](schedulers.md). If empty, the group joins no "
+        "other.",
     )
     primary_group: str = ""
     """Not a setting: with `join`, the name of the primary's group."""
     mgmt: str = setting(
-        "", "IP address of Cloudburst's management node; empty: there is none.", kind="address"
+        "", "The IP address of Cloudburst's management node, if there is one.", kind="address"
     )
     layout: str = setting(
         "classic",
-        "Port numbers: `classic`; `wide`, with room for 150 executors on an address instead of 10; `high`, "
-        "from 30000 on, if another program has the classic ports. Clients find the group there, too, but "
-        "original programs do not.",
+        "The port layout. `classic` has Cloudburst's ports. `wide` allows 150 executors per address "
+        "instead of 10. `high` starts at port 30000, in case the classic ports are in use; native clients "
+        "detect it, but Cloudburst programs do not.",
         choices=tuple(LAYOUTS),
     )
     ray_address: str = setting(
-        "", "Address of an existing Ray cluster; empty: the group starts its own.", kind="ray address"
+        "", "The address of an existing Ray cluster. If empty, the group starts its own.", kind="ray address"
     )
     paused: bool = setting(
         False,
         "[Pause](limits.md#pause-and-resume) all jobs at each start, until `ray-sched resume --all-jobs`.",
     )
-    start_timeout_s: float = setting(120.0, "Time that the whole group has to start.", minimum=1)
+    start_timeout_s: float = setting(120.0, "The timeout for the whole group to start.", minimum=1)
     stop_timeout_s: float = setting(
         20.0,
-        "Time that running calls have to finish when the group stops. Its actors then have as long again.",
+        "The grace period for running calls when the group stops. Its actors then have the same time again "
+        "to stop.",
         minimum=4,
     )
-    log_level: str = setting(
-        "INFO", "Lowest level that is logged.", choices=("DEBUG", "INFO", "WARNING", "ERROR")
-    )
-    log_format: str = setting("key=value", "Format of log lines.", choices=("key=value", "json"))
+    log_level: str = setting("INFO", "The minimum log level.", choices=("DEBUG", "INFO", "WARNING", "ERROR"))
+    log_format: str = setting("key=value", "The log format.", choices=("key=value", "json"))
     policy: PolicyConfig = field(default_factory=PolicyConfig)
     scheduler: SchedulerConfig = field(default_factory=SchedulerConfig)
     executor: ExecutorConfig = field(default_factory=ExecutorConfig)

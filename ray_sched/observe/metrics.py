@@ -45,13 +45,13 @@ class Metric:
 
 
 METRICS: Final = (
-    Metric("calls", COUNTER, "ingress", "Calls received, including refused ones.", ("kind",)),
+    Metric("calls", COUNTER, "ingress", "Calls received, including rejected ones.", ("kind",)),
     Metric("forwarded", COUNTER, "ingress", "Requests forwarded to the Scheduler."),
     Metric(
         "errors",
         COUNTER,
         "ingress",
-        "Refused requests, by error of the wire protocol; internal errors (`failed`); dropped messages "
+        "Rejected requests by protocol error code, internal errors (`failed`), and dropped messages "
         "(`dropped`).",
         ("kind",),
     ),
@@ -59,32 +59,38 @@ METRICS: Final = (
         "stage_seconds",
         HISTOGRAM,
         "ingress, scheduler",
-        "Duration of a stage: `turn`, in which the Ingress handles the calls that have arrived, counted for "
-        "each call; `forwarded`, until the Scheduler has answered a request; `pin`, of pinning a DAG; "
-        "`create`, of creating a DAG, including `pin`.",
+        "Latency by stage. `turn`: one iteration of the Ingress's event loop, counted once per call in it. "
+        "`forwarded`: the Scheduler's response time. `pin`: pinning a DAG. `create`: creating a DAG, "
+        "including `pin`.",
         ("stage", "le"),
     ),
-    Metric("waiting_calls", GAUGE, "ingress", "Calls that wait for an executor."),
-    Metric("waiting_jobs", GAUGE, "ingress", "Jobs that wait, also for their time."),
-    Metric("failed_jobs", GAUGE, "ingress", "Failed jobs that are listed, and can be run again."),
-    Metric("oldest_waiting_job_seconds", GAUGE, "ingress", "How long the oldest waiting job has been due."),
-    Metric("waiting_requests", GAUGE, "ingress", "Requests that wait for the Scheduler."),
+    Metric("waiting_calls", GAUGE, "ingress", "Queue length: calls waiting for an executor."),
+    Metric("waiting_jobs", GAUGE, "ingress", "Waiting jobs, including delayed ones."),
+    Metric("failed_jobs", GAUGE, "ingress", "Failed jobs that are retained and can be retried."),
+    Metric(
+        "oldest_waiting_job_seconds",
+        GAUGE,
+        "ingress",
+        "Queue latency: the time since the oldest waiting job became due.",
+    ),
+    Metric("waiting_requests", GAUGE, "ingress", "Requests waiting for the Scheduler."),
     Metric("functions", GAUGE, "scheduler", "Registered functions."),
     Metric("dags", GAUGE, "scheduler", "DAGs."),
     Metric("pins", GAUGE, "policy", "Functions pinned for DAGs."),
-    Metric("missing_pins", GAUGE, "policy", "Pins that DAGs lack."),
+    Metric("missing_pins", GAUGE, "policy", "Pins that DAGs need but do not have."),
     Metric(
         "executors",
         GAUGE,
         "policy",
-        "Executors: `free`, `holding` functions, or `overloaded`.",
+        "Executors by state: `free`, `holding` (pinned) functions, or `overloaded`.",
         ("state", "type"),
     ),
     Metric(
         "executor_supply",
         GAUGE,
         "policy",
-        "Executors: `wanted` by calls and pins, `there`, or `starting`.",
+        "Autoscaling: executors that calls and pins need (`wanted`), that are running (`there`), or that "
+        "are `starting`.",
         ("state", "type"),
     ),
     Metric("peers", GAUGE, "gossip", "Other schedulers, in this Ray cluster and elsewhere."),
@@ -93,7 +99,8 @@ METRICS: Final = (
         "gossip_updates",
         COUNTER,
         "gossip",
-        "Updates `taken` from peers, `sent` to peers, and `unsent` because a peer does not take them.",
+        "Gossip updates: received from peers (`taken`), `sent` to peers, and `unsent` because a peer does "
+        "not accept them.",
         ("direction",),
     ),
 )

@@ -15,14 +15,14 @@ MAX_TEXT: Final = 200
 
 @dataclass(frozen=True)
 class Progress:
-    """How far a running call is, as its function has reported with `CurrentCall.progress`."""
+    """The progress of a running call, as reported with `CurrentCall.progress`."""
 
     done: float
-    """How much work is done. A whole number is an `int`."""
+    """The amount of completed work. An integral value is an `int`."""
     total: float | None
-    """How much work there is in all; None if the function has not said so."""
+    """The total amount of work, or None if it was not reported."""
     text: str
-    """What the function is doing."""
+    """A description of the current step."""
 
     def __str__(self) -> str:
         amount = f"{self.done:,.10g}" + ("" if self.total is None else f" of {self.total:,.10g}")
@@ -39,26 +39,26 @@ def _plain(number: float) -> float:
 
 
 class CurrentCall:
-    """The call that a function runs for. `ray_sched.current_call` returns it."""
+    """The context of the running call. `ray_sched.current_call` returns it."""
 
     def __init__(self, function: nesting.Caller | None) -> None:
         self._requests = () if function is None else function.requests
         self._report = None if function is None else function.report_work
         self.id: str = self._requests[0].id if self._requests else ""
-        """The call's id, as `Future.id`. All attempts, and all functions of a DAG, have the same one."""
+        """The call's id, the same as `Future.id`. All attempts, and all functions of a DAG, share it."""
         self.attempt: int = self._requests[0].attempt if self._requests else 1
         """1 for the first attempt, 2 for the first retry, and so on."""
 
     def progress(self, done: SupportsFloat, total: SupportsFloat | None = None, text: str = "") -> None:
-        """Report how far the function is. Call it as often as you like: five reports a second are sent.
+        """Report the call's progress. Call it as often as you like: at most five reports a second are sent.
 
         Args:
-            done: How much work is done, such as a number of rows.
-            total: How much work there is in all, if that is known.
-            text: What the function is doing. Its first 200 characters are shown.
+            done: The amount of completed work, such as a number of rows.
+            total: The total amount of work, if known.
+            text: A description of the current step. Its first 200 characters are shown.
 
         Raises:
-            InvalidArgumentError: `done` or `total` is no finite number, or `text` is no text.
+            InvalidArgumentError: `done` or `total` is not a finite number, or `text` is not a string.
         """
         if not isinstance(text, str):
             raise InvalidArgumentError(f"progress: give the text as a str, not as a {type(text).__name__}")
@@ -81,10 +81,10 @@ def _number(name: str, value: SupportsFloat) -> float:
 
 
 def current_call() -> CurrentCall:
-    """Return the call that this function runs for.
+    """Return the context of the call that is running this function.
 
-    Outside of a call, as in a unit test, `id` is empty, `attempt` is 1, and `progress` does nothing. A batch
-    function gets the `id` and `attempt` of its first call, and reports progress for all its calls.
+    Outside a call, for example in a unit test, `id` is empty, `attempt` is 1, and `progress` does nothing. A
+    batch function gets the `id` and `attempt` of its first call, and reports progress for all its calls.
 
     Example:
         ```python

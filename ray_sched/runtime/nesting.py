@@ -157,13 +157,13 @@ def current() -> Caller | None:
 
 @pickled_by_former_name
 def library() -> Any:
-    """Return the library of the executor that runs this function.
+    """Return the executor's library, through which a function reads and writes the store.
 
-    Its methods `put`, `counter`, `set` and `dict` are those of a `Client`. `get` returns None if the store
-    key does not exist. Functions from `Client.register` get the library as their first argument.
+    Its methods `put`, `counter`, `set` and `dict` work like those of `Client`. `get` returns None if the
+    store key does not exist. Functions from `Client.register` receive the library as their first argument.
 
     Raises:
-        NotRunningError: No executor runs this code.
+        NotRunningError: This code is not running on an executor.
 
     Example:
         ```python

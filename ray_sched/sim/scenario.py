@@ -20,13 +20,13 @@ class Scenario:
     per_node: int = setting(3, "Executors on each node; they share its cache.", minimum=1, maximum=1000)
     node_start_s: float = setting(
         0.0,
-        "Seconds that a node takes to start, in a cluster that grows and shrinks with the work, up to "
-        "--executors. 0: all executors run from the beginning.",
+        "Node startup time in seconds. Enables autoscaling, up to "
+        "--executors. With 0, all executors run from the start.",
         minimum=0,
     )
     mode: str = setting(
         "local",
-        "As without a management node (local), or as with one (cluster).",
+        "Simulate a group without a management node (local), or with one (cluster).",
         choices=("local", "cluster"),
     )
     schedulers: int = setting(1, "Scheduler groups; each call goes to one of them at random.", minimum=1)
@@ -37,7 +37,7 @@ class Scenario:
     )
     reports: str = setting(
         "load",
-        "What executors report: their load, as ours do, or the same as original executors.",
+        "What executors report: their load, like native executors, or only what Cloudburst executors report.",
         choices=("load", "original"),
     )
     call: str = setting(
@@ -46,7 +46,7 @@ class Scenario:
     dags: int = setting(
         1, "Number of DAGs, each with its own functions; they get equal shares of the calls.", minimum=1
     )
-    functions: int = setting(1, "Functions of each DAG, one after the other.", minimum=1)
+    functions: int = setting(1, "Number of functions in each DAG, as a chain.", minimum=1)
     replicas: int = setting(
         0, "Executors on which each function is pinned; 0: as many as possible.", minimum=0
     )
@@ -62,11 +62,11 @@ class Scenario:
     )
     load: float = setting(
         0.5,
-        "Share of the executors' time that the functions need, without misses and overhead.",
+        "Offered load: the fraction of executor time that the functions need, without misses and overhead.",
         minimum=0.0001,
         maximum=100,
     )
-    rate_per_s: float = setting(0.0, "Calls a second instead of --load; 0: use --load.", minimum=0)
+    rate_per_s: float = setting(0.0, "Arrival rate in calls per second; 0: use --load.", minimum=0)
     burst_period_s: float = setting(10.0, "Seconds from one burst to the next.", minimum=0.001)
     burst_length_s: float = setting(2.0, "Seconds that a burst lasts.", minimum=0.001)
     burst_factor: float = setting(2.0, "Rate in a burst divided by the mean rate.", minimum=1)
@@ -85,22 +85,20 @@ class Scenario:
         1.0, "Zipf exponent of the keys' popularity; 0: all are equally popular.", minimum=0, maximum=10
     )
     cache_keys: int = setting(100, "Keys that a node can cache.", minimum=0)
-    miss_ms: float = setting(20.0, "Milliseconds that a key which is not cached adds to a run.", minimum=0)
-    network_ms: float = setting(0.1, "Milliseconds that each message takes.", minimum=0)
-    overhead_ms: float = setting(
-        0.0, "Milliseconds that an executor spends on each run beside the function.", minimum=0
-    )
-    call_cost_us: float = setting(0.0, "Microseconds that a scheduler group spends on each call.", minimum=0)
+    miss_ms: float = setting(20.0, "Cache miss penalty per key, milliseconds.", minimum=0)
+    network_ms: float = setting(0.1, "Network latency per message, milliseconds.", minimum=0)
+    overhead_ms: float = setting(0.0, "Executor overhead per run, milliseconds.", minimum=0)
+    call_cost_us: float = setting(0.0, "Scheduler CPU time per call, microseconds.", minimum=0)
     function_cost_us: float = setting(
-        0.0, "Microseconds that it spends on each function of the call.", minimum=0
+        0.0, "Scheduler CPU time per function of a call, microseconds.", minimum=0
     )
-    status_cost_us: float = setting(0.0, "Microseconds that it spends on each status.", minimum=0)
+    status_cost_us: float = setting(0.0, "Scheduler CPU time per status, microseconds.", minimum=0)
     duration_s: float = setting(
         60.0, "Seconds during which calls arrive; later calls of a trace are ignored.", minimum=0.001
     )
-    warm_up_s: float = setting(10.0, "Seconds at the beginning that do not count.", minimum=0)
-    drain_s: float = setting(60.0, "Seconds after that in which calls can still end.", minimum=0)
-    seed: int = setting(1, "The same seed gives the same figures, to the last digit.", minimum=0)
+    warm_up_s: float = setting(10.0, "Initial seconds that are excluded from the results.", minimum=0)
+    drain_s: float = setting(60.0, "Seconds after the last arrival in which calls may finish.", minimum=0)
+    seed: int = setting(1, "Random seed. The same seed produces identical results.", minimum=0)
 
     @property
     def rate(self) -> float:
@@ -126,24 +124,24 @@ class Scenario:
         bursts = self.arrivals == "bursts" and not self.trace
         most = self.burst_period_s / self.burst_length_s
         for name, is_wrong, allowed in (
-            ("warm_up_s", self.warm_up_s >= self.duration_s, f"less than duration_s, {self.duration_s:g}"),
+            ("warm_up_s", self.warm_up_s >= self.duration_s, f"less than duration_s ({self.duration_s:g})"),
             ("schedulers", self.schedulers > self.nodes, f"at most one for each of the {self.nodes} nodes"),
             (
                 "burst_length_s",
                 bursts and self.burst_length_s >= self.burst_period_s,
-                f"less than burst_period_s, {self.burst_period_s:g}",
+                f"less than burst_period_s ({self.burst_period_s:g})",
             ),
             (
                 "burst_factor",
                 bursts and self.burst_factor > most,
-                f"at most burst_period_s / burst_length_s, {most:g}",
+                f"at most burst_period_s / burst_length_s ({most:g})",
             ),
             (
                 "node_start_s",
                 self.node_start_s > 0 and (self.mode, self.schedulers, self.reports) != ("local", 1, "load"),
                 "0, unless there is one scheduler in local mode and executors report their load",
             ),
-            ("replicas", self.replicas > self.executors, f"at most executors, {self.executors}"),
+            ("replicas", self.replicas > self.executors, f"at most executors ({self.executors})"),
             (
                 "executors",
                 self.mode == "cluster" and self.call == "dag" and wanted > self.executors,
@@ -151,7 +149,7 @@ class Scenario:
             ),
         ):
             if is_wrong:
-                raise ConfigError(f"{name} = {getattr(self, name)!r} is not allowed; it must be {allowed}")
+                raise ConfigError(f"{name} must be {allowed}, got {getattr(self, name)!r}")
 
     def holders(self) -> dict[str, list[int]]:
         """Return the numbers of the executors that hold each function, spread over the nodes."""

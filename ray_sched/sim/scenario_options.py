@@ -93,7 +93,7 @@ def cases(given: dict[str, Any], settings: tuple[str, ...], vary: str, load: Loa
     for setting in settings:
         name, value = _pair("--set", setting)
         if name in given:
-            raise ConfigError(f"--set: {name} is of the scenario: give it as {_flag(name)}")
+            raise ConfigError(f"--set: {name} is a scenario option: pass it as {_flag(name)}")
         fields[name] = ("--set", value)
     if not vary:
         return "", [Case("", Scenario(**given), load(fields))]
@@ -103,7 +103,7 @@ def cases(given: dict[str, Any], settings: tuple[str, ...], vary: str, load: Loa
     if field not in given and "." not in name:
         close = difflib.get_close_matches(field, given, n=1)
         hint = f"did you mean {close[0]}?" if close else "see --help"
-        raise ConfigError(f"--vary: {name} is neither of the scenario nor a setting; {hint}")
+        raise ConfigError(f"--vary: {name} is neither a scenario option nor a setting; {hint}")
     varied = []
     for value in (text.strip() for text in values.split(",")):
         if field in given:
@@ -118,7 +118,7 @@ def cases(given: dict[str, Any], settings: tuple[str, ...], vary: str, load: Loa
 def _pair(flag: str, text: str) -> tuple[str, str]:
     name, _, value = (part.strip() for part in text.partition("="))
     if not name or not value:
-        raise ConfigError(f"{flag}: {text!r} is not allowed; it must be NAME=VALUE")
+        raise ConfigError(f"{flag} must be NAME=VALUE, got {text!r}")
     return name, value
 
 
@@ -126,4 +126,4 @@ def _convert(name: str, value: str) -> Any:
     try:
         return _type(name).convert(value, None, None)
     except click.BadParameter as error:
-        raise ConfigError(f"--vary: {name} = {value!r} is not allowed: {error.message}") from None
+        raise ConfigError(f"--vary: invalid value {value!r} for {name}: {error.message}") from None

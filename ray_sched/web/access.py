@@ -28,7 +28,7 @@ HEADERS: Final = "ray_sched.headers"
 HEALTH: Final = "/healthz"
 """The only path that needs no token. Load balancers ask for it, with any Host header."""
 _FOR_CALL_TOKENS: Final = ("wait", "timeout_s")
-"""Our own parameters that a call token may give. The others would replace the options of the function."""
+"""The built-in parameters that a call token may set. The others would override the function's options."""
 _OF_CALLS: Final = ("/functions/", "/calls/")
 _HEADERS: Final = {
     "content-security-policy": (
@@ -114,7 +114,7 @@ class Access:
         try:
             if (call_token := await self._check_call_token(scope, _bearer(scope[HEADERS]))) is None:
                 raise ProblemError(
-                    401, "a page of another origin needs a call token: see `ray-sched token new`"
+                    401, "a cross-origin request requires a call token: see `ray-sched token new`"
                 )
             tokens.current.set(call_token)
         except ProblemError as problem:
@@ -132,7 +132,7 @@ class Access:
         if token is not None and (query := scope["query_string"]):
             for name in parse_qs(query.decode("latin-1"), keep_blank_values=True):
                 if name in OWN_PARAMETERS and name not in _FOR_CALL_TOKENS:
-                    raise ProblemError(403, f"this token may not give the parameter {name[:100]!r}")
+                    raise ProblemError(403, f"this token may not set the parameter {name[:100]!r}")
         return token
 
     async def _check_route(self, token: CallToken, method: str, path: str) -> None:
@@ -141,18 +141,16 @@ class Access:
                 raise ProblemError(403, f"this token may not call {function[:100]!r}")
         elif method == "GET" and path.startswith("/calls/"):
             if not token.owns(call_id := path.removeprefix("/calls/").removesuffix("/events")):
-                raise ProblemError(404, f"this token has made no call {call_id[:100]!r}")
+                raise ProblemError(404, f"this token did not submit a call {call_id[:100]!r}")
         else:
-            raise ProblemError(403, "this token only calls functions, and reads its own calls")
+            raise ProblemError(403, "this token may only call functions and read its own calls")
 
     def _check_origin(self, headers: dict[str, str]) -> None:
         """Refuse requests from another site's page, even if that site's name resolves to our address."""
         site = headers.get("sec-fetch-site")
         if site is not None:  # a browser says so itself, also behind a proxy that changes the host
             if site not in ("same-origin", "none"):
-                raise ProblemError(
-                    403, "requests from other sites are not allowed: see the setting web.origins"
-                )
+                raise ProblemError(403, "cross-site requests are not allowed: see the setting web.origins")
             return
         host = headers.get("host", "")
         if "x-forwarded-for" in headers or "x-forwarded-host" in headers:
@@ -167,8 +165,8 @@ class Access:
         if origin is not None and origin not in (f"http://{host}", f"https://{host}"):
             raise ProblemError(
                 403,
-                f"requests from {origin[:100]!r} are not allowed; if that is a proxy before this server, "
-                "let it send X-Forwarded-Host",
+                f"requests from {origin[:100]!r} are not allowed; if that is a reverse proxy for this "
+                "server, configure it to send X-Forwarded-Host",
             )
 
     def _check_token(self, query: bytes, headers: dict[str, str]) -> bool:
@@ -185,8 +183,8 @@ class Access:
                 return False
         raise ProblemError(
             401,
-            "open the address that `ray-sched up` printed, or send the token that is in it as "
-            "`Authorization: Bearer TOKEN`; `ray-sched status` prints the address, too",
+            "open the URL that `ray-sched up` printed, or send its token as `Authorization: Bearer TOKEN`; "
+            "`ray-sched status` also prints the URL",
         )
 
     def _is_token(self, given: str) -> bool:

@@ -304,7 +304,7 @@ class _Pages:
     async def recent_call(self, request: Request) -> Response:
         found = await self._ask(recent_calls.one, self._view, self._calls.jobs, request.path_params["id"])
         if found is None:
-            raise ProblemError(404, f"no call {request.path_params['id']!r} is remembered")
+            raise ProblemError(404, f"call {request.path_params['id']!r} is not in the recent history")
         return JSONResponse(found)
 
     async def jobs(self, request: Request) -> Response:
@@ -341,7 +341,7 @@ class _Pages:
 
     async def resume(self, request: Request) -> Response:
         if not await self._ask(self._calls.jobs.resume, name := request.path_params["name"]):
-            raise ProblemError(404, f"there is no pause of {name[:100]!r}")
+            raise ProblemError(404, f"not paused: {name[:100]!r}")
         return Response(status_code=204)
 
     async def delete_dag(self, request: Request) -> Response:
@@ -355,7 +355,7 @@ class _Pages:
     async def _body(self, request: Request) -> bytes:
         """Return the whole body. Raises ProblemError: a call with a part of it would get wrong arguments."""
         if _may_hide_body(request):
-            raise ProblemError(411, "send Content-Length with HTTP/1.0, also if the body is empty")
+            raise ProblemError(411, "HTTP/1.0 requests require Content-Length, even if the body is empty")
         encoding = request.scope[HEADERS].get("content-encoding", "").lower()
         if encoding and _is_compressed(encoding):
             detail = f"Content-Encoding {encoding[:100]!r} is not supported: send the body uncompressed"
@@ -409,7 +409,7 @@ def _waiting(request: Request) -> tuple[bool, float | None]:
     query = request.query_params
     waits = query.get("wait", "true").lower()
     if waits not in ("true", "false"):
-        raise ProblemError(422, f"wait = {waits[:100]!r} is not allowed; it must be true or false")
+        raise ProblemError(422, f"wait must be true or false, got {waits[:100]!r}")
     timeout_s = query.get("timeout_s")
     return waits == "true", None if timeout_s is None else _number(timeout_s, "timeout_s", 0.001, 1e6)
 
@@ -422,7 +422,7 @@ def _options(request: Request, declared: Options) -> Options:
     if key is not None:
         key = key[1:-1] if len(key) > 1 and key[0] == key[-1] == '"' else key
         if not 0 < len(key) <= MAX_KEY:
-            raise ProblemError(422, f"give an Idempotency-Key of 1 to {MAX_KEY} characters")
+            raise ProblemError(422, f"Idempotency-Key must have 1 to {MAX_KEY} characters")
     query = request.query_params
     given: Any = {name: _option(query, name, each) for name, each in CALL_OPTIONS.items() if name in query}
     try:
@@ -441,7 +441,7 @@ def _item(text: str, name: str, schema: Mapping[str, Any]) -> Any:
     if schema["type"] != "string":
         return _number(text, name, schema["minimum"], schema["maximum"], schema["type"] == "integer")
     if not 0 < len(text) <= MAX_KEY:
-        raise ProblemError(422, f"give a {name} of 1 to {MAX_KEY} characters")
+        raise ProblemError(422, f"{name} must have 1 to {MAX_KEY} characters")
     return text
 
 
@@ -459,8 +459,8 @@ def _number(text: str, name: str, least: float, most: float, is_whole: bool = Fa
     with contextlib.suppress(ValueError):
         if least <= (number := int(text) if is_whole else float(text)) <= most:
             return number
-    allowed = f"{'a whole number ' if is_whole else ''}between {least:.10g} and {most:.10g}"
-    raise ProblemError(422, f"{name} = {text[:100]!r} is not allowed; it must be {allowed}")
+    allowed = f"{'an integer ' if is_whole else ''}between {least:.10g} and {most:.10g}"
+    raise ProblemError(422, f"{name} must be {allowed}, got {text[:100]!r}")
 
 
 def _state_response(state: Mapping[str, Any]) -> Response:

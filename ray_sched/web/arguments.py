@@ -79,7 +79,7 @@ class CallReader:
         for name, _ in fields:
             if not _takes_keyword(signature, name):
                 allowed = ", ".join(dict.fromkeys([*_keywords_of(signature), *OWN_PARAMETERS[:-1]]))
-                raise ProblemError(400, f"there is no parameter {name[:100]!r}: use {allowed}")
+                raise ProblemError(400, f"unknown parameter {name[:100]!r}: use {allowed}")
         return fields
 
     async def _read_body(self, body: bytes, content_type: str) -> None:
@@ -186,7 +186,9 @@ class CallReader:
             return
         arguments = self._arguments()
         if twice := by_name.keys() & set(arguments.keywords):
-            raise ProblemError(422, f"{min(twice)[:100]!r} is in the query and in the body: give it once")
+            raise ProblemError(
+                422, f"{min(twice)[:100]!r} is in both the query and the body: pass it only once"
+            )
         for name, contents in by_name.items():
             arguments.keywords.append(name)
             if len(contents) == 1 and isinstance(contents[0], bytes):
@@ -265,7 +267,7 @@ def _places_from_process(body: bytes, is_for_dag: bool) -> list[Place]:
     command = [sys.executable, "-I", "-S", json_bodies.__file__, str(len(body)), str(is_for_dag)]
     answer: dict[str, Any] = {
         "status": 503,
-        "detail": "the server could not check the body, perhaps for lack of memory: try again",
+        "detail": "the server could not validate the body, possibly because it ran out of memory: try again",
     }
     # `communicate` would write in small pieces, and wait for the interpreter's lock after each.
     with (

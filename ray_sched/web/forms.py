@@ -70,7 +70,9 @@ def _decoded(encoded: bytes) -> list[Field]:
 
 def _check_texts(size: int) -> None:
     if size > MAX_TEXT_BYTES:
-        raise ProblemError(413, f"the texts of a form may have {MAX_TEXT_BYTES} bytes: send a file, or JSON")
+        raise ProblemError(
+            413, f"the text fields of a form may have at most {MAX_TEXT_BYTES} bytes: send a file, or JSON"
+        )
 
 
 @dataclass
@@ -130,7 +132,7 @@ class _PartReader:
         self._parts.append(part)
         self._files += part.filename is not None
         if max(self._files, len(self._parts) - self._files) > MAX_FIELDS:
-            raise ValueError(f"it may have at most {MAX_FIELDS} texts and {MAX_FIELDS} files")
+            raise ValueError(f"it may have at most {MAX_FIELDS} text fields and {MAX_FIELDS} files")
         self._count_text(len(part.name))
 
     def _add_content(self, data: bytes, start: int, end: int) -> None:

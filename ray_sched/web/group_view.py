@@ -112,7 +112,7 @@ class GroupView:
     def _ask_ingress(self, method: str, *args: Any) -> Any:
         answers = self._ask(method, {names.INGRESS: args})
         if not answers:
-            raise NotRunningError("the Ingress, which knows the calls, does not answer: try again")
+            raise NotRunningError("the Ingress, which tracks the calls, is not responding: try again")
         return answers[names.INGRESS]
 
     def _ask(self, method: str, arguments: Mapping[str, tuple[Any, ...]]) -> dict[str, Any]:

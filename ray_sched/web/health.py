@@ -34,11 +34,11 @@ class Health:
         if app is None or not answer["takes_calls"]:
             return answer
         if (release := await self._calls.apps.release_of(app)) is None:
-            raise ProblemError(404, f"no app {app[:100]!r} serves")
+            raise ProblemError(404, f"app {app[:100]!r} has no live release")
         if is_failing(release):
             return _unhealthy("the app cannot start an executor: see `ray-sched apps`")
         if (await self._unserved.get()).get(kind_of(release), 0.0) >= UNSERVED_S:
-            return _unhealthy("calls of the app wait, and it has no executor: see `ray-sched status`")
+            return _unhealthy("the app has waiting calls, but no executor: see `ray-sched status`")
         return answer
 
     def _check_group(self) -> dict[str, Any]:
@@ -48,9 +48,9 @@ class Health:
         try:
             self._calls.kvs.get_future(STORE_KEY).result(STORE_S)
         except (RaySchedError, concurrent.futures.TimeoutError):
-            return _unhealthy("the key-value store does not answer")
+            return _unhealthy("the key-value store is not responding")
         if silent := self._view.not_ready((names.SCHEDULER, names.POLICY)):
-            return _unhealthy(f"the {silent[0].title()} does not answer")
+            return _unhealthy(f"the {silent[0].title()} is not responding")
         return {"takes_calls": True}
 
 

@@ -54,7 +54,7 @@ _HEALTH_S: Final = 3.0
 _WATCH_AFTER_S: Final = 0.02
 """Calls that end within this time need no task that watches their connection."""
 _CANCEL_AGAIN_S: Final = 0.5
-"""The pause between repeated cancels. A running call may wait again, if it is returned or retried."""
+"""The interval between repeated cancels. A running call may be requeued or retried."""
 
 T = TypeVar("T")
 Call = cb.FunctionCall | cb.DagCall
@@ -106,8 +106,8 @@ def _check(value: cb.Value, what: str) -> None:
     if value.type not in (cb.JSON, cb.BYTES):
         raise ProblemError(
             502,
-            f"{what} has no JSON result: an original executor ran it, "
-            "or a Python call had its idempotency key",
+            f"{what} has no JSON result: a Cloudburst executor ran it, or a Python call had its idempotency "
+            "key",
         )
 
 
@@ -170,8 +170,8 @@ class HttpCalls:
         """Send a call, and return the answer with its result, or with the items of a generator.
 
         A call that has not started is cancelled after `timeout_s` seconds, when `receive` says that the
-        client has left, and when its app cannot start an executor. A job goes on, and so does a call with an
-        idempotency key: other requests may wait for it.
+        client has left, and when its app cannot start an executor. A job continues, and so does a call with
+        an idempotency key: other requests may wait for it.
 
         Raises ProblemError.
         """
@@ -231,7 +231,7 @@ class HttpCalls:
             raise problem_of(error) from None
 
     async def find(self, name: str) -> Future[Any] | None:
-        """Return the future of any program's call; None if the call has ended and its result is not kept.
+        """Return the future of any program's call; None if the call has ended and its result is not retained.
 
         Raises ProblemError.
         """
@@ -258,7 +258,7 @@ class HttpCalls:
         return await _in_thread(read, future) if future and await is_set(end_of(future), _REQUEST_S) else None
 
     async def stored(self, key: str) -> cb.Value | None:
-        """Return the result that an original executor has stored. Raises ProblemError."""
+        """Return the result that a Cloudburst executor has stored. Raises ProblemError."""
         lattice = await _in_thread(self._kvs.get, key)
         try:
             return None if lattice is None else parse(cb.Value, payload_of(lattice))

@@ -1,8 +1,8 @@
-"""Handles large bodies so that other requests go on meanwhile.
+"""Handles large bodies so that other requests are not blocked.
 
 A copy of bytes holds the interpreter's lock, and so stops the event loop, whichever thread makes it. Each
-step of protobuf is such a copy. So large arguments stay out of the call's message. They travel as the large
-arguments of a program do: in files of shared memory, or through the store.
+step of protobuf is such a copy. So large arguments stay out of the call's message. They are sent like the
+large arguments of a program: in files of shared memory, or through the store.
 """
 
 from __future__ import annotations

@@ -72,11 +72,14 @@ _STATE: Final = {
                 "text": {"type": "string"},
             },
         },
-        "attempts": {"type": "integer", "description": "How many attempts have begun"},
-        "next_attempt_at": {"type": "number", "description": "When its pause ends, in Unix seconds"},
+        "attempts": {"type": "integer", "description": "The number of attempts that have started"},
+        "next_attempt_at": {
+            "type": "number",
+            "description": "When its delay or backoff ends, in Unix seconds",
+        },
         "result": {"description": "The result as JSON; bytes are a `data:` URL"},
         "error": {"type": "string"},
-        "status": {"type": "integer", "description": "That of an HttpError"},
+        "status": {"type": "integer", "description": "The status of an HttpError"},
         "traceback": {"type": "string"},
     },
     "required": ["id", "state"],
@@ -100,13 +103,13 @@ _OPTIONS: Final = (
     {
         "name": "wait",
         "in": "query",
-        "description": "`false`: make a job, and answer with its id when it is on disk",
+        "description": "`false`: enqueue a job, and respond with its id once it is persisted",
         "schema": {"type": "boolean", "default": True},
     },
     {
         "name": "timeout_s",
         "in": "query",
-        "description": "Seconds to wait for the result",
+        "description": "The timeout for the result, in seconds",
         "schema": {"type": "number", "minimum": 0.001, "maximum": 1e6},
     },
     *({"name": name, "in": "query", "schema": schema} for name, schema in CALL_OPTIONS.items()),
@@ -187,20 +190,23 @@ def describe(functions: Mapping[str, Signature], dags: Mapping[str, Any]) -> dic
             "Get the state of a call, and its result", "calls", {"200": _json("The call", _STATE)}
         ),
         "delete": _operation(
-            "Cancel a call, also one that runs", "calls", {"200": _json("The call", _STATE)}
+            "Cancel a call, even a running one", "calls", {"200": _json("The call", _STATE)}
         ),
     }
     events = {"description": "One event for each change of state", "content": {EVENTS: {}}}
     last_seen = {"description": "The header `Last-Event-ID` names the last event"}
     paths["/calls/{id}/events"] = {
         "parameters": [id_parameter],
-        "get": _operation("Follow a call until its end", "calls", {"200": events, "204": last_seen}),
+        "get": _operation("Follow a call until it finishes", "calls", {"200": events, "204": last_seen}),
     }
     paths["/calls/{id}/retry"] = {
         "parameters": [id_parameter],
-        "post": _operation("Run a failed job again", "calls", {"202": _json("The job waits", _STARTED)}),
+        "post": _operation("Retry a failed job", "calls", {"202": _json("The job is requeued", _STARTED)}),
     }
-    health = {"200": _json("It takes calls", _HEALTH), "503": _json("It takes none", _HEALTH)}
+    health = {
+        "200": _json("Healthy: calls are accepted", _HEALTH),
+        "503": _json("Unhealthy: calls are not accepted", _HEALTH),
+    }
     health["503"]["content"][MEDIA_TYPE] = {"schema": _PROBLEM}
     app = {"name": "app", "in": "query", "description": "Check this app, too", "schema": {"type": "string"}}
     paths["/healthz"] = {

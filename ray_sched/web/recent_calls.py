@@ -109,7 +109,7 @@ def _row(call: CallReport, runs: Runs, arguments: Mapping[str, str]) -> dict[str
 
 
 def _ran_s(runs: Runs) -> float:
-    """Return the time in which a function of a call was running, so without pauses between attempts."""
+    """Return the run time of a call's function, without the backoff between attempts."""
     total_s = counted_until = 0.0
     for began, run_s in sorted((run.began_unix_s, run.run_s) for _, run in runs):
         overlap_s = max(0.0, counted_until - began)

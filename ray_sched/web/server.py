@@ -68,10 +68,8 @@ def listening(host: str, port: int) -> socket.socket:
         except OSError as error:
             created.close()
             if error.errno == errno.EADDRNOTAVAIL:
-                raise ConfigError(
-                    f"web.host = {host!r} is not allowed; it must be an address of this machine"
-                ) from None
+                raise ConfigError(f"web.host must be an address of this machine, got {host!r}") from None
     raise PortTakenError(
-        f"port {port} (web page) on {host} is taken; stop the process that `ss -ltnp` shows there, or choose "
-        "another port with the setting web.port"
+        f"port {port} (web page) on {host} is in use; stop the process that `ss -ltnp` shows there, or "
+        "choose another port with the setting web.port"
     )

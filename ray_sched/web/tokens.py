@@ -81,11 +81,11 @@ def new_token(kvs: KvsClient, name: str, allowed: Iterable[str]) -> str:
     """Store the record of a new token, and return the token. Raises InvalidArgumentError, KvsError."""
     if not _NAME.fullmatch(name):
         raise InvalidArgumentError(
-            f"a token cannot have the name {name[:100]!r}: use up to 63 of A-Z a-z 0-9 _ -"
+            f"a token name must have 1 to 63 of the characters A-Z a-z 0-9 _ -, got {name[:100]!r}"
         )
     names = sorted({check_name("a function or app", each) for each in allowed})
     if kvs.get_bytes(RECORDS + name):
-        raise InvalidArgumentError(f"there is a token {name!r} already: revoke it, or choose another name")
+        raise InvalidArgumentError(f"token {name!r} already exists: revoke it, or choose another name")
     token = f"rs.{name}.{secrets.token_urlsafe(32)}"
     record = CallToken(name, f"t{secrets.token_hex(8)}", _hash(token), names, time.time())
     kvs.put(INDEX, SetLattice(frozenset([name.encode()])))

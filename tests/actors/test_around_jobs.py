@@ -48,7 +48,7 @@ def test_retry_is_the_error_when_no_retries_are_left(client: Any) -> None:
     with pytest.raises(ray_sched.Retry, match="busy") as raised:
         client.function(ask_again).options(retries=2, retry_delay_s=0)(None).result(WAIT_S)
     assert raised.value.after_s is None
-    with pytest.raises(ray_sched.BadMessageError, match="after_s = '5' is not allowed"):
+    with pytest.raises(ray_sched.BadMessageError, match=r"after_s must be .*, got '5'"):
         ray_sched.Retry(after_s="5")  # type: ignore[arg-type]
 
 
@@ -101,7 +101,7 @@ def test_callers_by_name_and_schedules_get_the_handler_of_the_decorator(
 
 def test_a_handler_that_cannot_work_is_refused_at_once(client: Any) -> None:
     remote = client.function(divide)
-    with pytest.raises(ray_sched.BadMessageError, match="on_failure gets one argument"):
+    with pytest.raises(ray_sched.BadMessageError, match="on_failure must accept one argument"):
         remote.options(on_failure=lambda: None).enqueue(0)
     with pytest.raises(ray_sched.FunctionNotFoundError):
         remote.options(on_failure="misspelled").enqueue(0)

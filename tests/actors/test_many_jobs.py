@@ -107,7 +107,7 @@ def test_failed_jobs_run_again_once_each(
     read = client.function(Path.read_text, name="read")
     for job in [read.enqueue(tmp_path / "file") for _ in range(5)]:
         assert isinstance(job.exception(WAIT_S), FileNotFoundError)
-    assert command("retry", "--function", "read") == (0, "Queued 5 jobs again.\n")
+    assert command("retry", "--function", "read") == (0, "Requeued 5 jobs.\n")
     eventually(lambda: states(client, read) == {"failed": 5}, "they have failed again")
     (tmp_path / "file").write_text("there")
     assert [future.result(WAIT_S) for future in client.retry(function=read)] == ["there"] * 5
@@ -123,7 +123,7 @@ def test_a_selection_that_makes_no_sense_is_refused(client: Any, command: Comman
             {"state": "done"},
             {"older_than": 5},
         ):
-            with pytest.raises(ray_sched.BadMessageError, match="give"):
+            with pytest.raises(ray_sched.InvalidArgumentError, match=r"give|must be|either"):
                 act(**wrong)
     for arguments in ["cancel"], ["retry", "1", "--state", "failed"], ["jobs", "--older-than", "5"]:
         assert command(*arguments)[0] == 2

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 def shop(tmp_path: Path, group: RunningGroup, client: Client) -> Shop:
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")}
     shop = Shop(tmp_path, group.host, database)
-    assert "of shop serves:\n  shop.tasks.order\n" in shop.command(*DEPLOY)
+    assert " is live:\n  shop.tasks.order\n" in shop.command(*DEPLOY)
     return shop
 
 
@@ -78,6 +78,6 @@ def test_a_release_that_fails_leaves_the_old_one_alone(
     for shown in (page, shop.command("logs", "-n", "10000"), shop.command("apps")):
         assert "a-secret-password" not in shown
 
-    assert shop.command("remove", "shop") == "shop is removed.\n"
+    assert shop.command("remove", "shop") == "Removed shop.\n"
     assert client.list("shop") == []
     eventually(lambda: client.apps() == [], "its executors have ended")

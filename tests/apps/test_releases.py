@@ -116,7 +116,7 @@ def test_a_running_call_ends_on_the_old_release_and_a_waiting_job_runs_on_the_ne
 @pytest.mark.parametrize(
     ("code", "settings", "error"),
     [
-        ("import os; os._exit(3)", {}, "ended while it loaded"),
+        ("import os; os._exit(3)", {}, "exited while loading"),
         ("import threading; threading.Event().wait()", {"timeout_s": 1}, "not ready within 1 s"),
         ("import ray_sched; ray_sched.function(abs, name='f')", {}, "no function has the decorator"),
         (
@@ -253,7 +253,7 @@ def test_a_release_that_drops_the_function_of_a_schedule_says_so(
         f"the schedule {name!r} will fail, because its function {gone} is gone: ray-sched unschedule {name}"
         for name, gone in (("often", "work.double"), ("kept", "work.version"))
     ]
-    assert project.command("unschedule", "often") == "often is removed.\n"
+    assert project.command("unschedule", "often") == "Removed often.\n"
     assert "there is no schedule 'often'" in project.failure("unschedule", "often")
     client.unschedule("kept")
 

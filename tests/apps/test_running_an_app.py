@@ -176,7 +176,7 @@ def test_no_job_starts_on_a_bad_release_after_its_pause(site: Site, group: Runni
     eventually(lambda: len(site.runs()) >= 400, "all jobs have run")
     assert [version for version, _ in site.runs()] == ["bad"] * started + ["good"] * (400 - started)
     assert sorted(number for _, number in site.runs()) == [*range(1, 401)]
-    assert "there is no pause of site" in site.failure("resume", "site")
+    assert "not paused: site" in site.failure("resume", "site")
 
 
 def test_watch_deploys_each_save_and_shows_prints_and_errors(site: Site, client: Client) -> None:

@@ -209,10 +209,10 @@ def test_a_backup_that_fails_leaves_the_one_before(path: Path, monkeypatch: pyte
 @pytest.mark.parametrize(
     ("answers", "message"),
     [
-        ({}, "uses an Anna"),
+        ({}, "uses an external Anna"),
         ({"kvs": {"path": ""}}, "has no kvs.path"),
         ({"kvs": {"path": "/on/another/machine"}}, "run this command there"),
-        ({"kvs": {"error": "not answering"}}, "name it with --kvs-path"),
+        ({"kvs": {"error": "not answering"}}, "pass it as --kvs-path"),
     ],
 )
 def test_a_group_without_a_file_here_is_refused(

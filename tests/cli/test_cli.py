@@ -73,10 +73,10 @@ def test_help_needs_neither_ray_nor_zmq() -> None:
 @pytest.mark.parametrize(
     ("args", "message"),
     [
-        (["up", "--executors", "1000"], "--executors: executor.count = 1000 is not allowed"),
-        (["up", "--host", "192.0.2.77"], "it must be an address of this machine"),
+        (["up", "--executors", "1000"], "--executors: executor.count must be less than 1000, got 1000"),
+        (["up", "--host", "192.0.2.77"], "host must be an address of this machine"),
         (["up", "--config", "no-such-file.yml"], "no-such-file.yml: cannot be read as a YAML file"),
-        (["dag", "call", "x", "--arg", "3"], "--arg: '3' is not allowed; it must be FUNCTION=VALUE"),
+        (["dag", "call", "x", "--arg", "3"], "--arg must be FUNCTION=VALUE, got '3'"),
     ],
 )
 def test_a_wrong_value_gives_exit_code_2(state: Path, args: list[str], message: str) -> None:
@@ -158,7 +158,7 @@ def test_down_frees_the_address_of_a_group_whose_ray_cluster_is_gone(state: Path
     file = write_detached("127.0.5.49", "g", "127.0.5.49:1")
     result = invoke("down", "--host", "127.0.5.49")
     assert result.exit_code == 0
-    assert "The scheduler group on 127.0.5.49 was gone already" in result.output
+    assert "The scheduler group on 127.0.5.49 had already stopped" in result.output
     assert not file.exists()
 
 
@@ -210,7 +210,7 @@ def test_calls_and_the_state_of_a_group(started: list[str]) -> None:
     assert "missing 1 required positional argument" in error("call", "double")
     assert "nothing" in error("dag", "call", "nothing")
     assert "DAG doubled" in printed("why", "doubled")
-    assert "ask for the id of a call" in error("why", "nonsense")
+    assert "expected the id of a call" in error("why", "nonsense")
 
     def status_of() -> Any:
         return json.loads(printed("status", "--json"))
@@ -247,7 +247,7 @@ def test_logs_have_what_functions_print_and_a_running_call_is_cancelled(started:
         assert printed("dag", "call", "absolute", "3") == "3\n"
         future = client.submit(talks)
         eventually(lambda: "said by a function" in printed("logs"), "it is logged")
-        assert "is being stopped" in printed("cancel", future.id)
+        assert "is being terminated" in printed("cancel", future.id)
         with pytest.raises(ray_sched.CallCancelledError):
             future.result(PATIENCE_S)
 
@@ -276,7 +276,7 @@ def test_a_group_in_an_existing_ray_cluster(started: list[str]) -> None:
     remembered = file.read_text()
     file.unlink()
     assert f"executor-{NEIGHBOUR}-0" in printed("status", "--address", address, host=NEIGHBOUR)
-    assert "taken by process" in run("up", *there, "--detach").stderr
+    assert "in use by process" in run("up", *there, "--detach").stderr
     file.write_text(remembered)
     printed("down", host=NEIGHBOUR)
     error("down", "--address", address, host=NEIGHBOUR)
@@ -292,7 +292,7 @@ def test_a_group_in_an_existing_ray_cluster(started: list[str]) -> None:
     foreground.signal(signal.SIGINT)
     assert foreground.wait() == 0, foreground.lines
     write_detached(NEIGHBOUR, "blue", address)
-    assert "gone already" in printed("down", host=NEIGHBOUR)
+    assert "already stopped" in printed("down", host=NEIGHBOUR)
     assert not file.exists()
     assert f"Group {HOST}: " in printed("status"), "the Ray cluster and its first group still run"
 
@@ -330,7 +330,7 @@ def test_a_group_ends_with_its_ray_node(state: Path, start: Any, part: str) -> N
     processes = psutil.Process(up.process.pid).children(recursive=True)
     next(process for process in processes if process.name() == part).kill()
     assert up.wait() == 1
-    assert "ray-sched: the Ray node of this group has ended, and the group with it\n" in up.lines
+    assert "ray-sched: the Ray node of this group has exited, which stopped the group\n" in up.lines
     assert_nothing_left(state, "127.0.5.52")
 
 
@@ -341,7 +341,7 @@ def test_the_next_command_cleans_up_after_a_killed_supervisor(state: Path, start
     supervisor = json.loads((state / "127.0.5.46.json").read_text())
     os.kill(supervisor["pid"], signal.SIGKILL)
     assert up.wait() == 1
-    assert "ended unexpectedly" in up.lines[-1]
+    assert "exited unexpectedly" in up.lines[-1]
     assert Path(supervisor["folder"]).exists()
     assert run("down", "--host", "127.0.5.46").returncode == 1
     assert not Path(supervisor["folder"]).exists()

@@ -27,7 +27,7 @@ def test_values_may_have_several_lines_and_name_other_variables(
 @pytest.mark.parametrize("line", ["a secret", 'A="secret'])
 def test_an_error_names_the_line_without_showing_it(tmp_path: Path, line: str) -> None:
     (tmp_path / "env").write_text(f"A=1\n\n{line}")
-    with pytest.raises(click.UsageError, match="line 3: write NAME=VALUE") as raised:
+    with pytest.raises(click.UsageError, match="line 3: expected NAME=VALUE") as raised:
         variables_in(tmp_path / "env")
     assert "secret" not in str(raised.value).replace(str(tmp_path), "")
 

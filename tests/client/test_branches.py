@@ -72,7 +72,7 @@ def test_a_call_that_needs_the_other_branch_fails(test: Callable[[Any], Any], sp
         return same("special") if test(y) else same("usual")
 
     assert run(dag, 5) == dag(5) == "usual"
-    with pytest.raises(ValueError, match=r"only the other branch of line \d+ of .*test_branches\.py"):
+    with pytest.raises(ValueError, match=r"traced with the other branch of line \d+ of .*test_branches\.py"):
         run(dag, special)
 
 

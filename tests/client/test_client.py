@@ -106,7 +106,7 @@ def test_an_original_scheduler_gets_only_fields_that_it_knows(
     assert call == cb.FunctionCall(name="square", arguments=call.arguments, response_key=call.response_key)
     assert future.id == future.key == call.response_key != ""
     assert not future.done()
-    with pytest.raises(TimedOutError, match=r"function 'square' has come within 0\.05 s"):
+    with pytest.raises(TimedOutError, match=r"function 'square' arrived within 0\.05 s"):
         future.get(timeout_s=0.05)
     kvs.put_bytes(call.response_key, dumps(9))
     assert future.get(WAIT_S) == 9
@@ -257,16 +257,16 @@ MISTAKES: list[tuple[str, type[Exception], Callable[[Client], Any]]] = [
         lambda c: c.register(lambda _, lock=UNPICKLABLE: lock, "f"),
     ),
     ("take 101 MB: pass large objects", InvalidArgumentError, lambda c: c.register(lambda _: LARGE, "f")),
-    ("consistency 'odd'", InvalidArgumentError, lambda c: c.register(len, "f", consistency="odd")),
-    ("as a list", InvalidDagError, lambda c: c.register_dag("d", "functions")),
-    ("at least one", InvalidDagError, lambda c: c.register_dag("d", [])),
+    ("consistency .* got 'odd'", InvalidArgumentError, lambda c: c.register(len, "f", consistency="odd")),
+    ("non-empty list", InvalidDagError, lambda c: c.register_dag("d", "functions")),
+    ("non-empty list", InvalidDagError, lambda c: c.register_dag("d", [])),
     ("not empty", InvalidDagError, lambda c: c.register_dag("", ["f"])),
     ("not None", InvalidDagError, lambda c: c.register_dag("d", [None])),
     ("twice", InvalidDagError, lambda c: c.register_dag("d", ["f", "f"])),
-    ("names 'g'", InvalidDagError, lambda c: c.register_dag("d", ["f"], [("f", "g")])),
-    ("not a connection", InvalidDagError, lambda c: c.register_dag("d", ["f"], ["ff"])),
+    ("refers to 'g'", InvalidDagError, lambda c: c.register_dag("d", ["f"], [("f", "g")])),
+    ("must be a pair", InvalidDagError, lambda c: c.register_dag("d", ["f"], ["ff"])),
     ("'g' is in `colocated`", InvalidDagError, lambda c: c.register_dag("d", ["f"], colocated=["g"])),
-    ("not multiexec", InvalidDagError, lambda c: c.register_dag("d", [NOT_MULTIEXEC])),
+    ("requires multiexec", InvalidDagError, lambda c: c.register_dag("d", [NOT_MULTIEXEC])),
     ("result of 'f' cannot be pickled", InvalidDagError, lambda c: c.register_dag("d", [UNPICKLABLE_RESULT])),
     ("not None", InvalidArgumentError, lambda c: c.call_dag(None)),
     ("function 'f': give arguments as a list", InvalidArgumentError, lambda c: c.call_dag("d", {"f": 1})),
@@ -275,9 +275,9 @@ MISTAKES: list[tuple[str, type[Exception], Callable[[Client], Any]]] = [
         InvalidArgumentError,
         lambda c: c.call_dag("d", {"f": [1, UNPICKLABLE]}),
     ),
-    ("consistency 'odd'", InvalidArgumentError, lambda c: c.call_dag("d", consistency="odd")),
+    ("consistency .* got 'odd'", InvalidArgumentError, lambda c: c.call_dag("d", consistency="odd")),
     ("not empty", InvalidArgumentError, lambda c: c.call_dag("d", continuation=Continuation("", {}))),
-    ("'next' is not a Continuation", InvalidArgumentError, lambda c: c.call_dag("d", continuation="next")),
+    ("Continuation.*got 'next'", InvalidArgumentError, lambda c: c.call_dag("d", continuation="next")),
     ("not empty", InvalidArgumentError, lambda c: c.delete_dag("")),
     ("type int cannot be called", InvalidArgumentError, lambda c: c.function(3)),
     ("not empty", InvalidArgumentError, lambda c: c.get("")),
@@ -314,5 +314,5 @@ def test_what_original_programs_cannot_do_is_refused_in_words(
     with pytest.raises(BadMessageError, match="an original scheduler has no option executor"):
         client.function(abs, executor="gpu")(1)
     for function in (count, wait_async):
-        with pytest.raises(RuntimeError, match="an original executor runs neither"):
+        with pytest.raises(RuntimeError, match="a Cloudburst executor cannot run generators"):
             plain(function)(object())

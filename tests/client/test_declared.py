@@ -45,11 +45,11 @@ def test_mistakes_show_at_the_import() -> None:
     function: Any = ray_sched.function
     with pytest.raises(TypeError, match="no option 'retry'"):
         function(retry=3)
-    with pytest.raises(BadMessageError, match="retries = -1"):
+    with pytest.raises(BadMessageError, match="retries must be an integer >= 0, got -1"):
         function(retries=-1)
     with pytest.raises(BadMessageError, match="cannot be called"):
         function("name")
-    with pytest.raises(BadMessageError, match="remote function already"):
+    with pytest.raises(BadMessageError, match="already a remote function"):
         function(send_mail)
 
 

@@ -155,15 +155,15 @@ def test_what_a_job_may_need_is_named_once_and_stays(ingress: FakeIngress, mail:
 
 def test_wrong_schedules_and_filters_are_refused_here(ingress: FakeIngress, mail: Any) -> None:
     client = ingress.client
-    with pytest.raises(BadMessageError, match="neither `key`, `delay_s` nor `at`"):
+    with pytest.raises(BadMessageError, match="cannot have the options `key`, `delay_s` or `at`"):
         client.schedule("a", mail.options(key="k"), "* * * * *")
-    with pytest.raises(BadMessageError, match="no future"):
+    with pytest.raises(BadMessageError, match="cannot take a future"):
         client.schedule("a", mail, "* * * * *", args=(mail(1),))
-    with pytest.raises(BadMessageError, match="as a tuple"):
+    with pytest.raises(BadMessageError, match="must be a tuple"):
         client.schedule("a", mail, "* * * * *", args="text")
     with pytest.raises(TypeError, match="missing a required argument"):
         client.schedule("a", lambda x: x, "* * * * *")
-    with pytest.raises(BadMessageError, match="use waiting, running"):
+    with pytest.raises(BadMessageError, match="one of waiting, running"):
         client.jobs(state="lost")
     with pytest.raises(BadMessageError, match="time zone"):
         client.jobs(since=datetime(2030, 1, 1))

@@ -145,7 +145,7 @@ def test_the_exit_runs_an_unread_iterator_and_warns_about_one_that_was_left() ->
     mapped = Mapping(echo, [itertools.count()])
     results = mapped.results()
     next(results)
-    with pytest.warns(RuntimeWarning, match="the rest of a map does not run"):
+    with pytest.warns(RuntimeWarning, match="the remaining items of a map were not submitted"):
         mapped.on_exit()
 
 
@@ -185,4 +185,4 @@ def test_large_maps_of_very_short_calls_get_one_hint(
     mapping._suggest_batches.cache_clear()
     for _ in range(2):
         assert len([*Mapping(Echo(), [range(count)]).results()]) == count
-    assert caplog.text.count("Lists of items are faster") == hints
+    assert caplog.text.count("Batch the items") == hints

@@ -48,7 +48,7 @@ def test_the_two_moments_of_a_repeated_hour_differ() -> None:
     ids=str,
 )
 def test_a_wrong_value_is_refused(changes: Any) -> None:
-    with pytest.raises(BadMessageError, match="give"):
+    with pytest.raises(BadMessageError, match=r"must be .*, got |mutually exclusive"):
         DEFAULTS.changed(changes)
 
 
@@ -84,7 +84,7 @@ def test_callers_by_name_get_the_options_that_are_declared_for_them() -> None:
 @pytest.mark.parametrize("name", ["retries", "priority", "detached", "retry_on"])
 def test_none_is_no_value_of_an_option_with_another_default(name: str) -> None:
     changes: Any = {name: None}
-    with pytest.raises(BadMessageError, match=f"{name} = None is not allowed"):
+    with pytest.raises(BadMessageError, match=f"{name} must be .*, got None"):
         DEFAULTS.changed(changes)
 
 

@@ -26,6 +26,6 @@ def test_a_group_of_0_4_cannot_pause(scheduler: FakeScheduler) -> None:
     scheduler.reply(CONNECT, KVS_IP.encode(), about.encode())
     with (
         closing(ray_sched.connect(IP, local_ip=LOCAL_IP, timeout_s=WAIT_S)) as client,
-        pytest.raises(BadMessageError, match="cannot pause: upgrade it"),
+        pytest.raises(BadMessageError, match="does not support pausing: upgrade it"),
     ):
         client.pause("shop")

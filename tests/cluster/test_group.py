@@ -104,7 +104,7 @@ def test_with_an_anna_there_is_no_kvs_actor(running: Group) -> None:
 
 
 def test_a_second_group_of_the_name_is_refused_and_the_first_keeps_running(running: Group) -> None:
-    with pytest.raises(AlreadyRunningError, match="runs in this Ray cluster already"):
+    with pytest.raises(AlreadyRunningError, match="is already running in this Ray cluster"):
         Group.start(Config(host=running.name), parts=standins.parts())
     attached = Group.attach(running.name)
     assert list(attached.handles) == list(running.handles)
@@ -242,7 +242,7 @@ def test_an_actor_that_hangs_does_not_prevent_the_stop_of_the_others(config: Con
 
 
 def test_a_missing_group_gives_an_error() -> None:
-    with pytest.raises(NotRunningError, match=r"no scheduler group '127\.0\.5\.99' runs"):
+    with pytest.raises(NotRunningError, match=r"no scheduler group '127\.0\.5\.99' is running"):
         Group.attach("127.0.5.99")
     with pytest.raises(NotRunningError, match="no ingress"):
         names.find("127.0.5.99", names.INGRESS)

@@ -100,7 +100,7 @@ def test_helpers_start_later_and_ray_is_as_before(caplog: pytest.LogCaptureFixtu
     assert dict(vars(Node)) == before
     (start,) = later
     start()  # fails, since there is no node
-    assert "Ray did not start a helper process" in caplog.text
+    assert "Ray failed to start a helper process" in caplog.text
 
 
 def test_ray_sets_up_its_optional_serializers_when_it_needs_them() -> None:

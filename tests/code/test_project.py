@@ -187,7 +187,7 @@ def test_a_dry_run_lists_the_files_and_refuses_too_many_bytes(
     assert CliRunner().invoke(deploy, ["shop", "--dry-run", "--exclude=models"]).output.splitlines() == [
         "       1 B  shop.py",
         "  left out  models/ (--exclude models)",
-        "The release would have 1 file, 1 B.",
+        "The release would contain 1 file, 1 B.",
     ]
     refusal = CliRunner().invoke(deploy, ["shop", "--dry-run"]).exception
     assert "may have 2.0 GB" in str(refusal) and "2.0 GB  models/large.bin" in str(refusal)

@@ -74,35 +74,35 @@ def test_a_legacy_file_may_have_no_management_node(tmp_path: Path, nothing: str)
 
 
 NOT_ALLOWED = {
-    "executor: {count: many}": "executor.count = 'many' is not allowed; it must be a whole number",
-    "executor: {count: 2.5}": "executor.count = '2.5' is not allowed; it must be a whole number",
-    "executor: {count: true}": "executor.count = 'true' is not allowed; it must be a whole number",
-    "executor: {count: -2}": "executor.count = '-2' is not allowed; it must be at least 0",
-    "scheduler: {pin_timeout_s: .nan}": "pin_timeout_s = '.nan' is not allowed; it must be a finite number",
-    "scheduler: {pin_timeout_s: 1e999}": "= '1e999' is not allowed; it must be a finite number",
-    "policy: {random_threshold: 1.5}": "it must be between 0 and 1",
-    "policy: {overload: maybe}": "it must be one of refuse, keep-last",
-    "scheduler: {policy: fastest}": "(scheduler.policy): policy.name = 'fastest' is not allowed",
-    "host: 0.0.0.0": "it must be an IPv4 address that others can connect to",
-    "host: '::1'": "it must be an IPv4 address that others can connect to",
-    "host: no.such.host.invalid": "it must be an IPv4 address, or a name that resolves to one",
-    "host: [127.0.0.1]": "host = ['127.0.0.1'] is not allowed; it must be a text",
-    "gossip: {peers: [127.0.0.1, nowhere.invalid]}": "gossip.peers = ['127.0.0.1', 'nowhere.invalid'] is not",
-    "group: 'a:b'": "it must be made of letters, digits, dots, dashes and underscores",
-    "ray_address: 'ray://127.0.0.1:10001'": "it must be HOST:PORT of the cluster's head, or auto",
-    "kvs: {path: /no/such/folder/file}": "it must be a file in a folder that exists",
-    "executor: {gpu_count: 4}": "it must be at most executor.count, 3",
+    "executor: {count: many}": "executor.count must be an integer, got 'many'",
+    "executor: {count: 2.5}": "executor.count must be an integer, got '2.5'",
+    "executor: {count: true}": "executor.count must be an integer, got 'true'",
+    "executor: {count: -2}": "executor.count must be at least 0, got '-2'",
+    "scheduler: {pin_timeout_s: .nan}": "pin_timeout_s must be a finite number, got '.nan'",
+    "scheduler: {pin_timeout_s: 1e999}": "must be a finite number, got '1e999'",
+    "policy: {random_threshold: 1.5}": "must be between 0 and 1",
+    "policy: {overload: maybe}": "must be one of refuse, keep-last",
+    "scheduler: {policy: fastest}": "(scheduler.policy): policy.name must be one of",
+    "host: 0.0.0.0": "must be an IPv4 address that others can connect to",
+    "host: '::1'": "must be an IPv4 address that others can connect to",
+    "host: no.such.host.invalid": "must be an IPv4 address, or a name that resolves to one",
+    "host: [127.0.0.1]": "host must be a string, got ['127.0.0.1']",
+    "gossip: {peers: [127.0.0.1, nowhere.invalid]}": "got ['127.0.0.1', 'nowhere.invalid']",
+    "group: 'a:b'": "must be made of letters, digits, dots, dashes and underscores",
+    "ray_address: 'ray://127.0.0.1:10001'": "must be HOST:PORT of the cluster's head node, or auto",
+    "kvs: {path: /no/such/folder/file}": "must be a file in an existing folder",
+    "executor: {gpu_count: 4}": "must be at most executor.count (3), got 4",
     "executor: {kinds: {big: {num_cpu: 2}}}": "did you mean executor.kinds.big.num_cpus?",
     "executor: {kinds: {big: {memory: much}}}": "a size such as 500MB or 16GiB",
-    "executor: {kinds: {big: {count: 3, max_count: 2}}}": "at least count, 3",
-    "executor: 3": "executor = '3' is not allowed; it is a section",
-    "polcy: {name: random}": "polcy is no setting; did you mean policy?",
-    "policy: {nmae: random}": "policy.nmae is no setting; did you mean policy.name?",
+    "executor: {kinds: {big: {count: 3, max_count: 2}}}": "at least count (3), got 2",
+    "executor: 3": "executor must be a section with settings, got '3'",
+    "polcy: {name: random}": "unknown setting polcy; did you mean policy?",
+    "policy: {nmae: random}": "unknown setting policy.nmae; did you mean policy.name?",
     "{host: 127.0.0.1, ip: 127.0.0.2}": "ip = '127.0.0.2' sets host a second time",
     "{ip: 127.0.0.1, host: 127.0.0.2}": "host = '127.0.0.2' sets host a second time",
     "{executor: {count: 1}, executor.count: 2}": "executor.count = '2' sets executor.count a second time",
-    "executor: {count: 1, count: 2}": "count is in line 1 and again in line 1",
-    "- 1": "must hold settings and their values, not a list",
+    "executor: {count: 1, count: 2}": "duplicate key count in lines 1 and 1",
+    "- 1": "must contain a mapping of settings, got a list",
     "a: [": "cannot be read as a YAML file: line 1: ",
     "kvs:\n\tpath: a": "cannot be read as a YAML file: line 2: found character '\\t'",
 }
@@ -132,11 +132,11 @@ def test_removed_settings_are_ignored_with_a_warning(
 
 
 def test_a_wrong_variable_or_flag_is_refused_by_its_name() -> None:
-    with pytest.raises(ConfigError, match=r"^RAY_SCHED_EXECUTOR_COUNT: executor\.count = 'x' is not allowed"):
+    with pytest.raises(ConfigError, match=r"^RAY_SCHED_EXECUTOR_COUNT: executor\.count must be .*, got 'x'"):
         load(None, {"RAY_SCHED_EXECUTOR_COUNT": "x"}, {})
-    with pytest.raises(ConfigError, match="is no setting; did you mean RAY_SCHED_EXECUTOR_COUNT"):
+    with pytest.raises(ConfigError, match=r"unknown setting .*; did you mean RAY_SCHED_EXECUTOR_COUNT"):
         load(None, {"RAY_SCHED_EXECUTORS_COUNT": "3"}, {})
-    with pytest.raises(ConfigError, match=r"^--executors: executor\.count = 1000 .* less than 1000"):
+    with pytest.raises(ConfigError, match=r"^--executors: executor\.count must be less than 1000, got 1000"):
         load(None, {}, {"executor.count": ("--executors", 1000)})
     assert load(None, {}, {"executor.count": ("--executors", 64)}).executors_on_host == 64
 
@@ -150,7 +150,7 @@ def test_without_a_number_the_host_has_an_executor_for_each_core(monkeypatch: py
 
 def test_the_limits_of_the_number_of_executors_fit_together() -> None:
     limits = {"executor.max_count": ("--max", 4), "executor.min_count": ("--min", 5)}
-    with pytest.raises(ConfigError, match=r"executor\.max_count = 4 .* it must be 0, or at least"):
+    with pytest.raises(ConfigError, match=r"executor\.max_count must be 0, or at least .*, got 4"):
         load(None, {}, limits)
 
 
@@ -207,7 +207,7 @@ def test_values_are_read_as_people_mean_them(tmp_path: Path, text: str, setting:
 
 def test_a_key_that_is_there_twice_is_refused_with_both_lines(tmp_path: Path) -> None:
     file = write(tmp_path, "executor:\n  count: 2\nhost: 127.0.0.1\nexecutor:\n  gpu_count: 1\n")
-    with pytest.raises(ConfigError, match="executor is in line 1 and again in line 4"):
+    with pytest.raises(ConfigError, match="duplicate key executor in lines 1 and 4"):
         load(file, {}, {})
 
 
@@ -249,10 +249,13 @@ def test_kinds_are_read_from_files_and_variables(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("runtime_env", "words"),
     [
-        ({"working_dir": "."}, r"working_dir = '\.' is not allowed; it must be the URL of a zip file"),
-        ({"py_modules": ["s3://bucket/a.zip", "/src/b"]}, "py_modules = '/src/b' is not allowed"),
-        ({"conda": {"dependencies": ["pip", {"pip": ["spacy"]}]}}, "conda = .* ray_sched among its pip"),
-        ({"conda": "environment.yml"}, "conda = .* ray_sched among its pip"),
+        ({"working_dir": "."}, r"working_dir must be the URL of a zip file.*, got '\.'"),
+        ({"py_modules": ["s3://bucket/a.zip", "/src/b"]}, "py_modules must be .*, got '/src/b'"),
+        (
+            {"conda": {"dependencies": ["pip", {"pip": ["spacy"]}]}},
+            "conda must be .* ray_sched among its pip",
+        ),
+        ({"conda": "environment.yml"}, "conda must be .* ray_sched among its pip"),
         ({"working_dir": "file:///shared/a.zip", "py_modules": ["s3://bucket/a.zip"]}, ""),
         ({"conda": {"dependencies": [{"pip": ["ray-sched"]}]}}, ""),
         ({"conda": {"dependencies": [{"pip": ["-r /shared/requirements.txt"]}]}}, ""),

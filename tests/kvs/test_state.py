@@ -68,7 +68,7 @@ def test_different_keys_stay_apart(client: KvsClient) -> None:
     entries = SharedDict(state_of(client), "dict")
     entries.update(expected)
     assert {repr(key): value for key, value in entries.items()} == {text: text for text in expected.values()}
-    with pytest.raises(BadMessageError, match="cannot be a key"):
+    with pytest.raises(BadMessageError, match="a key must be"):
         entries[[1]] = 1
 
 

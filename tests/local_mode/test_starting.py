@@ -47,7 +47,7 @@ def test_a_stopped_group_leaves_nothing(group: Group) -> None:
 
 @has_local_mode
 def test_a_second_group_of_the_name_is_refused(group: Group) -> None:
-    with pytest.raises(ray_sched.AlreadyRunningError, match="runs in this Ray cluster already"):
+    with pytest.raises(ray_sched.AlreadyRunningError, match="is already running in this Ray cluster"):
         ray_sched.local.start(BASE.replace(host=group.name))
 
 

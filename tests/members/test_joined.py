@@ -250,4 +250,4 @@ def test_without_the_primary_its_client_continues_and_errors_name_it(http: httpx
         eventually(lambda: one().exception(WAIT_S) is None)
         with pytest.raises((NotRunningError, TimedOutError), match=f"primary.* {PRIMARY}"):
             one.enqueue()
-        assert http.get("/healthz").json()["reason"] == "the key-value store does not answer"
+        assert http.get("/healthz").json()["reason"] == "the key-value store is not responding"

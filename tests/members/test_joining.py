@@ -41,8 +41,8 @@ def test_any_member_names_the_primary_and_an_anna() -> None:
         ({}, Greeting("127.0.0.1", f"2.7 0.5.0 {PRIMARY}"), "Python 2.7"),
         ({}, greeting(PRIMARY._replace(address="192.0.2.1")), "cannot reach each other"),
         ({}, greeting(words=f"{USERS}0"), "add --private"),
-        ({"group": "first"}, greeting(), "this group's name"),
-        ({"kvs.host": "127.0.0.9"}, greeting(), "leave out --kvs"),
+        ({"group": "first"}, greeting(), "same name as this group"),
+        ({"kvs.host": "127.0.0.9"}, greeting(), "omit --kvs"),
     ],
 )
 def test_a_group_that_does_not_fit_is_refused(changes: dict[str, Any], sent: Greeting, reason: str) -> None:

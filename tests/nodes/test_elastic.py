@@ -112,7 +112,7 @@ def test_if_ray_can_add_no_node_the_call_says_so(client: Client) -> None:
     def why() -> str:
         return trace_report.as_text(trace_report.gather(call.id, group.why(call.id)))
 
-    eventually(lambda: "Ray has had no room for 1 of them" in why(), "it is explained", details=why)
+    eventually(lambda: "Ray has had no capacity for 1 of them" in why(), "it is explained", details=why)
     assert supply(HOST)["wanted"] == 1
     assert not call.done()
     assert call.cancel()

@@ -151,9 +151,9 @@ def test_jobs_and_keys_follow_a_change_of_the_code(program: Program, group: str)
             (program.folder / "deployed").touch()
         output, errors = old.communicate(timeout=PATIENCE_S)
         assert output == "third\n"
-        assert "versions.greet runs with other code" in errors
+        assert "versions.greet runs different code" in errors
         code, output = command("retry", "unknown", unfit.id)
-        assert (code, f"{unfit.id} runs again" in output, "'unknown' cannot" in output) == (1, True, True)
+        assert (code, f"{unfit.id} is requeued" in output, "retry job 'unknown'" in output) == (1, True, True)
         assert client.future(unfit.id).result(WAIT_S) == "third"
 
 

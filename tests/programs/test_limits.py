@@ -62,7 +62,7 @@ def test_bad_limits_are_refused_in_words(client):
     with pytest.raises(NoSuchLimitError, match=r"These exist:.*'known'"):
         client.function(abs).options(limit="unknown")(1).result()
     for settings in ({}, {"concurrency": 0}, {"concurrency": 1.5}, {"rate": "100/week"}, {"rate": 100}):
-        with pytest.raises(BadMessageError, match="give"):
+        with pytest.raises(BadMessageError, match=r"must be|requires"):
             client.limit("bad", **settings)
 
 

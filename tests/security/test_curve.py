@@ -138,7 +138,7 @@ def test_keys_are_made_by_a_command(tmp_path: Path) -> None:
     assert {file.stat().st_mode & 0o777 for file in tmp_path.rglob("*.key*")} == {0o600}
     again = CliRunner().invoke(main, command)
     assert again.exit_code == 2 and "alice.key exists" in again.output
-    with pytest.raises(ConfigError, match="not allowed as a name"):
+    with pytest.raises(ConfigError, match="the name must consist of"):
         key_files.new("../alice", tmp_path)
 
 

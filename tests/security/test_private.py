@@ -155,7 +155,7 @@ def test_a_further_user_has_a_private_client(tmp_path: Path, monkeypatch: pytest
         ({"security.private": False}, "Every user of this machine can"),
         ({"host": "127.0.0.1"}, "Every user of this machine can"),
         ({"host": "127.0.0.1", "security.private": True}, "Only you and root can"),
-        ({"host": "192.0.2.1"}, "Everybody who reaches 192.0.2.1 can"),
+        ({"host": "192.0.2.1"}, "Anyone who can reach 192.0.2.1 can"),
         ({"host": "192.0.2.1", "security.curve": "keys"}, "Only you and clients with an access key can"),
     ],
 )

@@ -184,12 +184,12 @@ def test_errors_in_traces(trace: Path, text: str, words: str) -> None:
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({"warm_up_s": 60.0}, "warm_up_s = 60.0 is not allowed; it must be less than duration_s, 60"),
-        ({"schedulers": 11}, "schedulers = 11 is not allowed; it must be at most one for each of the 10"),
-        ({"replicas": 31}, "replicas = 31 is not allowed; it must be at most executors, 30"),
-        ({"arrivals": "bursts", "burst_length_s": 10.0}, "burst_length_s = 10.0 is not allowed"),
-        ({"arrivals": "bursts", "burst_factor": 6.0}, "at most burst_period_s / burst_length_s, 5"),
-        ({"mode": "cluster", "dags": 2, "functions": 3, "replicas": 6}, "executors = 30 is not allowed"),
+        ({"warm_up_s": 60.0}, "warm_up_s must be less than duration_s (60), got 60.0"),
+        ({"schedulers": 11}, "schedulers must be at most one for each of the 10 nodes, got 11"),
+        ({"replicas": 31}, "replicas must be at most executors (30), got 31"),
+        ({"arrivals": "bursts", "burst_length_s": 10.0}, "burst_length_s must be less than burst_period_s"),
+        ({"arrivals": "bursts", "burst_factor": 6.0}, "at most burst_period_s / burst_length_s (5)"),
+        ({"mode": "cluster", "dags": 2, "functions": 3, "replicas": 6}, "executors must be at least 36"),
     ],
 )
 def test_fields_that_contradict_each_other_are_refused(fields: dict[str, object], words: str) -> None:

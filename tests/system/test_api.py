@@ -370,9 +370,9 @@ def test_retries_repeat_a_call_that_raised(client: Client, tmp_path: Path) -> No
 
     remote = client.function(fails_once)
     assert remote.options(retries=1)(str(tmp_path)).result(WAIT_S) == "done"
-    with pytest.raises(ray_sched.BadMessageError, match="retries = -1 is not allowed: give a whole number"):
+    with pytest.raises(ray_sched.BadMessageError, match="retries must be an integer >= 0, got -1"):
         remote.options(retries=-1)
-    with pytest.raises(TypeError, match="no option 'retry': use retries, retry_on"):
+    with pytest.raises(TypeError, match="unknown option 'retry': expected one of retries, retry_on"):
         remote.options(retry=1)  # type: ignore[call-arg]
 
 
@@ -468,7 +468,7 @@ def test_a_dag_is_a_function_that_calls_functions(client: Client) -> None:
 def test_a_dag_that_looks_into_a_result_is_refused(client: Client, look: Callable[[Any], Any]) -> None:
     remote = client.function(square)
     dag = client.dag(lambda x: look(remote(x)))
-    with pytest.raises(ValueError, match="put what looks into them into a function"):
+    with pytest.raises(ValueError, match="move the code that inspects them into a remote function"):
         dag(1)
 
 
@@ -479,7 +479,7 @@ def test_a_dag_takes_no_options_of_its_functions(client: Client) -> None:
     def same(x: int) -> Any:
         return careful(x)
 
-    with pytest.raises(ValueError, match="use those of the DAG"):
+    with pytest.raises(ValueError, match="set the options on the DAG"):
         same(1)
 
 

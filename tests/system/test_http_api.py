@@ -224,7 +224,7 @@ def test_a_token_is_made_listed_and_revoked(connect: Connect, client: Client, gr
 
     caller = connect(token := new_token("billing"))
     assert "already" in command("new", "billing", "--allow", "note", code=1)
-    assert "cannot have the name" in command("new", "a.b", "--allow", "note", code=1)
+    assert "a token name must have" in command("new", "a.b", "--allow", "note", code=1)
     assert "refuse, shown" in command("list") and token not in command("list", "--json")
     assert token.rpartition(".")[2].encode() not in (
         client.kvs.get_bytes(RECORDS + "billing") or token.encode()

@@ -61,7 +61,7 @@ def test_a_file_arrives_in_a_form_and_as_the_body(client: Client) -> None:
     assert post(files={"image": JPEG}, data={"top_k": 3}) == post("?top_k=3", data=JPEG) == [JPEG.hex(), 3]
     assert post(data=JPEG) == [JPEG.hex(), 5]
     assert post("?top_k=0", data=JPEG)["detail"] == "top_k: Input should be greater than 0"
-    assert post("?topk=3", data=JPEG)["detail"].startswith("there is no parameter 'topk': use image, top_k")
+    assert post("?topk=3", data=JPEG)["detail"].startswith("unknown parameter 'topk': use image, top_k")
     headers["Idempotency-Key"] = "one photo"
     assert post(files={"image": JPEG}) == post(files={"image": JPEG}) == [JPEG.hex(), 5]
     assert post(files={"image": JPEG[1:]})["status"] == 422

@@ -316,7 +316,7 @@ def test_requests_stay_with_the_old_version_if_the_setup_of_a_new_one_crashes(ow
             answers = set()
             eventually(lambda: answers.add(http.post("/functions/crashing", json=[]).text) or new.done())
             assert answers | {http.post("/functions/crashing", json=[]).text} == {str(old)}
-        with pytest.raises(ray_sched.NoResourcesError, match="its setup has ended 2 or more executors"):
+        with pytest.raises(ray_sched.NoResourcesError, match="its setup has killed 2 or more executors"):
             new.result()
     finally:
         own.remove("crashing")

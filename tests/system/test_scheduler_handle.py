@@ -132,7 +132,7 @@ def test_refusals_name_their_reason(scheduler: Any) -> None:
     ray.get(scheduler.register.remote(lambda _: 1, "handle_one"))
     with pytest.raises(ray_sched.InvalidDagError, match="cycle"):
         ray.get(scheduler.register_dag.remote("handle_dag", ["handle_one"], [("handle_one", "handle_one")]))
-    with pytest.raises(ray_sched.InvalidDagError, match=r"num_replicas = -1 .* give a whole number"):
+    with pytest.raises(ray_sched.InvalidDagError, match=r"num_replicas must be an integer >= 0 .*, got -1"):
         ray.get(scheduler.register_dag.remote("handle_dag", ["handle_one"], num_replicas=-1))
 
 
@@ -230,7 +230,7 @@ def test_options_hold_for_functions_and_dags(scheduler: Any, tmp_path: Path) -> 
     call = scheduler.call_dag.options(retries=1)
     assert get(call.remote("handle_flaky_dag", {"handle_flaky": [tmp_path / "b"]})) == "the second attempt"
     get(scheduler.delete_dag.remote("handle_flaky_dag"))
-    with pytest.raises(ray_sched.BadMessageError, match="retries = -1"):
+    with pytest.raises(ray_sched.BadMessageError, match="retries must be an integer >= 0, got -1"):
         get(scheduler.call.options(retries=-1).remote("handle_flaky", tmp_path / "c"))
     with pytest.raises(TypeError, match="retrys"):
         scheduler.call.options(retrys=1).remote("handle_flaky", tmp_path / "c")

@@ -37,7 +37,7 @@ def test_a_group_without_its_store_is_unhealthy(monkeypatch: pytest.MonkeyPatch,
     assert answer(app) == {"takes_calls": True}
     assert answer(app, has_store=False) == {
         "takes_calls": False,
-        "reason": "the key-value store does not answer",
+        "reason": "the key-value store is not responding",
     }
 
 
@@ -45,11 +45,11 @@ def test_a_group_without_its_store_is_unhealthy(monkeypatch: pytest.MonkeyPatch,
 def test_a_group_without_one_of_its_actors_is_unhealthy(role: str) -> None:
     assert answer(None, silent=role) == {
         "takes_calls": False,
-        "reason": f"the {role.title()} does not answer",
+        "reason": f"the {role.title()} is not responding",
     }
 
 
 def test_an_app_is_unhealthy_when_its_calls_have_long_had_no_executor() -> None:
     assert answer("shop", unserved_s=5.0) == {"takes_calls": True}  # it starts from zero
-    assert "has no executor" in answer("shop", unserved_s=100.0)["reason"]
+    assert "but no executor" in answer("shop", unserved_s=100.0)["reason"]
     assert answer(None, unserved_s=100.0) == {"takes_calls": True}

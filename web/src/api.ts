@@ -199,7 +199,7 @@ export class Problem extends Error {
 /** Throws a Problem unless the server answers with success. */
 export async function request(path: string, options?: RequestInit): Promise<Response> {
   const response = await fetch(path, options).catch(() => {
-    throw new Problem("No answer from the group", "Is it still running? `ray-sched status` tells.");
+    throw new Problem("No response from the group", "Check with `ray-sched status` whether it is still running.");
   });
   if (response.ok) return response;
   const { title, detail, traceback } = await response.json().catch(() => ({}));

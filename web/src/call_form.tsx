@@ -65,7 +65,7 @@ async function call(path: string, given: string): Promise<Result> {
   try {
     JSON.parse(given);
   } catch (error) {
-    throw new Problem("The arguments are not JSON", (error as Error).message);
+    throw new Problem("The arguments are not valid JSON", (error as Error).message);
   }
   const began = performance.now();
   const headers = { "Content-Type": "application/json" };

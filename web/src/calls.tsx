@@ -52,10 +52,10 @@ export function CallTable({ limit, ...wanted }: Wanted) {
           <tr>
             <th>State</th>
             <th>Call</th>
-            <th class="wide">Came at</th>
-            <th class="number wide">Waited</th>
+            <th class="wide">Submitted</th>
+            <th class="number wide">Queue time</th>
             <th class="wide">Executor</th>
-            <th class="number">Ran</th>
+            <th class="number">Run time</th>
           </tr>
         </thead>
         <tbody>
@@ -93,9 +93,9 @@ export const State = ({ of }: { of: Call["state"] }) => (
 
 /** Nothing during the first attempt, and if it was the only one. */
 function Attempts({ call: { state, attempts, next_attempt_at, waits_for } }: { call: Call }) {
-  if (waits_for) return <small class="muted">waits for {waits_for}</small>;
+  if (waits_for) return <small class="muted">waiting for {waits_for}</small>;
   if (state !== "waiting") return attempts > 1 ? <small class="muted">attempt {attempts}</small> : null;
-  const when = next_attempt_at ? `begins at ${clock(next_attempt_at)}` : "waits for an executor";
+  const when = next_attempt_at ? `starts at ${clock(next_attempt_at)}` : "is waiting for an executor";
   return attempts > 0 ? <small class="muted">{`attempt ${attempts + 1} ${when}`}</small> : null;
 }
 
@@ -145,8 +145,8 @@ export function CallPage({ id }: { id: string }) {
       </p>
       {call.progress && <ProgressBar of={call.progress} />}
       {call.why.length > 0 && (
-        <section class="card" aria-label="Why it waits">
-          <h2>Why it waits</h2>
+        <section class="card" aria-label="Why it is waiting">
+          <h2>Why it is waiting</h2>
           {call.why.map((text) => (
             <p>{text}</p>
           ))}
@@ -163,12 +163,12 @@ export function CallPage({ id }: { id: string }) {
         call.error && <ProblemBox title={call.error} traceback={call.traceback} />
       )}
       {call.prints.length > 0 && (
-        <section aria-label="Prints">
-          <h2>Prints</h2>
+        <section aria-label="Output">
+          <h2>Output</h2>
           <pre class="card prints">{call.prints.join("\n")}</pre>
         </section>
       )}
-      <h2>What happened</h2>
+      <h2>Events</h2>
       <ol class="card events">
         {happened.map(({ time, text }) => (
           <li>

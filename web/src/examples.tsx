@@ -8,7 +8,7 @@ client = ray_sched.connect(${group === "127.0.0.1" ? "" : JSON.stringify(group)}
 
 export const FirstFunction = ({ group }: { group: string }) => (
   <section class="card hello">
-    <h2>Make your first function</h2>
+    <h2>Create your first function</h2>
     <p>Run this in Python. The function appears here, and you can call it from this page.</p>
     <Code>{`${connect(group)}
 
@@ -24,8 +24,8 @@ print(remote(12).result())`}</Code>
 
 export const FirstDag = ({ group }: { group: string }) => (
   <section class="card hello">
-    <h2>Make a graph of functions</h2>
-    <p>A DAG passes the results of some functions on to others, without a detour through your program.</p>
+    <h2>Create a DAG of functions</h2>
+    <p>A DAG passes results directly between functions, without a round trip through your program.</p>
     <Code>{`${connect(group)}
 client.function(lambda x: x + 1, name="increase")
 client.function(lambda x: x * x, name="square")

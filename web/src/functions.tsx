@@ -97,16 +97,16 @@ export function FunctionPage({ live, name }: { live: Live; name: string }) {
       {found.is_callable ? (
         <CallForm
           path={`functions/${encodeURIComponent(name)}`}
-          hint="as JSON: a list, or an object with their names"
+          hint="as JSON: an array, or an object with the parameter names"
           example={exampleArguments(found.signature)}
         />
       ) : (
         <p class="card">
-          Only its program can call this function. Register it with a name to call it from here:{" "}
+          This function is private to its program. Register it with a name to call it from here:{" "}
           <code>client.function(f, name="…")</code>
         </p>
       )}
-      <h2>Latest calls</h2>
+      <h2>Recent calls</h2>
       <CallTable name={name} limit={10} />
     </>
   );
@@ -134,14 +134,14 @@ export function DagPage({ live, name }: { live: Live; name: string }) {
       </section>
       <CallForm
         path={`dags/${encodeURIComponent(name)}`}
-        hint={dag.signature ? "as JSON: a list" : "as JSON: a list for each function that needs some"}
+        hint={dag.signature ? "as JSON: an array" : "as JSON: an array for each function that takes arguments"}
         example={
           dag.signature
             ? exampleArguments(dag.signature)
             : Object.fromEntries(first.map((each) => [each, exampleArguments(signature(each))]))
         }
       />
-      <h2>Latest calls</h2>
+      <h2>Recent calls</h2>
       <CallTable name={title(name)} limit={10} />
     </>
   );
@@ -151,7 +151,7 @@ const Missing = ({ what, name }: { what: string; name: string }) => (
   <>
     <h1>{name}</h1>
     <p class="card">
-      The group has no {what} of this name. <a href="#/functions">See all functions</a>
+      The group has no {what} with this name. <a href="#/functions">See all functions</a>
     </p>
   </>
 );
@@ -172,8 +172,8 @@ function DeleteButton({ dag }: { dag: Dag }) {
       <dialog ref={dialog} aria-labelledby="question">
         <form method="dialog">
           <h2 id="question">Delete {title(dag.name)}?</h2>
-          <p>Programs can no longer call it. Its functions stay.</p>
-          <button>Keep it</button>{" "}
+          <p>Programs can no longer call it. Its functions are not deleted.</p>
+          <button>Cancel</button>{" "}
           <button class="danger" onClick={remove}>
             Delete
           </button>

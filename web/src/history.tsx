@@ -57,7 +57,7 @@ function Report({ history: { since, step_s, steps, functions }, name }: { histor
         ))}
       </section>
       <p class="muted">
-        Since {moment(since)}. A point of a chart stands for {number(step_s / 60)} min.
+        Since {moment(since)}. Each data point covers {number(step_s / 60)} min.
       </p>
       <section aria-label="Functions">
         <h2>Functions</h2>

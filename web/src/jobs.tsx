@@ -16,7 +16,7 @@ export function JobsPage({ live }: { live: Live }) {
       </header>
       <PauseTable live={live} />
       <ScheduleTable />
-      <h2>Latest jobs</h2>
+      <h2>Recent jobs</h2>
       <StateFilter state={state} onChange={setState} />
       <JobTable key={state} state={state} />
     </>
@@ -34,7 +34,7 @@ function ScheduleTable() {
           <thead>
             <tr>
               <th>Schedule</th>
-              <th class="wide">Times</th>
+              <th class="wide">Cron</th>
               <th class="wide">Last</th>
               <th>Next</th>
             </tr>
@@ -47,7 +47,7 @@ function ScheduleTable() {
                   <small class="muted">{schedule.function}</small>
                   {schedule.skipped > 0 && (
                     <small class="red">
-                      {`${schedule.skipped} skipped, last at ${moment(schedule.skipped_at)}: the job before had not ended`}
+                      {`${schedule.skipped} skipped, last at ${moment(schedule.skipped_at)}: the previous job had not finished`}
                     </small>
                   )}
                 </td>
@@ -81,7 +81,7 @@ export function JobTable({ state, name = "", since = 0 }: { state: string; name?
               <th>Job</th>
               <th class="number wide">Attempts</th>
               <th class="wide">Accepted</th>
-              <th class="wide">Ended</th>
+              <th class="wide">Finished</th>
               <th>
                 <span class="hidden">Action</span>
               </th>
@@ -96,7 +96,7 @@ export function JobTable({ state, name = "", since = 0 }: { state: string; name?
       </div>
       {data.has_more && (
         <p class="muted">
-          <code>ray-sched jobs</code> lists the earlier ones, too.
+          <code>ray-sched jobs</code> also lists older jobs.
         </p>
       )}
     </>
@@ -121,7 +121,7 @@ const JobRow = ({ job }: { job: Job }) => (
         <details>
           <summary>{job.error}</summary>
           {job.traceback && <pre>{job.traceback}</pre>}
-          {job.prints.length > 0 && <pre aria-label="Prints">{job.prints.join("\n")}</pre>}
+          {job.prints.length > 0 && <pre aria-label="Output">{job.prints.join("\n")}</pre>}
         </details>
       ) : (
         job.error && <small class="red">{job.error}</small>
@@ -133,7 +133,7 @@ const JobRow = ({ job }: { job: Job }) => (
     <td class="number">
       {isOpen(job) && <CancelButton call={{ id: job.id, name: job.function }} />}
       {job.state === "failed" && (
-        <OnceButton key={job.ended_at} text="Run again" of={job.function} act={() => retry(job.id)} />
+        <OnceButton key={job.ended_at} text="Retry" of={job.function} act={() => retry(job.id)} />
       )}
     </td>
   </tr>

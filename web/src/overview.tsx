@@ -10,7 +10,7 @@ import { LimitTable, PauseTable } from "./pauses";
 import { MapTable } from "./progress";
 
 const CHARTS: { title: string; format: (value: number) => string; lines: Line<Sample>[] }[] = [
-  { title: "Calls a second", format: number, lines: [{ of: "calls", color: "blue" }] },
+  { title: "Calls per second", format: number, lines: [{ of: "calls", color: "blue" }] },
   {
     title: "Latency, last minute",
     format: latency,
@@ -19,7 +19,7 @@ const CHARTS: { title: string; format: (value: number) => string; lines: Line<Sa
       { of: "p99", color: "amber", label: "p99" },
     ],
   },
-  { title: "Errors a second", format: number, lines: [{ of: "errors", color: "red" }] },
+  { title: "Errors per second", format: number, lines: [{ of: "errors", color: "red" }] },
   { title: "Waiting for an executor", format: number, lines: [{ of: "queue", color: "blue" }] },
   { title: "Oldest waiting call", format: duration, lines: [{ of: "oldest", color: "amber" }] },
   { title: "Busy executors", format: number, lines: [{ of: "busy", color: "blue" }] },
@@ -51,11 +51,11 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
           .filter(([kind, { wanted, starting }]) => wanted || starting || kind !== "GPU")
           .map(([kind, { wanted, there, starting, why }]) => (
             <p key={kind} class="muted">
-              {kind}: {wanted} wanted, {there} there, {starting} starting{why && ` (${why})`}
+              {kind}: {wanted} wanted, {there} current, {starting} starting{why && ` (${why})`}
             </p>
           ))}
         {live.executors.length === 0 && (
-          <p class="card">No executor runs. Calls wait until one has started.</p>
+          <p class="card">No executor is running. Calls wait until one has started.</p>
         )}
         <ul class="tiles">
           {live.executors.map((executor) => (
@@ -76,18 +76,18 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
         rows={(live.members?.[1] ? live.members : []).map(({ address, is_primary, is_live, silent_s }) => [
           address,
           is_primary ? "primary" : "joined",
-          is_live ? "live" : `silent for ${number(Math.round(silent_s))} s`,
+          is_live ? "live" : `unresponsive for ${number(Math.round(silent_s))} s`,
         ])}
       />
       <Figures
         title="Large results"
-        head={["Machine", "Results", "MB"]}
+        head={["Node", "Results", "MB"]}
         rows={live.results.map(({ machine, results, bytes }) => [machine, number(results), number(bytes / 1e6)])}
       />
       <section>
         <h2>
-          Latest calls{" "}
-          <small class="muted">{live.queue.retrying > 0 && `${live.queue.retrying} in a pause between attempts`}</small>
+          Recent calls{" "}
+          <small class="muted">{live.queue.retrying > 0 && `${live.queue.retrying} waiting for a retry`}</small>
         </h2>
         <CallTable limit={8} />
       </section>

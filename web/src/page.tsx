@@ -59,7 +59,7 @@ function App() {
           <p class="muted">
             {connected
               ? "Loading…"
-              : "The group does not answer. Open the address that `ray-sched up` printed."}
+              : "The group is not responding. Open the URL that `ray-sched up` printed."}
           </p>
         )}
         {live && kind === "" && <Overview live={live} samples={samples} />}

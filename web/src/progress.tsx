@@ -23,7 +23,7 @@ export function MapTable({ maps }: { maps: OpenMap[] }) {
           <thead>
             <tr>
               <th>Function</th>
-              <th>Calls that have ended</th>
+              <th>Finished calls</th>
               <th class="number wide">Running for</th>
               <th class="number">Time left</th>
             </tr>

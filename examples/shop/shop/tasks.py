@@ -13,7 +13,7 @@ PRICES = {"apples": 3, "bread": 2}
 
 @task(priority=10)
 def charge(number: int) -> int:
-    """Take the money, and then confirm the order. An unknown article gives a failed task."""
+    """Take the money, and then confirm the order. The task fails for an unknown article."""
     price = PRICES[Order.objects.get(number=number).article]
     Order.objects.filter(number=number).update(paid=price)
     send_mail.enqueue(number, "Thank you for your order.")

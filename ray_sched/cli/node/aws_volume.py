@@ -39,12 +39,12 @@ class VolumeError(RaySchedError):
 def mount_store(cluster: dict[str, Any], folder: Path, size_gb: int) -> None:
     """Mount the volume of the cluster that a cluster file describes. Raises VolumeError and ConfigError."""
     if cluster["provider"].get("type") != "aws":
-        raise ConfigError("a volume needs a cluster file with the provider aws")
+        raise ConfigError("a volume requires a cluster file with the provider aws")
     try:
         import boto3
         from botocore.exceptions import BotoCoreError, ClientError
     except ImportError:
-        raise ConfigError("a volume needs boto3: pip install boto3") from None
+        raise ConfigError("a volume requires boto3: pip install boto3") from None
     try:
         volume = StoreVolume(boto3.client("ec2", cluster["provider"]["region"]), cluster["cluster_name"])
         found = volume.attach(size_gb)
@@ -117,7 +117,7 @@ class StoreVolume:
             Encrypted=True,
             TagSpecifications=[{"ResourceType": "volume", "Tags": tags}],
         )
-        click.echo(f"The cluster had no store yet. Created the empty volume {volume['VolumeId']}.")
+        click.echo(f"The cluster had no store volume. Created the empty volume {volume['VolumeId']}.")
         return {**volume, "Tags": tags}
 
     def _is_available(self, volume_id: str) -> bool:
@@ -147,7 +147,7 @@ def ensure_file_system(device: Path, *, may_format: bool) -> None:
         raise VolumeError(f"cannot read {device}: {probe.stderr.strip()}")
     if not may_format:
         raise VolumeError(
-            f"{device} has no file system, but it may have data, so it is not formatted; repair it with "
+            f"{device} has no file system, but may contain data, so it was not formatted; repair it with "
             f"e2fsck, or remove the volume's tag {STORE_TAG} to start with an empty store"
         )
     _run_as_root(["mkfs.ext4", "-q", str(device)])
@@ -161,10 +161,10 @@ def mount(device: Path, folder: Path) -> None:
     if not os.path.ismount(folder):
         _run_as_root(["mkdir", "-p", str(folder)])
         if any(folder.iterdir()):
-            raise VolumeError(f"{folder} has files that the volume would hide; move them away")
+            raise VolumeError(f"{folder} contains files that the mount would hide; move them elsewhere")
         _run_as_root(["mount", str(device), str(folder)])
     if folder.stat().st_dev != device.stat().st_rdev:
-        raise VolumeError(f"another device than {device} is mounted at {folder}")
+        raise VolumeError(f"a device other than {device} is mounted at {folder}")
     _run_as_root(["chown", f"{os.getuid()}:{os.getgid()}", str(folder)])
     entry = f"{device} {folder} auto defaults,nofail 0 2"
     if entry not in _FSTAB.read_text().splitlines():
@@ -190,7 +190,7 @@ def _wait(is_done: Callable[[], bool], what: str) -> None:
     deadline = time.monotonic() + _WAIT_S
     while not is_done():
         if time.monotonic() > deadline:
-            raise VolumeError(f"waited in vain for {what}")
+            raise VolumeError(f"timed out waiting for {what}")
         time.sleep(_POLL_S)
 
 
@@ -209,5 +209,5 @@ def _run_as_root(
 ) -> subprocess.CompletedProcess[str]:
     done = subprocess.run(as_root(*command), input=stdin, capture_output=True, text=True, check=False)
     if done.returncode not in allowed:
-        raise VolumeError(f"`{' '.join(command)}` has failed: {done.stderr.strip()}")
+        raise VolumeError(f"`{' '.join(command)}` failed: {done.stderr.strip()}")
     return done

@@ -35,7 +35,7 @@ def start(node: Node) -> None:
     config = node.config()  # faulty settings must not stop a running group
     saved = node_file(_SAVED)
     if not node.ray.is_head and _runs_already(node, saved):
-        click.echo("This node runs already, with the same command and settings.")
+        click.echo("This node is already running with the same command and settings.")
         return
     node.save(saved)
     command = [sys.executable, "-m", "ray_sched.cli.main", "node", "run", "--saved", str(saved)]
@@ -77,7 +77,7 @@ def _start_service(tail: MessageTail, is_head: bool) -> None:
         _stop_unsupervised(tail)
     _await_systemctl(systemd.begin_restart(), tail)
     if is_head:
-        _await_ready(systemd.main_pid(), tail, f"systemd tries again; see: journalctl -u {systemd.SERVICE}")
+        _await_ready(systemd.main_pid(), tail, f"systemd will retry; see: journalctl -u {systemd.SERVICE}")
 
 
 def _start_unsupervised(command: Sequence[str], tail: MessageTail, is_head: bool) -> None:
@@ -100,7 +100,7 @@ def _await_ready(pid: int, tail: MessageTail, advice: str) -> None:
 def _await_systemctl(process: subprocess.Popen[bytes], tail: MessageTail) -> None:
     tail.show_until(lambda: process.poll() is not None)
     if process.returncode:
-        raise RaySchedError(f"systemctl has failed; see: systemctl status {systemd.SERVICE}")
+        raise RaySchedError(f"systemctl failed; see: systemctl status {systemd.SERVICE}")
 
 
 def _stop_unsupervised(tail: MessageTail) -> None:

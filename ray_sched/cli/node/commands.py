@@ -10,13 +10,15 @@ from pathlib import Path
 import click
 
 _config = click.option("--config", "file", metavar="FILE", help="Read settings from this YAML file.")
-_kvs_path = click.option("--kvs-path", metavar="FILE", default="", help="On the head: the file of the store.")
+_kvs_path = click.option(
+    "--kvs-path", metavar="FILE", default="", help="Head node only: the file in which the store is persisted."
+)
 _command = click.argument("command", metavar="-- ray start ...", nargs=-1)
 
 
 @click.group()
 def node() -> None:
-    """Run this machine as the head or a worker of a cluster."""
+    """Run this machine as the head node or a worker node of a cluster."""
 
 
 @node.command()
@@ -24,10 +26,11 @@ def node() -> None:
 @_kvs_path
 @_command
 def start(file: str | None, kvs_path: str, command: Sequence[str]) -> None:
-    """Start Ray, and on the head the group, as a service of systemd.
+    """Start Ray, and on the head node the group, as a systemd service.
 
-    The command gets the ports and variables that a group needs. A node that runs already is drained first,
-    for up to stop_timeout_s. Without systemd or sudo, the node starts, but does not restart.
+    The ports and environment variables that a group needs are added to the `ray start` command. A node that
+    is already running is drained first, for up to stop_timeout_s. Without systemd or sudo, the node starts,
+    but is not restarted automatically.
     """
     from ray_sched.cli.node import background
     from ray_sched.cli.node.definition import Node
@@ -43,7 +46,7 @@ def start(file: str | None, kvs_path: str, command: Sequence[str]) -> None:
 def run(file: str | None, kvs_path: str, saved: Path | None, command: Sequence[str]) -> None:
     """Run a node in the foreground, for example in a container.
 
-    SIGTERM drains the node. The exit code is 1 if Ray or the group has failed.
+    SIGTERM drains the node. The exit status is 1 if Ray or the group has failed.
     """
     from ray_sched.cli.node import running
     from ray_sched.cli.node.definition import Node
@@ -68,12 +71,12 @@ def stop() -> None:
     type=click.IntRange(min=1),
     default=50,
     show_default=True,
-    help="Size of a new volume.",
+    help="Size in GB, if the volume has to be created.",
 )
 def volume(folder: Path, size_gb: int) -> None:
-    """Mount the cluster's EBS volume at FOLDER, on a head that `ray up` has started on AWS.
+    """Mount the cluster's EBS volume at FOLDER, on a head node that `ray up` has started on AWS.
 
-    The first head creates the volume, with encryption. Later heads attach it, or fail.
+    The first head node creates the volume, with encryption. Later head nodes attach it, or fail.
     """
     from ray_sched.cli.node.aws_volume import mount_store
     from ray_sched.cli.node.ray_command import read_cluster_file

@@ -37,10 +37,10 @@ class Node:
         """Return the node that the command line describes. Raises ConfigError."""
         is_head = RayCommand(command).is_head
         if kvs_path and not is_head:
-            raise ConfigError("--kvs-path is for the head, which has the store")
+            raise ConfigError("--kvs-path is only valid on the head node, which runs the store")
         settings = (config_loading.read_yaml(Path(file).expanduser()) if file else None) or {}
         if not isinstance(settings, dict):
-            raise ConfigError(f"{file}: must hold settings and their values, not a {type(settings).__name__}")
+            raise ConfigError(f"{file}: must contain a mapping of settings, got a {type(settings).__name__}")
         if not is_head:
             settings = {name: settings[name] for name in _FOR_WORKERS if name in settings}
         variables = {name: value for name, value in environ.items() if not name.startswith(_OF_SESSION)}

@@ -43,7 +43,7 @@ def _stop_group(group: RunningGroup, *, is_draining: bool) -> None:
         if running_groups.find(group.host) is not None:
             stopping.stop(Config(host=group.host))
     except RaySchedError as error:  # Ray may have another version by now
-        click.echo(f"ray-sched: warning: the group on {group.host} is not drained: {error}", err=True)
+        click.echo(f"ray-sched: warning: the group on {group.host} was not drained: {error}", err=True)
 
 
 def processes_of_node(port: int) -> list[int]:

@@ -53,7 +53,9 @@ class RayCommand:
         self._flags = [word for word in words[2:] if word != "--block"]
         self.is_head = "--head" in self._flags
         if self.is_head == bool(self._value("address")):
-            raise ConfigError("`ray start` needs either --head, or --address with the address of the head")
+            raise ConfigError(
+                "`ray start` requires either --head, or --address with the address of the head node"
+            )
         self.node_port = self._port("node-manager-port", PORTS["node-manager-port"])
         self._head_host, _, port = self._value("address").partition(":")
         self.gcs_port = _port_number("address", port) if port else self._port("port", GCS_PORT)
@@ -122,7 +124,7 @@ def read_cluster_file(file: str) -> dict[str, Any]:
     """Return the cluster file that `ray up` has copied to the head. Raises ConfigError."""
     content = read_yaml(Path(file).expanduser())
     if not isinstance(content, dict) or not isinstance(content.get("provider"), dict):
-        raise ConfigError(f"{file}: is not a cluster file of Ray, because it has no provider")
+        raise ConfigError(f"{file}: not a Ray cluster file, because it has no provider")
     return content
 
 

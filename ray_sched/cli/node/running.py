@@ -76,7 +76,7 @@ def has_crashed() -> bool:
 @contextlib.contextmanager
 def _only_node() -> Iterator[None]:
     if pid := running_pid():
-        raise AlreadyRunningError(f"a node runs here already (process {pid}); use: ray-sched node stop")
+        raise AlreadyRunningError(f"a node is already running here (process {pid}); use: ray-sched node stop")
     with node_file(_LOCK).open("a") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.truncate(0)
@@ -99,7 +99,7 @@ def _start_ray(ray: RayCommand, ip: str) -> None:
         )
         if done.returncode:
             output.seek(0)
-            raise NotRunningError("`ray start` has failed:\n" + "".join(output.readlines()[-_ERROR_LINES:]))
+            raise NotRunningError("`ray start` failed:\n" + "".join(output.readlines()[-_ERROR_LINES:]))
 
 
 def _run_head(ray: RayCommand, config: Config) -> int:
@@ -129,7 +129,7 @@ def _first_value(file: Path, value: str) -> str:
 
 
 class _HeadEvents:
-    """Reports the events of the group's supervisor. Logs are kept, so it leaves the HTTP token out."""
+    """Reports the events of the group's supervisor. It omits the HTTP token, because logs are persisted."""
 
     def __init__(self, config: Config, token: str) -> None:
         self._config = config
@@ -169,12 +169,12 @@ def _run_worker(ray: RayCommand, config: Config) -> int:
         if _accepts(ray.head_address) and not any(map(refuses, needed)):
             _drain_worker(ray, needed, config.stop_timeout_s)
         return 0
-    raise NotRunningError("Ray has ended on this node or on the head")
+    raise NotRunningError("Ray has exited on this node or on the head node")
 
 
 def _drain_worker(ray: RayCommand, needed: tuple[str, ...], drain_s: float) -> None:
     """Let the executors finish their calls and leave. Ray then ends the node."""
-    report(f"Waiting up to {drain_s:g} s for the calls that run on this node.")
+    report(f"Waiting up to {drain_s:g} s for the calls that are running on this node.")
     deadline = time.monotonic() + drain_s
     reason = ["--reason=DRAIN_NODE_REASON_PREEMPTION", "--reason-message=ray-sched stops this node"]
     with subprocess.Popen(
@@ -184,7 +184,7 @@ def _drain_worker(ray: RayCommand, needed: tuple[str, ...], drain_s: float) -> N
         try:
             while not any(map(refuses, needed)):
                 if request.poll() or time.monotonic() > deadline:
-                    report("The node was not drained. Calls that still run here are interrupted.")
+                    report("The node was not drained. Calls that are still running here are interrupted.")
                     return
                 time.sleep(_CHECK_S / 4)
         finally:

@@ -60,7 +60,7 @@ WantedBy=multi-user.target
 def install(text: str) -> None:
     """Write the unit, and let it start at boot. Raises SystemdError."""
     if not _BOOTED.is_dir():
-        raise SystemdError("systemd does not run on this machine")
+        raise SystemdError("systemd is not running on this machine")
     _run_as_root("tee", str(_UNIT_FILE), stdin=text)
     _run_as_root("systemctl", "enable", SERVICE)  # this reloads all units
     # Otherwise logind removes the user's shared memory, with its large values, at each logout.
@@ -112,7 +112,7 @@ def _run_as_root(*command: str, stdin: str = "") -> str:
     except OSError as error:
         raise SystemdError(f"cannot run {error.filename}: {error.strerror}") from None
     if done.returncode:
-        raise SystemdError(f"`{' '.join(as_root(*command))}` has failed: {done.stderr.strip()}")
+        raise SystemdError(f"`{' '.join(as_root(*command))}` failed: {done.stderr.strip()}")
     return done.stdout
 
 

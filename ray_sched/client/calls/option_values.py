@@ -16,15 +16,15 @@ _NO_ERRORS: Final = "none"
 
 
 class Values(abc.ABC):
-    advice: str
-    """What to give in place of a value that is not allowed."""
+    expected: str
+    """The allowed values, for the error "NAME must be ..., got VALUE"."""
 
     @abc.abstractmethod
     def allows(self, value: Any) -> bool:
         """Return whether a value is allowed. The option's default is allowed without this check."""
 
     def normal(self, value: Any) -> Any:
-        """Return an allowed value in the form in which it is kept and compared."""
+        """Return an allowed value in the form in which it is stored and compared."""
         return value
 
     def to_wire(self, value: Any) -> Any:
@@ -42,12 +42,12 @@ class Values(abc.ABC):
 class Number(Values):
     least: float
     most: float
-    advice: str
+    expected: str
     is_whole: bool = False
     caps: bool = False
     """If True, a higher number is allowed and counts as `most`."""
     wire_factor: int = 0
-    """If not 0, the value is multiplied by this factor and sent as a whole number."""
+    """If not 0, the value is multiplied by this factor and sent as an integer."""
 
     def allows(self, value: Any) -> bool:
         if isinstance(value, bool) or not isinstance(value, int if self.is_whole else (int, float)):
@@ -66,10 +66,10 @@ class Number(Values):
 
 @dataclass(frozen=True)
 class Span(Values):
-    """A number, or a pair (low, high). It is kept as a tuple of one or two numbers."""
+    """A number, or a pair (low, high). It is stored as a tuple of one or two numbers."""
 
     number: Number
-    advice: str
+    expected: str
 
     def allows(self, value: Any) -> bool:
         numbers = [*self.normal(value)]
@@ -87,7 +87,7 @@ class Span(Values):
 
 @dataclass(frozen=True)
 class Name(Values):
-    advice: str = "give a string that is not empty"
+    expected: str = "a non-empty string"
 
     def allows(self, value: Any) -> bool:
         return isinstance(value, str) and value != ""
@@ -97,14 +97,14 @@ class Name(Values):
 
 
 class Flag(Values):
-    advice = "give True or False"
+    expected = "True or False"
 
     def allows(self, value: Any) -> bool:
         return isinstance(value, bool)
 
 
 class Time(Values):
-    advice = "give a datetime with a time zone, such as datetime.now(timezone.utc)"
+    expected = "a timezone-aware datetime, such as datetime.now(timezone.utc)"
 
     def allows(self, value: Any) -> bool:
         return isinstance(value, datetime) and value.utcoffset() is not None
@@ -121,7 +121,7 @@ class Time(Values):
 
 
 class Errors(Values):
-    advice = "give an exception type, or a tuple of them"
+    expected = "an exception class or a tuple of exception classes"
 
     def allows(self, value: Any) -> bool:
         return all(isinstance(error, type) for error in self.normal(value))
@@ -152,7 +152,7 @@ class Handlers(Values):
     A remote function makes a `Handler` of itself. For a Python function see `functions.with_handler`.
     """
 
-    advice = "give a function that takes the failed job, or the name of a registered one"
+    expected = "a function that takes the failed job, or the name of a registered function"
 
     def allows(self, value: Any) -> bool:
         return callable(value) or (isinstance(value, (str, Handler)) and value != "")

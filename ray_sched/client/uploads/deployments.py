@@ -56,16 +56,16 @@ class Release:
     """"starting", "serving", "draining", "retired" or "failed"."""
     created_at: datetime
     executors: int
-    """How many of its executors are ready."""
+    """The number of its executors that are ready."""
     modules: tuple[str, ...]
     functions: tuple[str, ...]
-    """The names of its functions, while it serves or drains."""
+    """The names of its functions, while it is serving or draining."""
     variables: tuple[str, ...]
     """The names of its environment variables."""
     copy_of: int | None
-    """If a rollback has made this release: the number of the release that it copies."""
+    """For a release that a rollback created: the number of the release that it copies."""
     error: str
-    """Why it has failed. For a release that serves: why its latest executor did not get ready."""
+    """Why the release failed. For a live release: why its latest executor did not become ready."""
     queues: tuple[str, ...] = ()
     """The names of its Django queues, for `Client.pause`."""
 
@@ -107,30 +107,32 @@ class Deployments(Jobs):
         timeout_s: float = 600.0,
         draft: bool = False,
     ) -> Release:
-        """Make a new release of an [app](apps.md), and return it when it serves.
+        """Deploy a new release of an [app](apps.md), and return it when it is live.
 
         Args:
-            *modules: The names of the modules that have the app's functions.
-            django: The module with Django's settings. Without `modules`, the app has the tasks of all
-                installed apps.
-            app: The app's name. Default: the top package of the first module, or else of `django`.
-            env: Variables of the environment for its executors.
-            setup: "MODULE:FUNCTION". Each executor calls it before it imports the modules.
-            around: "MODULE:FUNCTION". It returns a context manager, within which
-                [each attempt](jobs.md#per-attempt-hooks) at a function of the app runs.
-            executors: The least and the most executors. None: as many as the kind allows.
-            kind: The [kind of executor](kinds.md) that says what each of them needs.
-            max_calls: An executor is replaced after so many calls.
-            max_memory: An executor is replaced when it uses more after a call: bytes, or a size like "2GB".
-            folder: The project's folder. The release has [its files](apps.md#release-contents).
-            include: Patterns of files that the release gets although git ignores them.
-            exclude: Patterns of files that the release does not get.
-            timeout_s: Seconds that an executor has to get ready.
-            draft: The app's next draft replaces this release, as with `deploy --watch`.
+            *modules: The names of the modules that define the app's functions.
+            django: The Django settings module. Without `modules`, the tasks of all installed Django apps are
+                deployed.
+            app: The app's name. Default: the top-level package of the first module, or else of `django`.
+            env: Environment variables for its executors.
+            setup: An initializer, as "MODULE:FUNCTION". Each executor calls it before it imports the modules.
+            around: A function, as "MODULE:FUNCTION", that returns a context manager. That wraps [each
+                attempt](jobs.md#per-attempt-hooks) of the app's functions.
+            executors: The minimum and maximum number of executors. A maximum of None means as many as the
+                kind allows.
+            kind: The [kind](kinds.md) (executor pool) that defines the resources of each executor.
+            max_calls: Recycle an executor after this many calls.
+            max_memory: Recycle an executor that uses more memory than this after a call: bytes, or a size
+                such as "2GB".
+            folder: The project folder. The release contains [its files](apps.md#what-a-release-contains).
+            include: Patterns of files to include even though git ignores them.
+            exclude: Patterns of files to exclude.
+            timeout_s: The timeout for an executor to become ready, in seconds.
+            draft: Mark the release as a draft, which the app's next draft replaces, as with `deploy --watch`.
 
         Raises:
-            DeployError: The release did not get ready. The earlier one still serves.
-            InvalidArgumentError: A value is not allowed, or the project is too large.
+            DeployError: The release did not become ready. The previous release is still live.
+            InvalidArgumentError: An argument is invalid, or the project is too large.
         """
         from ray_sched.code.project import project_of
 
@@ -157,17 +159,17 @@ class Deployments(Jobs):
         return self._deploy_project(name, settings, project_of(settings, folder, include, exclude))
 
     def rollback(self, app: str, to: int | None = None) -> Release:
-        """Make a new release with the files and settings of an earlier one, and return it when it serves.
+        """Deploy a copy of an earlier release's files and settings, and return it when it is live.
 
-        A warning in the log names the data files that have changed in the project's folder since then.
+        A logged warning lists the data files that have changed in the project folder since then.
 
         Args:
             app: The app's name.
-            to: The number of a retired release. Default: the one that served before the present one.
+            to: The number of a retired release. Default: the release that was live before the current one.
 
         Raises:
             RefusedError: The app, or that release, does not exist.
-            DeployError: The release did not get ready. The present one still serves.
+            DeployError: The release did not become ready. The current release is still live.
         """
         releases.check_app(app)
         number = _limit("the number of a release", to)
@@ -181,8 +183,8 @@ class Deployments(Jobs):
         """Remove an app with its functions and releases, or a registered function. Running calls finish.
 
         Raises:
-            FunctionNotFoundError: No app and no function has this name.
-            RefusedError: The function belongs to an app, or a DAG needs it.
+            FunctionNotFoundError: No app or function has this name.
+            RefusedError: The function belongs to an app, or a DAG uses it.
         """
         request = AppRequest(action=AppRequest.REMOVE, name=check_name("an app or a function", name))
         before = self._ask_for_apps(AppRequest(name=name), self._timeout_s)
@@ -192,12 +194,12 @@ class Deployments(Jobs):
         self._warn_of_schedules(_functions_of(name, before) or {name})
 
     def apps(self) -> builtins.list[Release]:
-        """Return the releases that the group keeps, by app and number."""
+        """Return the retained releases, ordered by app and number."""
         found = self._ask_for_apps(AppRequest(), self._timeout_s)
         return sorted(map(release_in, found), key=lambda release: (release.app, release.number))
 
     def release_messages(self) -> builtins.list[AppRelease]:
-        """Not for users: return the releases as the group describes them."""
+        """Internal: return the releases as protobuf messages."""
         with self.calls.unless_primary_down():
             return self._ask_for_apps(AppRequest(), self._timeout_s)
 

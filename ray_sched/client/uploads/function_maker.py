@@ -146,25 +146,26 @@ class FunctionMaker(Session):
         around: Around | None = None,
         **options: Any,
     ) -> Any:
-        """Return a remote function: calling it runs the function on an executor. Also a decorator.
+        """Return a remote function, whose calls run on executors. Usable as a decorator.
 
         Args:
-            function: A Python function, or the name of a registered one.
-            name: Register the function under this name, so that other programs can call it. It replaces the
-                function of that name. Without a name, it belongs to this program.
-            executor: The [kind of executor](kinds.md) that runs it, such as "gpu".
-            consistency: "single" or "multi" for [causal values](cloudburst.md#function-semantics).
-            batch_size: Run it for up to so many calls [at once](models.md): it takes and returns lists.
-            batch_wait_s: Seconds that a smaller batch waits for further calls. Default: 0.
-            setup: A function that [runs once](models.md) in an executor, before the first call there.
-            replicas: How many executors keep a function with `setup` ready. Default: 1.
-            around: A function that returns a context manager, within which
-                [each attempt](jobs.md#per-attempt-hooks) runs.
-            **options: The [options of its calls](options.md), such as `retries`.
+            function: A Python function, or the name of a registered function.
+            name: Register the function under this name, so that other programs can call it. An existing
+                function with that name is replaced. Without a name, it is private to this program.
+            executor: The [kind](kinds.md) (executor pool) that runs it, such as "gpu".
+            consistency: "single" or "multi" for [causal values](cloudburst.md#functions-and-values).
+            batch_size: The maximum size of a [batch](models.md) of calls. The function takes and returns
+                lists.
+            batch_wait_s: How long an incomplete batch waits for more calls, in seconds. Default: 0.
+            setup: An initializer that [runs once](models.md) in each executor, before the first call there.
+            replicas: The number of executors that keep a function with `setup` loaded. Default: 1.
+            around: A function that returns a context manager, which wraps [each
+                attempt](jobs.md#per-attempt-hooks).
+            **options: The default [call options](options.md), such as `retries`.
 
         Raises:
-            FunctionNotFoundError: No function of that name is registered.
-            InvalidArgumentError: The object is not a function or cannot be pickled, or a setting is wrong.
+            FunctionNotFoundError: No function with that name is registered.
+            InvalidArgumentError: The object is not callable or cannot be pickled, or an option is invalid.
 
         Example:
             ```python

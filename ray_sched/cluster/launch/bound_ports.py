@@ -45,20 +45,20 @@ def check_free(config: Config) -> None:
                     if config.ray_address:
                         return
                     raise ConfigError(
-                        f"host = {config.host!r} is not allowed; it must be an address of this machine"
+                        f"host must be an address of this machine, got {config.host!r}"
                     ) from None
                 where = f"port {port} ({purpose}) on {config.host}"
                 if error.errno != errno.EADDRINUSE:
                     raise PortTakenError(f"{where}: {error.strerror}") from None
                 raise PortTakenError(
-                    f"{where} is taken by {port_holder(config.host, port)}; stop that, or choose another "
+                    f"{where} is in use by {port_holder(config.host, port)}; stop it, or choose another "
                     "address with --host, or other ports with --layout"
                 ) from None
     if other := listening(config.host):
         host, port = ports.endpoint(other, ports.CONNECT)
         raise PortTakenError(
-            f"programs would connect to {port_holder(host, port)}, which has port {port} on {host}; stop "
-            "that, or choose another address with --host"
+            f"programs would connect to {port_holder(host, port)}, which listens on port {port} on {host}; "
+            "stop it, or choose another address with --host"
         )
 
 

@@ -140,21 +140,21 @@ def _from_file(file: str | Path | Mapping[str, Any] | None, known: Mapping[str, 
     if content is None:
         return {}
     if not isinstance(content, dict):
-        raise ConfigError(f"{file}: must hold settings and their values, not a {type(content).__name__}")
+        raise ConfigError(f"{file}: must contain a mapping of settings, got a {type(content).__name__}")
     sections = {name.partition(".")[0] for name in {*known, *_REMOVED} if "." in name}
     given: _Given = {}
     for key, value in _flat(content, sections):
         name = _ORIGINAL_SETTINGS.get(key, key)
         if key in _ORIGINAL_IGNORED:
-            log.info("%s: %s has no meaning here and is ignored", file, key)
+            log.info("%s: %s is not used by ray_sched and is ignored", file, key)
         elif key in _REMOVED:
             log.warning("%s: %s is no longer a setting and is ignored", file, key)
         elif name in sections:
-            raise ConfigError(f"{file}: {key} = {value!r} is not allowed; it is a section with settings")
+            raise ConfigError(f"{file}: {key} must be a section with settings, got {value!r}")
         elif name not in known:
             raise _no_setting(str(file), key, {*known, *sections, *_ORIGINAL_SETTINGS})
         elif name in given:
-            raise ConfigError(f"{file}: {key} = {value!r} sets {name} a second time; give it once")
+            raise ConfigError(f"{file}: {key} = {value!r} sets {name} a second time; set it only once")
         else:
             is_default = value is None or (key == "mgmt_ip" and value == "NULL")
             source = f"{file} ({key})" if key != name else str(file)
@@ -194,12 +194,12 @@ def _variable(name: str) -> str:
 
 def _no_setting(source: str, name: str, known: Iterable[str]) -> ConfigError:
     close = difflib.get_close_matches(name, list(known), n=1)
-    hint = f"did you mean {close[0]}?" if close else f"there are: {', '.join(sorted(known))}"
-    return ConfigError(f"{source}: {name} is no setting; {hint}")
+    hint = f"did you mean {close[0]}?" if close else f"expected one of: {', '.join(sorted(known))}"
+    return ConfigError(f"{source}: unknown setting {name}; {hint}")
 
 
 def _not_allowed(source: str, name: str, value: Any, allowed: object) -> ConfigError:
-    return ConfigError(f"{source}: {name} = {value!r} is not allowed; it must be {allowed}")
+    return ConfigError(f"{source}: {name} must be {allowed}, got {value!r}")
 
 
 def _converted(field: Field, value: Any, source: str) -> Any:
@@ -228,14 +228,17 @@ def _mapping(value: Any) -> dict[str, Any]:
     except ValueError:
         found = None
     if not isinstance(found, dict):
-        raise ValueError("names with their values")
+        raise ValueError("a mapping")
     return found
 
 
 def _kind(name: str, given: Any, source: str) -> KindConfig:
     """Return a kind of executor. A ValueError says what is allowed."""
     if name == CPU or not re.fullmatch(r"[a-z0-9._-]{1,63}", name):
-        raise ValueError(f"kinds with other names than {CPU}, of small letters, digits, dots and dashes")
+        raise ValueError(
+            "a mapping of kinds whose names consist of lowercase letters, digits, dots and dashes, and are "
+            f"not {CPU}"
+        )
     known, prefix = {field.name: field for field in fields_of_kind(name)}, f"executor.kinds.{name}."
     values: dict[str, Any] = {"num_gpus": float(name == GPU)}
     for key, value in _mapping(given or {}).items():
@@ -246,7 +249,7 @@ def _kind(name: str, given: Any, source: str) -> KindConfig:
     kind = KindConfig(**values)
     if 0 < kind.max_count < kind.count:
         raise _not_allowed(
-            source, f"{prefix}max_count", kind.max_count, f"0, or at least count, {kind.count}"
+            source, f"{prefix}max_count", kind.max_count, f"0, or at least count ({kind.count})"
         )
     _check_runtime_env(kind.runtime_env, f"{prefix}runtime_env", source)
     return dataclasses.replace(kind, runtime_env=_typed(kind.runtime_env))
@@ -259,9 +262,9 @@ def _check_runtime_env(environment: Mapping[str, Any], name: str, source: str) -
         for path in given if isinstance(given, (list, tuple)) else [given]:
             if "://" not in str(path):
                 allowed = (
-                    "the URL of a zip file, such as file:///shared/code.zip or s3://bucket/code.zip, because "
-                    "Ray uploads no local files for an actor. The modules of your program reach the "
-                    "executors without this setting"
+                    "the URL of a zip file, such as file:///shared/code.zip or s3://bucket/code.zip (Ray "
+                    "does not upload local files for an actor; your program's modules reach the executors "
+                    "without this setting)"
                 )
                 raise _not_allowed(source, f"{name}.{key}", str(path), allowed)
     conda = environment.get("conda")
@@ -270,8 +273,8 @@ def _check_runtime_env(environment: Mapping[str, Any], name: str, source: str) -
         packages = Path(conda).read_text(errors="replace")
     if packages is not None and not re.search(_MAY_INSTALL_US, packages):
         allowed = (
-            "an environment with ray_sched among its pip packages, because conda starts with an empty one. "
-            "With `pip` in place of `conda`, the installed packages stay"
+            "an environment with ray_sched among its pip packages (conda starts with an empty one; use "
+            "`pip` instead of `conda` to keep the installed packages)"
         )
         raise _not_allowed(source, f"{name}.conda", conda, allowed)
 
@@ -291,7 +294,7 @@ def _parsed(kind: type[Any], value: Any) -> Any:
         return _one_of(("true", "false", "1", "0"), str(value).strip()) in ("true", "1")
     if kind is str:
         if isinstance(value, (dict, list, bool)):
-            raise ValueError("a text")
+            raise ValueError("a string")
         return str(value).strip()
     text = str(value).strip().lower()
     try:
@@ -300,7 +303,7 @@ def _parsed(kind: type[Any], value: Any) -> Any:
             return kind(number)
     except (ValueError, ArithmeticError):
         pass
-    raise ValueError("a whole number" if kind is int else "a finite number")
+    raise ValueError("an integer" if kind is int else "a finite number")
 
 
 def _checked(field: Field, value: Any) -> Any:
@@ -321,7 +324,7 @@ def _checked(field: Field, value: Any) -> Any:
             # Actors have other working directories.
             path = Path(os.path.abspath(os.path.expanduser(value)))
             if field.kind == "file" and (path.is_dir() or not path.parent.is_dir()):
-                raise ValueError("a file in a folder that exists")
+                raise ValueError("a file in an existing folder")
             return str(path)
         case "policy":
             from ray_sched.core.policies import policy_names
@@ -337,7 +340,7 @@ def _checked(field: Field, value: Any) -> Any:
         case "ray address":
             host, _, port = value.rpartition(":")
             if value != "auto" and not (host and "/" not in host and port.isdigit()):
-                raise ValueError("HOST:PORT of the cluster's head, or auto")
+                raise ValueError("HOST:PORT of the cluster's head node, or auto")
     return value
 
 
@@ -347,7 +350,7 @@ def _user_id(value: str) -> str:
     try:
         return value if value.isdecimal() else str(pwd.getpwnam(value).pw_uid)
     except KeyError:
-        raise ValueError(f"names or ids of this machine's users, and there is no user {value!r}") from None
+        raise ValueError(f"names or ids of users of this machine (there is no user {value!r})") from None
 
 
 def _origin(value: str) -> str:
@@ -396,16 +399,20 @@ def _check_together(config: Config, given: _Given) -> None:
     if hosted >= FIRST_PLACED:
         refuse("executor.count", executor.count, f"less than {FIRST_PLACED}")
     if executor.gpu_count > hosted:
-        refuse("executor.gpu_count", executor.gpu_count, f"at most executor.count, {hosted}")
+        refuse("executor.gpu_count", executor.gpu_count, f"at most executor.count ({hosted})")
     if executor.max_count and executor.max_count < max(hosted, executor.min_count):
-        allowed = f"0, or at least executor.count and executor.min_count, {max(hosted, executor.min_count)}"
+        allowed = f"0, or at least executor.count and executor.min_count ({max(hosted, executor.min_count)})"
         refuse("executor.max_count", executor.max_count, allowed)
     if config.security.curve and kvs.host != "embedded":
         refuse(
-            "security.curve", config.security.curve, "empty with an Anna, which does not support access keys"
+            "security.curve",
+            config.security.curve,
+            "empty with an external Anna, which does not support access keys",
         )
     if (config.security.private or config.security.users) and not config.host.startswith("127."):
-        allowed = "an address like 127.0.0.1 in a private group; for other machines, use security.curve"
+        allowed = (
+            "a loopback address such as 127.0.0.1 in a private group (for other machines, use security.curve)"
+        )
         refuse("host", config.host, allowed)
 
 
@@ -447,9 +454,7 @@ def _content(node: Any, loader: Any, file: Path) -> Any:
     for key, _ in node.value:
         name, line = str(_content(key, loader, file)), key.start_mark.line + 1
         if name in lines:
-            raise ConfigError(
-                f"{file}: {name} is in line {lines[name]} and again in line {line}: give it once"
-            )
+            raise ConfigError(f"{file}: duplicate key {name} in lines {lines[name]} and {line}")
         lines[name] = line
     loader.flatten_mapping(node)  # for `<<`, which inserts another mapping
     return {str(_content(key, loader, file)): _content(value, loader, file) for key, value in node.value}

@@ -34,18 +34,26 @@ def with_greeting(config: Config, greeting: Greeting) -> Config:
     """Return the settings for the system of the member that has sent a greeting. Raises ConfigError."""
     member, versions = greeting.membership, Versions.parse(greeting.about)
     if not member.group or versions is None:
-        _refuse(config, "it has version 0.4 or earlier, or is Cloudburst's; upgrade it, or use gossip.peers")
+        _refuse(
+            config,
+            "it runs version 0.4 or earlier, or is a Cloudburst scheduler; upgrade it, or use gossip.peers",
+        )
     if versions.python != PYTHON:
-        _refuse(config, f"it has Python {versions.python}, and this group has {PYTHON}")
+        _refuse(config, f"it runs Python {versions.python}, and this group runs {PYTHON}")
     if member.address.startswith("127.") != config.host.startswith("127."):
-        _refuse(config, f"{member.address} and {config.host} cannot reach each other; give --host an address")
+        _refuse(
+            config,
+            f"{member.address} and {config.host} cannot reach each other; set --host to a reachable address",
+        )
     if greeting.users and not config.security.user_ids:
         _refuse(config, "it is private, and this group would let other users in; add --private")
     if config.group_name == member.group:
-        _refuse(config, f"its primary has this group's name, {member.group!r}; change the setting group")
+        _refuse(
+            config, f"its primary has the same name as this group, {member.group!r}; change the setting group"
+        )
     store = greeting.kvs_address if ANNA in greeting.about.split() else "embedded"
     if config.kvs.host not in ("embedded", store):
-        _refuse(config, f"its store is {store}, and not {config.kvs.host}; leave out --kvs")
+        _refuse(config, f"its store is {store}, not {config.kvs.host}; omit --kvs")
     primary = member.primary or _lasting_name(config.join, member.address)
     return config.replace(join=primary, primary_group=member.group, **{"kvs.host": store})
 
@@ -59,13 +67,13 @@ def _lasting_name(hosts: str, address: str) -> str:
 
 def _check_alone(config: Config) -> None:
     if config.kvs.path:
-        _refuse(config, "the primary keeps the store and the jobs; leave out --kvs-path")
+        _refuse(config, "the primary persists the store and the jobs; omit --kvs-path")
     if config.paused:
-        _refuse(config, "the primary has the jobs; leave out --paused, and run `ray-sched pause --all-jobs`")
+        _refuse(config, "the primary owns the jobs; omit --paused, and run `ray-sched pause --all-jobs`")
     if config.executor.scheduler_ips:
-        _refuse(config, "a member's executors are its own; leave out executor.scheduler_ips")
+        _refuse(config, "a member's executors report only to that member; omit executor.scheduler_ips")
     if resolve(hosts_in(config.join)) in ([config.host], [config.address]):
-        _refuse(config, "that is this group's own address; give another --host")
+        _refuse(config, "that is this group's own address; choose another --host")
 
 
 def _refuse(config: Config, reason: str) -> NoReturn:

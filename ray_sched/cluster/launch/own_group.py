@@ -33,22 +33,24 @@ def start(
     prints: bool = True,
     env: EnvChoice | None = None,
 ) -> Client:
-    """Start a group on this machine, and return its client. The group ends with the client or the program.
+    """Start a group on this machine, and return its client.
 
-    `client.group.url` is the address of its web page, and `client.group.host` is its own address.
+    The group stops when the client is closed or the program exits.
 
-    The group is [private](security.md): only this Unix user and root can connect. With the setting `host`,
-    everybody who reaches that address can.
+    `client.group.url` is the URL of its web page, and `client.group.host` is its IP address.
+
+    The group is [private](security.md): only this Unix user and root can connect. If you set `host`, anyone
+    who can reach that address can connect.
 
     Args:
         config: [Settings](settings.md): a YAML file, or a dictionary such as `{"web.port": 0}`.
-        executors: How many executors it has. Default: one for each core, and at least 3.
-        prints: Show what functions print and log on this program's standard error.
-        env: As in `connect`. Executors also inherit the variables that this program has now.
+        executors: The number of executors. Default: one per CPU core, and at least 3.
+        prints: Forward the output and log records of remote functions to this program's stderr.
+        env: See `connect`. Executors also inherit this program's current environment variables.
 
     Raises:
-        ConfigError: A setting is not allowed.
-        NotRunningError: The group did not start.
+        ConfigError: A setting is invalid.
+        NotRunningError: The group failed to start.
 
     Example:
         ```python
@@ -71,7 +73,7 @@ def start(
         private = Config(host=free_host, security=SecurityConfig(private=True))
         settings = config_loading.load(source, variables, flags, private)
     if settings.ray_address:
-        raise ConfigError("start() takes no ray_address: use ray-sched up and connect()")
+        raise ConfigError("start() does not support ray_address: use ray-sched up and connect()")
     group = _Group(settings, is_last=settings.group_name == free_host)
     try:
         # Only now, while the supervisor imports Ray.
@@ -114,7 +116,7 @@ class _Group:
         with self._lock:
             while name not in self._known:
                 line = b"" if self._events.closed else self._events.readline()
-                event: Any = json.loads(line) if line else {"error": f"it has ended; see {self._log}"}
+                event: Any = json.loads(line) if line else {"error": f"its process exited; see {self._log}"}
                 if "error" in event:
                     raise NotRunningError(f"the group did not start: {event['error']}")
                 self._known |= event | event.get("facts", {})

@@ -89,7 +89,7 @@ def check_connection(ray_address: str, timeout_s: float = RAY_TIMEOUT_S) -> None
             socket.create_connection((host, int(port)), timeout_s).close()
         except OSError as error:
             reason = error.strerror or error
-            raise NotRunningError(f"no Ray cluster answers at {ray_address}: {reason}") from None
+            raise NotRunningError(f"no Ray cluster responds at {ray_address}: {reason}") from None
 
 
 def state_folder() -> Path:
@@ -134,8 +134,8 @@ def claim(entry: RunningGroup) -> None:
             elif other is not None:
                 where = f"process {other.pid}" if other.pid else f"in the Ray cluster at {other.ray_address}"
                 raise AlreadyRunningError(
-                    f"a scheduler group runs on {entry.host} already ({where}); "
-                    f"stop it with: ray-sched down --host {entry.host}"
+                    f"a scheduler group is already running on {entry.host} ({where}); stop it with: "
+                    f"ray-sched down --host {entry.host}"
                 )
     finally:
         draft.unlink()
@@ -160,8 +160,9 @@ def forget(entry: RunningGroup) -> None:
 
 
 def find(host: str) -> RunningGroup | None:
-    """Return the group that runs or starts on a host. Cleans up after a dead supervisor, whose group goes on
-    if it is in an existing Ray cluster."""
+    """Return the group that runs or starts on a host. Cleans up after a dead supervisor, whose group keeps
+    running if it is in an existing Ray cluster.
+    """
     for file in (_file(host), *(folder / f"{host}.json" for folder in _older_folders())):
         if (entry := _read(file)) is not None:
             break
@@ -181,7 +182,7 @@ def find_all() -> list[RunningGroup]:
 def advice_for(host: str) -> str:
     """Return what a user can do if no group runs on a host."""
     if others := [entry.host for entry in find_all()]:
-        return f"give --host with one of yours: {', '.join(others)}"
+        return f"pass one of your groups as --host: {', '.join(others)}"
     return f"start one with: ray-sched up --host {host}"
 
 
@@ -190,10 +191,12 @@ def only(group: str | None = None) -> RunningGroup:
     entries = [entry for entry in find_all() if group in (None, entry.group)]
     if not entries:
         which = f"no scheduler group {group!r}" if group else "no scheduler group"
-        raise NotRunningError(f"{which} of this user runs on this machine; start one with: ray-sched up")
+        raise NotRunningError(
+            f"{which} of this user is running on this machine; start one with: ray-sched up"
+        )
     if len(entries) > 1:
         raise NotRunningError(
-            f"several scheduler groups run; name one of {', '.join(e.group for e in entries)}"
+            f"several scheduler groups are running; specify one of {', '.join(e.group for e in entries)}"
         )
     return entries[0]
 

@@ -65,7 +65,7 @@ CALLS_FIRST_S: Final = 3.0
 MAX_LOG_BYTES: Final = 50_000_000
 """A larger log becomes `HOST.log.1`, and replaces the one before it."""
 DETACH: Final = b"."
-"""On standard input: the group goes on when standard input ends."""
+"""On standard input: the group keeps running after standard input is closed."""
 FORWARDED: Final = signal.SIGUSR1
 """The signal with which the process that started the supervisor passes on a signal of its own."""
 STOP_NOW: Final = signal.SIGUSR2
@@ -232,8 +232,8 @@ def _check_security(config: Config) -> None:
     """Raise ConfigError at once if the group could admit nobody, before any actor starts."""
     if config.security.user_ids and not knows_owners(config.host):
         raise ConfigError(
-            "this system does not show the users of connections, so a group cannot be private here: set "
-            "RAY_SCHED_SECURITY_PRIVATE=false, and use security.curve if others share the machine"
+            "this system cannot identify the Unix user of a connection, so a group cannot be private here: "
+            "set RAY_SCHED_SECURITY_PRIVATE=false, and use security.curve if others share the machine"
         )
     if config.security.curve and not config.ray_address:
         from ray_sched.wire.curve import check_keys
@@ -261,7 +261,7 @@ def _run(
             undo.pop_all()  # Ray's functions would wait for the node
             if not entry.folder:
                 running_groups.detach(dataclasses.replace(entry, ray_address=address))
-            raise NotRunningError("the Ray node of this group has ended, and the group with it")
+            raise NotRunningError("the Ray node of this group has exited, which stopped the group")
 
     def drain(group: Group) -> None:
         signals.interrupt = False
@@ -300,7 +300,7 @@ def _run(
             check_ray()
             drain(group)
         except NotRunningError:  # the signal has reached an existing Ray cluster, too
-            log.warning("the Ray node of this group has ended before the group")
+            log.warning("the Ray node of this group exited before the group stopped")
     return 0
 
 
@@ -331,7 +331,7 @@ def _start_ray(config: Config, entry: RunningGroup, undo: contextlib.ExitStack, 
             except NotRunningError as error:
                 if signals.received:
                     raise KeyboardInterrupt from error
-                log.warning("%s; trying once more", error)
+                log.warning("%s; retrying once", error)
                 processes.end(entry.mark, grace_s=0.0)
                 address = start_local_cluster(entry.folder, show_logs=True, helpers_later=False)
     running_groups.set_ray_address(entry, address)
@@ -413,7 +413,7 @@ class _Signals:
 def _stop_with(stdin: int) -> None:
     # Not through sys.stdin: the interpreter cannot exit while a thread holds its lock.
     if os.read(stdin, 1) != DETACH:
-        log.info("the process that started this one is gone")
+        log.info("the parent process has exited")
         os.kill(os.getpid(), FORWARDED)
 
 

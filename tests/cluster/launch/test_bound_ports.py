@@ -28,7 +28,7 @@ def test_a_group_binds_ports_for_the_scheduler_the_store_and_each_executor() -> 
 def test_a_taken_port_is_refused_with_its_purpose() -> None:
     with (
         socket.create_server((HOST, 6200)),
-        pytest.raises(PortTakenError, match=rf"port 6200 \(KVS storage\) on {HOST} is taken"),
+        pytest.raises(PortTakenError, match=rf"port 6200 \(KVS storage\) on {HOST} is in use"),
     ):
         check_free(Config(host=HOST))
 

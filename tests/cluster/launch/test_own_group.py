@@ -211,8 +211,8 @@ def test_numpy_has_a_thread_for_each_cpu(client):
     [
         ("huge", "use one of cpu, gpu, big, far, broken"),
         ("far", "use a machine with the label zone=moon"),
-        ("bare", "correct executor.kinds.bare: its environment needs ray_sched"),
-        ("broken", "correct executor.kinds.broken: .*no-such-package"),
+        ("bare", "fix executor.kinds.bare: its environment needs ray_sched"),
+        ("broken", "fix executor.kinds.broken: .*no-such-package"),
     ],
 )
 def test_a_kind_that_cannot_run_is_refused_in_words(client, kind, words):

@@ -29,7 +29,7 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_a_host_is_claimed_once_and_free_again_when_forgotten() -> None:
     running_groups.claim(OWN)
-    with pytest.raises(AlreadyRunningError, match=rf"127\.0\.5\.70 already \(process {os.getpid()}\)"):
+    with pytest.raises(AlreadyRunningError, match=rf"127\.0\.5\.70 \(process {os.getpid()}\)"):
         running_groups.claim(OWN)
     running_groups.set_ray_address(OWN, "127.0.0.1:1")
     found = running_groups.find(HOST)
@@ -94,7 +94,9 @@ def test_only_returns_the_single_group_or_the_named_one() -> None:
     assert running_groups.only() == running_groups.only("one") == OWN
     two = dataclasses.replace(OWN, host="127.0.5.71", group="two")
     running_groups.claim(two)
-    with pytest.raises(NotRunningError, match="several scheduler groups run; name one of one, two"):
+    with pytest.raises(
+        NotRunningError, match="several scheduler groups are running; specify one of one, two"
+    ):
         running_groups.only()
     assert running_groups.only("two") == two
     with pytest.raises(NotRunningError, match="no scheduler group 'three'"):

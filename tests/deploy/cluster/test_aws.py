@@ -162,7 +162,7 @@ def test_only_a_blank_volume_is_formatted_and_fstab_has_it(loop_device: str, tmp
         subprocess.run(["cp", "-a", loop_device, head.devices / "xvdf"], check=True)
         try:
             head.boot()
-            assert "it may have data" in head.run(mount(may_format=False), fails=True)
+            assert "may contain data" in head.run(mount(may_format=False), fails=True)
             head.run(mount(may_format=True) + "; echo jobs >/store/kvs.db")
             head.begin_shutdown()
             head.await_shutdown()

@@ -103,7 +103,9 @@ def test_a_worker_finishes_its_job_before_it_reboots(
     (worker,) = (each for each in cluster.workers if each.name == name)
     earlier = joins(worker)
     worker.begin_shutdown()
-    eventually(lambda: "calls that run on this node" in worker.path(MESSAGES).read_text(), "it drains")
+    eventually(
+        lambda: "calls that are running on this node" in worker.path(MESSAGES).read_text(), "it drains"
+    )
     producer.await_new_job()
     producer.release("reboot")
     worker.await_shutdown()

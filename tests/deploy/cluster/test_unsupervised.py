@@ -25,10 +25,10 @@ def test_the_cluster_starts_all_the_same(tmp_path: Path) -> None:
     with local_cluster(tmp_path, [ONLY_SSHD, SYSTEMD]) as cluster:
         (worker,) = cluster.workers
         worker.run("rm ~/venv/installed" + FAIL_ONCE.format("pip") + FAIL_ONCE.format("ray"))
-        assert "will not restart after a failure or a reboot: systemd does not run" in cluster.up()
+        assert "will not restart after a failure or a reboot: systemd is not running" in cluster.up()
         messages = worker.path(MESSAGES)
         eventually(lambda: messages.exists() and "has joined" in messages.read_text(), "it joins", START_S)
-        assert "`ray start` has failed" in messages.read_text()
+        assert "`ray start` failed" in messages.read_text()
         assert cluster.laptop.run(f'python -c "{WHERE}"').split()[-1] == worker.name
         assert "Stopping the group" in cluster.finish(cluster.begin("down"))
         cluster.head.run("pidof raylet gcs_server", fails=True)

@@ -87,9 +87,9 @@ def test_a_link_on_another_site_opens_the_page(browser: Browser, address: str, t
         for link in "first", "later":
             page.goto(f"{other}/links.html")
             page.get_by_role("link", name=link).click()
-            expect(page.get_by_text("calls a second").first).to_be_visible()
+            expect(page.get_by_text("calls per second").first).to_be_visible()
             page.reload()
-            expect(page.get_by_text("calls a second").first).to_be_visible()
+            expect(page.get_by_text("calls per second").first).to_be_visible()
 
 
 @contextmanager

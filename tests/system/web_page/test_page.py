@@ -65,13 +65,13 @@ def test_jobs_and_schedules_are_listed_and_a_failed_job_runs_again(
     if folder := os.environ.get("SCREENSHOTS"):
         page.screenshot(path=Path(folder, "jobs.png"))
     file.write_text("paid")
-    row.get_by_role("button", name="Run again").click()
+    row.get_by_role("button", name="Retry").click()
     expect(page.get_by_role("row", name="done read_invoice")).to_be_visible()
 
 
 def test_arguments_that_are_not_json_are_not_sent(page: Page) -> None:
     call(page, "square", "[12")
-    expect(page.get_by_role("alert")).to_contain_text("not JSON")
+    expect(page.get_by_role("alert")).to_contain_text("not valid JSON")
 
 
 def test_an_image_is_drawn(page: Page) -> None:
@@ -159,7 +159,7 @@ def test_pages_fit_the_screen(page: Page, fake_address: str, name: str, width: i
 def test_a_dag_is_deleted_after_a_question(page: Page) -> None:
     open_function(page, DAG)
     page.get_by_role("button", name="Delete…").click()
-    page.get_by_role("button", name="Keep it").click()
+    page.get_by_role("button", name="Cancel").click()
     page.get_by_role("button", name="Delete…").click()
     page.get_by_role("button", name="Delete", exact=True).click()
     expect(page.get_by_role("heading", name="Functions", exact=True)).to_be_visible()
@@ -179,7 +179,7 @@ def test_calls_are_filtered_by_their_state_and_show_their_arguments(page: Page) 
 def test_a_call_shows_its_next_attempt(page: Page, client: Client) -> None:
     future = client.function("price").options(retries=100)("never there")
     page.goto(f"{page.url.partition('#')[0]}#/calls/{future.id}")
-    expect(page.get_by_text(re.compile(r"attempt \d+ begins at"))).to_be_visible()
+    expect(page.get_by_text(re.compile(r"attempt \d+ starts at"))).to_be_visible()
     expect(page.get_by_role("alert")).to_contain_text("KeyError")
     assert future.cancel(force=True)
 

@@ -69,7 +69,7 @@ def test_the_history_shows_what_has_failed_and_why(page: Page, address: str, tmp
     expect(jobs).to_contain_text("(17, to='nobody')")
     jobs.get_by_text("KeyError: 'nobody'", exact=True).click()
     expect(jobs).to_contain_text(f'File "{script}", line 7, in send_invoice\n    return {{}}[to]  # the line')
-    expect(jobs.get_by_label("Prints")).to_have_text("[send_invoice] connecting for order 17")
+    expect(jobs.get_by_label("Output")).to_have_text("[send_invoice] connecting for order 17")
 
     open_call(page, address, raised)
     expect(page.get_by_role("alert")).to_contain_text("# the line that fails")
@@ -77,7 +77,7 @@ def test_the_history_shows_what_has_failed_and_why(page: Page, address: str, tmp
     assert len(re.findall(r"\bcame\b", shown)) == 1 and "~" not in shown
 
     open_call(page, address, crashed)  # the process that had its prints has ended
-    expect(page.get_by_label("Prints")).to_contain_text("decoding cat.png")
+    expect(page.get_by_label("Output")).to_contain_text("decoding cat.png")
     expect(page.get_by_role("main")).to_contain_text("('cat.png')")
 
 
@@ -110,7 +110,7 @@ def test_a_job_shows_its_progress_and_another_one_why_it_waits(
         open_tab(page, "Jobs")
         expect(page.get_by_role("row", name=first.id)).to_contain_text("3 of 4: pages")
         page.get_by_role("row", name=second.id).get_by_role("link").click()
-        expect(page.get_by_role("region", name="Why it waits")).to_contain_text(
+        expect(page.get_by_role("region", name="Why it is waiting")).to_contain_text(
             re.compile(f"printer.*{first.id}")
         )
     finally:
@@ -143,7 +143,7 @@ def test_the_counts_are_those_of_a_known_load(page: Page, client: Client, tmp_pa
     try:
         expect(figure("Busy executors")).to_have_text(str(executors))
         expect(figure("Waiting for an executor")).to_have_text("7")
-        expect(figure("Calls a second")).to_have_text("0")
+        expect(figure("Calls per second")).to_have_text("0")
     finally:
         gate.touch()
     for call in calls:
