@@ -437,7 +437,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
                 appended to these. For a DAG from `dag`: the list of its arguments.
             direct_response: Ignored. It is accepted for compatibility with Cloudburst.
             output_key: Write the result to this store key.
-            consistency: "single" or "multi" for [causal values](cloudburst.md#functions-and-values).
+            consistency: "single" or "multi" for [causal values](cloudburst.md#function-semantics).
             client_id: The id of this writer in the vector clocks of causal values.
             continuation: A DAG to call with the result.
             timeout_s: The timeout for the scheduler to accept the call, in seconds. Default: the client's

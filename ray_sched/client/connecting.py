@@ -57,10 +57,10 @@ def connect(
 
     Args:
         host: The IP address or hostname of the head node, or HOST:PORT for a [forwarded
-            port](deploy.md#from-a-laptop). Separate the hosts of [several schedulers](schedulers.md) with
-            commas. Default: the environment variable `RAY_SCHED_HOST`; in a Ray job, task or actor, the group
-            in the same Ray cluster; otherwise localhost. Inside a remote function, the default is the
-            executor's scheduler.
+            port](deploy.md#remote-access-and-port-forwarding). Separate the hosts of [several
+            schedulers](schedulers.md) with commas. Default: the environment variable `RAY_SCHED_HOST`; in a
+            Ray job, task or actor, the group in the same Ray cluster; otherwise localhost. Inside a remote
+            function, the default is the executor's scheduler.
         timeout_s: The request timeout in seconds. It counts only while the scheduler is unresponsive, so a
             request to a busy scheduler may take longer.
         local_ip: This machine's address, to which executors and the key-value store send replies. Default:

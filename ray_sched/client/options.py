@@ -85,7 +85,8 @@ class Options:
         Number(0, 2**32 - 1, "an integer >= 0", is_whole=True, caps=True),
         "retries",
         Where.ALL,
-        "The maximum number of [retries](#retries-and-backoff) after a failed attempt. Default: 0.",
+        "The maximum number of retries after a failed attempt. See [Retries](#retries-and-backoff). "
+        "Default: 0.",
     )
     retry_on: tuple[type[BaseException], ...] = _option(
         (Exception,),
@@ -199,7 +200,7 @@ class Options:
         "max_waiting",
         Where.BY_NAME,
         "The maximum queue length: the call is rejected if this many calls of its function are already "
-        "waiting. See [Back-pressure](http.md#too-many-requests).",
+        "waiting. See [Back-pressure](http.md#back-pressure-and-load-shedding).",
     )
     declared: tuple[str, ...] = ()
     """Internal: the options that come from a decorator, so that a release may replace them."""

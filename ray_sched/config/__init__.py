@@ -358,7 +358,7 @@ class WebConfig:
     )
     origins: tuple[str, ...] = setting(
         (),
-        "CORS: the origins whose pages may [call functions](http.md#pages-of-other-origins) with a call "
+        "CORS: the origins whose pages may [call functions](http.md#cors) with a call "
         "token, such as `https://shop.example`. `*` allows all.",
         kind="origin",
     )

@@ -124,7 +124,7 @@ class Deployments(Jobs):
             max_calls: Recycle an executor after this many calls.
             max_memory: Recycle an executor that uses more memory than this after a call: bytes, or a size
                 such as "2GB".
-            folder: The project folder. The release contains [its files](apps.md#what-a-release-contains).
+            folder: The project folder. The release contains [its files](apps.md#release-contents).
             include: Patterns of files to include even though git ignores them.
             exclude: Patterns of files to exclude.
             timeout_s: The timeout for an executor to become ready, in seconds.

@@ -153,7 +153,7 @@ class FunctionMaker(Session):
             name: Register the function under this name, so that other programs can call it. An existing
                 function with that name is replaced. Without a name, it is private to this program.
             executor: The [kind](kinds.md) (executor pool) that runs it, such as "gpu".
-            consistency: "single" or "multi" for [causal values](cloudburst.md#functions-and-values).
+            consistency: "single" or "multi" for [causal values](cloudburst.md#function-semantics).
             batch_size: The maximum size of a [batch](models.md) of calls. The function takes and returns
                 lists.
             batch_wait_s: How long an incomplete batch waits for more calls, in seconds. Default: 0.
