@@ -207,5 +207,5 @@ def failed(what: str, error: RefusedError, why: str) -> RefusedError:
     reason = str(error)
     if not reason and isinstance(error, FunctionNotFoundError):
         reason = "no such function is registered: register it first"
-    hint = f" (where: {why})" if isinstance(error, ExecutionError) else ""
+    hint = f" (details: {why})" if isinstance(error, ExecutionError) else ""
     return type(error)(f"{what} failed: {reason or type(error).__name__}{hint}")

@@ -53,14 +53,11 @@ def read(config: Config) -> dict[str, Any]:
 
 def of_group(group: Group | RemoteGroup) -> dict[str, Any]:
     """Return the state of a group: the object that `ray-sched status --json` prints."""
-    return _gather(group.name, group.status())
-
-
-def _gather(group: str, answers: dict[str, dict[str, Any]]) -> dict[str, Any]:
+    answers = group.status()
     scheduler, policy, ingress = (answers.get(role, {}) for role in ("scheduler", "policy", "ingress"))
     pinned = {executor["address"]: executor["pinned_for"] for executor in policy.get("executors", [])}
     state: dict[str, Any] = {
-        "group": group,
+        "group": group.name,
         "actors": answers,
         "members": answers.get(names.GOSSIP, {}).get("members", []),
         "executors": [
@@ -198,7 +195,7 @@ def _amount(number: int, item: str) -> str:
 
 
 def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    # Functions that were registered with an original scheduler may have line ends in their names.
+    # Functions that were registered with a Cloudburst scheduler may have newlines in their names.
     rows = [[cell if cell.isprintable() else repr(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]
     lines = ("  ".join(map(str.ljust, row, widths)) for row in [head, *rows])

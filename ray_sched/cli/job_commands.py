@@ -93,8 +93,7 @@ def cancel(ids: Sequence[str], host: str | None, keys: Path | None, **filters: A
     with connect_to(host, keys) as client:
 
         def cancel_one(id: str) -> str:
-            has_waited = client.cancel_open(id)
-            is_over = has_waited and not is_program(id)
+            is_over = client.cancel_open(id) and not is_program(id)
             return f"{id} is cancelled." if is_over else f"{id} is being terminated, if it is still running."
 
         if ids:

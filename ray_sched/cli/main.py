@@ -46,7 +46,7 @@ _MEANT: Final = {"start": "up", "worker": "up", "stop": "down"}
 
 
 class _Commands(click.Group):
-    """Prints errors in one line. The exit code is 2 for a value that is not allowed, and otherwise 1."""
+    """Prints errors in one line. The exit code is 2 for an invalid setting, and otherwise 1."""
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
         if args and args[0] in _MEANT and not ctx.resilient_parsing:

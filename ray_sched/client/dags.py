@@ -215,7 +215,7 @@ class _Registration:
         dag.callee_kinds.extend(callees.values())
         try:
             self._client.register_dag_message(dag, replace=True, num_replicas=self._num_replicas)
-        except DagExistsError:  # an original scheduler replaces no DAG
+        except DagExistsError:  # a Cloudburst scheduler cannot replace a DAG
             if self._public_name is not None:
                 raise
         for message in later:

@@ -426,7 +426,7 @@ class Executors:
                     self._leave(watched)
             elif watched.is_extra:
                 continue
-            elif ready[watched.kind] >= self._kinds[watched.kind].most:  # it makes room for the next release
+            elif ready[watched.kind] >= self._kinds[watched.kind].most:  # frees capacity for the next release
                 watched.is_leaving = True
                 watched.handle.depart.remote(False)
             else:

@@ -99,15 +99,15 @@ def _row(given: dict[str, str], dags: int, marks: set[str]) -> TraceRow:
             value = math.nan
         if not 0 <= value < math.inf:
             raise ValueError(
-                f"{name} = {text!r} is not allowed; it must be a number of at least 0, with the same decimal "
-                "mark as all others, and no mark between thousands"
+                f"{name} must be a number >= 0, got {text!r}: use the same decimal mark everywhere, "
+                "and no thousands separator"
             )
         return value
 
     dag = number("dag") if given.get("dag") else None
     if dag is not None and (dag >= dags or dag % 1):
-        allowed = f"a whole number below --dags, {dags}"
-        raise ValueError(f"dag = {given['dag']} is not allowed; it must be {allowed}")
+        allowed = f"an integer below --dags ({dags})"
+        raise ValueError(f"dag must be {allowed}, got {given['dag']}")
     return TraceRow(
         number("time_s"),
         None if dag is None else int(dag),

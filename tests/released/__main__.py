@@ -4,10 +4,14 @@
 
 The release's tests, manual and examples come from git. `releases.yaml` names its commit, and lists each test
 that may fail, with the reason. Any other failure is a broken promise: programs of a release keep working.
+
+Messages for people are no part of that promise. `releases.yaml` lists the reworded ones, and the runner
+replaces them in the release's files. So a test that quotes a message still checks everything else.
 """
 
 import argparse
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -18,10 +22,17 @@ import yaml
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 RELEASES = yaml.safe_load((HERE / "releases.yaml").read_text())
+REWORDED = RELEASES.pop("reworded")
 TAKEN = ("tests", "docs", "examples", "benchmarks", "README.md", "pyproject.toml")
 """All that the tests read. The present package takes the place of the release's own."""
 BLACK_BOX = ("tests/system", "tests/programs", "tests/apps", "tests/wire")
 """These use a real group through the API, the commands, HTTP and the wire protocol."""
+
+
+def reworded(text: str, phrases: dict[str, str] = REWORDED) -> str:
+    """Return a text with the present wordings. The longest phrase wins, and nothing is replaced twice."""
+    longest_first = sorted(phrases, key=len, reverse=True)
+    return re.sub("|".join(map(re.escape, longest_first)), lambda found: phrases[found[0]], text)
 
 
 def extract(commit: str, folder: Path) -> None:
@@ -33,6 +44,8 @@ def extract(commit: str, folder: Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     (folder / "build").mkdir(parents=True)
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    for file in (*folder.rglob("*.py"), *folder.rglob("*.md")):  # before the links to the present files exist
+        file.write_text(reworded(file.read_text("utf-8")), "utf-8")
     (folder / "build/packages").symlink_to(ROOT / "build/packages")
     (folder / "ray_sched").symlink_to(ROOT / "ray_sched")  # some tests read the package's files
     shutil.copy(HERE / "plugin.py", folder / "tests/released_plugin.py")

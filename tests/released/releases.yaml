@@ -4,6 +4,9 @@
 #   moved      internal modules that its tests import, with their present names
 #   corrected  by reason: tests that expect a wrong result. They must fail.
 #   internal   by reason: tests that use internal names, or read the source tree. They are skipped.
+#
+# The last section, `reworded`, applies to all releases. It maps a phrase in their tests and pages to the present one.
+# The replacement is literal and reaches all their files, so a short phrase needs some of the code around it.
 
 0.4.0:
   commit: 451e09fa
@@ -48,3 +51,40 @@
       - tests/programs/test_as_the_pool.py::test_a_call_after_the_shutdown_of_the_interpreter_is_refused
     a deleted DAG is unpinned only after its accepted calls have ended, which an earlier unpin made fail:
       - tests/wire/test_pins.py::test_a_deleted_dag_is_unpinned_and_can_be_created_again
+
+reworded:
+  # Invalid arguments
+  "300: 'BadMessageError'": "300: 'InvalidArgumentError'"
+  "chunksize = 0": "chunksize must be an integer >= 1, got 0"
+  'BadMessageError, match="give"': 'BadMessageError, match="must be|requires"'
+  "retries = -1 is not allowed: give a whole number": "retries must be an integer >= 0, got -1"
+  'match="retries = -1"': 'match="retries must be an integer >= 0, got -1"'
+  "num_replicas = -1 .* give a whole number": "num_replicas must be an integer >= 0 .*, got -1"
+  "no option 'retry': use retries, retry_on": "unknown option 'retry': expected one of retries, retry_on"
+  "put what looks into them into a function": "move the code that inspects them into a remote function"
+  "use those of the DAG": "set the options on the DAG"
+  '"cannot have the name"': '"a token name must have"'
+  "there is no parameter 'topk'": "unknown parameter 'topk'"
+  # Output of commands
+  "Release 1 of billing serves:": "billing release 1 is live:"
+  "Release 1 of flowers serves:": "flowers release 1 is live:"
+  "Release 2 of flowers serves:": "flowers release 2 is live:"
+  "Release 3 of flowers serves.": "flowers release 3 is live."
+  '"of shop serves:': '" is live:'
+  '"serves:"': '"is live:"'
+  "shop is removed.": "Removed shop."
+  "often is removed.": "Removed often."
+  "{unfit.id} runs again": "{unfit.id} is requeued"
+  "\"'unknown' cannot\"": "\"cannot retry job 'unknown'\""
+  # Errors and warnings of a group
+  "ended while it loaded": "exited while loading"
+  "its setup has ended": "its setup has killed"
+  "versions.greet runs with other code": "versions.greet runs different code"
+  # The web page
+  'name="Run again"': 'name="Retry"'
+  'name="Keep it"': 'name="Cancel"'
+  'name="Why it waits"': 'name="Why it is waiting"'
+  'get_by_label("Prints")': 'get_by_label("Output")'
+  'to_contain_text("not JSON")': 'to_contain_text("not valid JSON")'
+  'attempt \d+ begins at': 'attempt \d+ starts at'
+  '"Calls a second"': '"Calls per second"'

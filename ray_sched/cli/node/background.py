@@ -30,7 +30,7 @@ def start(node: Node) -> None:
     """Drain and stop what runs here, and start the node. Raises RaySchedError.
 
     On the head, this returns when the group is ready. On a worker, it returns at once and a failed start is
-    repeated later: Ray's autoscaler would give the machine up after one error.
+    repeated later: Ray's autoscaler would abandon the node after one error.
     """
     config = node.config()  # faulty settings must not stop a running group
     saved = node_file(_SAVED)

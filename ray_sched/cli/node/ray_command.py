@@ -39,7 +39,7 @@ _AUTOSCALER: Final = {
     "RAY_enable_autoscaler_v2": "0",
 }
 _OF_LOCAL_HEAD: Final = {
-    # The autoscaler would give a machine up for ever if it is switched off for 15 minutes.
+    # The autoscaler would abandon a node permanently if it is switched off for 15 minutes.
     "AUTOSCALER_NODE_START_WAIT_S": str(10**9),
 }
 

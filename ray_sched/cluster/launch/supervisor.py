@@ -83,7 +83,7 @@ _SEARCHED_CALLS: Final = 200
 
 
 def exit_code(error: RaySchedError) -> int:
-    """Return 2 for a value that is not allowed, like click for a wrong option, and 1 for other errors."""
+    """Return 2 for an invalid setting, like click for a wrong option, and 1 for other errors."""
     return 2 if isinstance(error, ConfigError) else 1
 
 
@@ -229,7 +229,7 @@ def _supervise(config: Config, drain_s: float, on_event: OnEvent, with_helpers: 
 
 
 def _check_security(config: Config) -> None:
-    """Raise ConfigError at once if the group could admit nobody, before any actor starts."""
+    """Raise ConfigError at once if the group could accept no connection, before any actor starts."""
     if config.security.user_ids and not knows_owners(config.host):
         raise ConfigError(
             "this system cannot identify the Unix user of a connection, so a group cannot be private here: "
