@@ -88,7 +88,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
-            raise ValueError("n_jobs == 0 in Parallel has no meaning: give -1 for all executors")
+            raise ValueError("n_jobs == 0 in Parallel has no meaning: pass -1 for all executors")
         if n_jobs is None or n_jobs > 0:
             return n_jobs or 1
         return max(LEAST_JOBS, _most_executors(self._client) + 1 + n_jobs)

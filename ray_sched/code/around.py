@@ -44,7 +44,7 @@ def with_around(function: Any, around: Around | None) -> Any:
     if around is None:
         return function
     if not callable(function):
-        raise InvalidArgumentError("around belongs to the code: give the Python function")
+        raise InvalidArgumentError("around requires the Python function, not its registered name")
     _check(around)
     if isinstance(function, Served):
         return Served(with_around(function.__wrapped__, around), function.setup, function.settings)
@@ -69,21 +69,23 @@ def _within(function: Any, around: Around) -> Any:
 
 
 def _check(around: Any) -> None:
-    advice = "give a function without calling it, as in around=transaction.atomic"
+    advice = "pass the function without calling it, as in around=transaction.atomic"
     if not callable(around):
-        raise InvalidArgumentError(f"around is a {type(around).__name__}: {advice}")
+        raise InvalidArgumentError(f"around must be callable, got {type(around).__name__}: {advice}")
     if inspect.isgeneratorfunction(around) or inspect.isasyncgenfunction(around):
         raise InvalidArgumentError(
             "around is a generator: decorate it with contextmanager or asynccontextmanager"
         )
     if inspect.iscoroutinefunction(around):
-        raise InvalidArgumentError("around is an async function: give one that returns a context manager")
+        raise InvalidArgumentError(
+            "around must not be an async function: pass a function that returns a context manager"
+        )
     try:
         read_signature(around).bind()
     except ValueError:  # some built-in functions have no signature
         return
     except TypeError as error:
-        raise InvalidArgumentError(f"around gets no arguments ({error}): {advice}") from None
+        raise InvalidArgumentError(f"around must be callable without arguments ({error}): {advice}") from None
 
 
 # Tracebacks leave out the functions whose names begin with `ray_sched_`.
@@ -142,9 +144,9 @@ def _enter(stack: ExitStack[Any] | AsyncExitStack[Any], manager: Any) -> None:
     if isinstance(manager, AbstractContextManager):
         stack.enter_context(manager)
     elif isinstance(manager, AbstractAsyncContextManager):
-        raise TypeError("around has returned an async context manager, but the function is not async")
+        raise TypeError("around returned an async context manager, but the function is not async")
     else:
-        raise TypeError(f"around has returned a {type(manager).__name__}: return a context manager")
+        raise TypeError(f"around must return a context manager, got {type(manager).__name__}")
 
 
 async def _enter_async(stack: AsyncExitStack[Any], manager: Any) -> None:

@@ -83,8 +83,8 @@ def with_changed_code(found: Captured) -> Captured:
             )
         if CODE in changed and not is_sent and "<" not in function.__qualname__:  # or it has its code with it
             warnings.warn(
-                f"{module.__file__} has other code for {function.__qualname__} than this program, and "
-                "executors run the code of the file: reload the module, or restart the program",
+                f"{module.__file__} has changed since {function.__qualname__} was imported, and executors "
+                "run the code in the file: reload the module, or restart the program",
                 stacklevel=1,
             )
     return captured

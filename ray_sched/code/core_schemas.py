@@ -44,7 +44,7 @@ def argument_schema(annotation: Any, names: Mapping[str, Any]) -> Any:
     try:
         schema = _schema_of(annotation, names)
     except Exception as error:  # classes of the user take part in this
-        logger.warning("HTTP calls are checked only in part against %.200r: %.500s", annotation, error)
+        logger.warning("HTTP calls are only partially validated against %.200r: %.500s", annotation, error)
         schema = _schema_of(_usable(annotation, names), names)
     return _unless_any(_for_argument(schema, _Place(_item_type_in(annotation))))
 
@@ -54,7 +54,7 @@ def result_schema(annotation: Any, names: Mapping[str, Any]) -> Any:
     try:
         return _unless_any(_for_result(_schema_of(annotation, names))) if is_known(annotation) else None
     except Exception as error:
-        logger.warning("results of HTTP calls are not checked against %.200r: %.500s", annotation, error)
+        logger.warning("results of HTTP calls are not validated against %.200r: %.500s", annotation, error)
         return None
 
 
@@ -250,8 +250,8 @@ def _made(schema: dict[str, Any], item_type: Any, given: Any) -> Any:
         raise PydanticCustomError("array_type", "{reason}", {"reason": str(error)}) from None
     raise PydanticCustomError(
         "unknown_class",
-        "An HTTP request cannot give an object of the class {name}: let the function take bytes or plain "
-        "values, and make the object itself",
+        "An HTTP request cannot provide an instance of {name}: accept bytes or JSON values, and create "
+        "the object in the function",
         {"name": getattr(cls, "__name__", "") if schema["type"] == "is-instance" else "type or Callable"},
     )
 

@@ -65,7 +65,7 @@ def outbox_alias() -> str:
 def describe(aliases: Iterable[str], timeout_s: float = CONNECT_S) -> list[DjangoDatabase]:
     """Describe configured databases. Each gets its own thread and connection, outside of any transaction."""
     known, outbox, deadline = addresses(), outbox_alias(), time.monotonic() + timeout_s
-    silent = f"no answer within {timeout_s:g} s"
+    silent = f"no response within {timeout_s:g} s"
     found = {alias: DjangoDatabase(alias=alias, address=known[alias], error=silent) for alias in aliases}
 
     def inspect(alias: str) -> None:

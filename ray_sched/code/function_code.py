@@ -161,7 +161,7 @@ def check_callable(function: Any, name: str) -> None:
     """Raise InvalidArgumentError if the object is no function."""
     if not callable(function):
         raise InvalidArgumentError(
-            f"function {name!r}: a value of type {type(function).__name__} cannot be called: give a function"
+            f"function {name!r}: a value of type {type(function).__name__} is not callable: pass a function"
         )
 
 
@@ -179,7 +179,7 @@ def _with_code(body: Any, name: str) -> bytes:
     try:
         return pickling.dumps_with_code(body, PROTOCOL)
     except Exception as error:
-        reason = f"function {name!r} needs an executor of ray_sched: its code cannot be pickled: {error}"
+        reason = f"function {name!r} requires a native executor: its code cannot be pickled: {error}"
 
     def unavailable(*args: Any, **keywords: Any) -> None:
         raise RuntimeError(reason)

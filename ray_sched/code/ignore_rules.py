@@ -29,15 +29,13 @@ class PathPattern:
 
     def __init__(self, line: str, source: str) -> None:
         self.description = f"{source} {line.strip()}"
-        self.is_used = False
-        """Whether the pattern has matched an entry."""
         self._needs_folder = line.rstrip().endswith("/")
         try:
             patterns = GitIgnoreSpec.from_lines([line.rstrip()[:-1] if self._needs_folder else line]).patterns
         except re.error as error:
             raise ValueError(f"{line!r} has a {error.msg}") from None
         if not patterns or patterns[0].include is None:
-            raise ValueError(f"{line!r} is no pattern")
+            raise ValueError(f"{line!r} is not a valid pattern")
         self._pattern = patterns[0]
         self.is_negated = not self._pattern.include
 
@@ -46,9 +44,7 @@ class PathPattern:
             return False
         found = self._pattern.match_file(path)
         # With a named group, the pattern has only matched a folder above the entry.
-        is_match = found is not None and not any(found.match.groupdict().values())
-        self.is_used |= is_match
-        return is_match
+        return found is not None and not any(found.match.groupdict().values())
 
 
 def last_match(patterns: Sequence[PathPattern], path: str, is_folder: bool) -> PathPattern | None:

@@ -38,7 +38,9 @@ class WrongTypeError(Exception):
         listed = problems[:MAX_PROBLEMS]
         lines = [f"{name}{''.join(map(_step, each['loc'][1:]))}: {each['msg']}" for each in listed]
         if count > len(listed):
-            lines.append(f"and {count - len(listed)} more" if listed else f"{name}: {count} fields are wrong")
+            lines.append(
+                f"and {count - len(listed)} more" if listed else f"{name}: {count} fields are invalid"
+            )
         super().__init__("; ".join(lines))
         self.depth = max((len(each["loc"]) for each in listed), default=0)
         """The number of steps to the innermost wrong field."""

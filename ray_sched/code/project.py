@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from ray_sched.code import secret_files, sources
-from ray_sched.code.ignore_rules import GitError, IgnoreRules, PathPattern, last_match
+from ray_sched.code.ignore_rules import GitError, IgnoreRules, PathPattern
 from ray_sched.config.sizes import size_text
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.kvs.shared_file import SUFFIXES
@@ -95,8 +95,8 @@ class Project:
     def broken_links(self) -> list[str]:
         """Return a warning for each link whose target is left out."""
         return [
-            f"The link {self.relative(path)} leads to {self.relative(target)}, which is left out "
-            f"({self.why_left_out(target)}). It works only on machines that have the project's folder."
+            f"The link {self.relative(path)} points to {self.relative(target)}, which is excluded "
+            f"({self.why_left_out(target)}). It works only on machines that have the project folder."
             for path, target in sorted(self.links.items())
             if target not in self.files and target not in self.folders
         ]
@@ -104,22 +104,22 @@ class Project:
     def warnings(self) -> list[str]:
         """Return what the user should know before the release is made."""
         lines = [
-            f"{self.relative(path)} is left out, because it has {what}."
+            f"{self.relative(path)} is excluded, because it contains {what}."
             for path, what in sorted(self.secrets.items())
         ]
         lines += [
-            f"{self.relative(path)} looks like {what}, and every client of the group can read it. "
-            "To leave it out, use --exclude."
+            f"{self.relative(path)} looks like {what}, and every client of the group can read it. To exclude "
+            "it, use --exclude."
             for path, what in sorted(self.suspects.items())
         ]
         lines += [
-            f"{self.relative(path)} is left out although git tracks it ({self.left_out[path]})."
+            f"{self.relative(path)} is excluded although git tracks it ({self.left_out[path]})."
             for path in sorted(self.unsendable - self.secrets.keys())
             if path in self.left_out
         ]
         lines += [
-            f"The files that git tracks in {path} are not known ({error}). Those that match .gitignore are "
-            "left out. To send them, use --include."
+            f"The files that git tracks in {path} cannot be listed ({error}). Those that match .gitignore "
+            "are excluded. To send them, use --include."
             for path, error in sorted(self.git_errors.items())
         ]
         return self.broken_links() + lines
@@ -134,7 +134,7 @@ class Project:
         for path, target in sorted(self.links.items()):
             lines.append(f"{'link':>10}  {self.relative(path)} -> {self.relative(target)}")
         for path, reason in sorted(self.left_out.items()):
-            lines.append(f"{'left out':>10}  {self.relative(path)}{'/' * os.path.isdir(path)} ({reason})")
+            lines.append(f"{'excluded':>10}  {self.relative(path)}{'/' * os.path.isdir(path)} ({reason})")
         return lines + self.warnings()
 
     def check_size(self) -> None:
@@ -151,8 +151,11 @@ class Project:
             f"{size_text(size):>10}  {name}" for name, size in heapq.nlargest(8, largest, lambda e: e[1])
         ]
         raise InvalidArgumentError(
-            f"the project has {self.summary()}, and a release may have {size_text(MAX_BYTES)}. Leave files "
-            "out with .gitignore or --exclude. The largest files and folders are:\n" + "\n".join(lines)
+            (
+                f"the project has {self.summary()}, but the limit for a release is {size_text(MAX_BYTES)}. "
+                "Exclude files with .gitignore or --exclude. The largest files and folders are:\n"
+            )
+            + "\n".join(lines)
         )
 
 
@@ -171,10 +174,10 @@ def project_of(
         exclude: Patterns of files that do not travel.
     """
     if isinstance(include, str) or isinstance(exclude, str):
-        raise InvalidArgumentError("include and exclude take a list of patterns, not one string")
+        raise InvalidArgumentError("include and exclude must be lists of patterns, got a string")
     real = os.path.realpath(folder)
     if not os.path.isdir(real):
-        raise InvalidArgumentError(f"the project's folder {os.path.abspath(folder)!r} does not exist")
+        raise InvalidArgumentError(f"the project folder {os.path.abspath(folder)!r} does not exist")
     project = Project(real, [])
     include = [_as_pattern(each, real) for each in include]
     exclude = [_as_pattern(each, real) for each in exclude]
@@ -190,7 +193,7 @@ def project_of(
     project.path = [real, *(os.path.realpath(os.path.join(real, each)) for each in given)]
     hints = settings.setup, settings.around, *settings.env.values()
     _add_imported(project, walk, {*map(_top, [*settings.modules, settings.django])}, {*map(_top, hints)})
-    if unused := [each.description for each in wanted if not each.is_used]:
+    if unused := [each.description for each in wanted if each not in walk.used_patterns]:
         hint = ", or only files in a folder that --exclude names" if exclude else ""
         raise InvalidArgumentError(f"{unused[0]} matches no file in {real}{hint}")
     return project
@@ -242,6 +245,8 @@ class _Walk:
         self._project = project
         self._include = include
         self._exclude = exclude
+        self.used_patterns: set[PathPattern] = set()
+        """The patterns that have matched an entry."""
         self._links: deque[_Entry] = deque()
         """The links whose targets were not looked at yet."""
 
@@ -303,9 +308,9 @@ class _Walk:
     def _add_link(self, entry: _Entry) -> None:
         project, target = self._project, os.path.realpath(entry.path)
         if not os.path.exists(target):
-            project.left_out[entry.path] = "a link to nothing"
+            project.left_out[entry.path] = "a broken symlink"
         elif target != project.folder and _is_within(project.folder, target):
-            project.left_out[entry.path] = "a link to a folder above the project"
+            project.left_out[entry.path] = "a symlink to a parent of the project folder"
         else:
             project.links[entry.path] = target
             self._links.append(entry)
@@ -379,9 +384,9 @@ class _Walk:
     def _match(self, patterns: list[PathPattern], alias: str, is_folder: bool) -> str:
         """Return the option that names an entry; "" if there is none."""
         relative = self._project.relative(alias) if patterns else ""
-        matching = [each for each in patterns if each.matches(relative, is_folder)]  # all count as used
-        found = last_match(matching, relative, is_folder)
-        return "" if found is None or found.is_negated else found.description
+        matching = [each for each in patterns if each.matches(relative, is_folder)]
+        self.used_patterns.update(matching)
+        return matching[-1].description if matching and not matching[-1].is_negated else ""
 
     def _why_not(self, entry: _Entry) -> str:
         """Return why an entry is left out; "" if it travels, or if it is a folder from which files may."""

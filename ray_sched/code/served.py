@@ -81,8 +81,8 @@ class Served:
             raise
         run.is_done, run.failure = True, None
 
-    def shares_setup(self, other: Served | None) -> bool:
-        """Return whether another function has the same `setup`. Then that runs only once for both."""
+    def share_setup(self, other: Served | None) -> bool:
+        """If another function has the same `setup`, let it run only once for both, and return True."""
         if other is None or other.setup is not self.setup:
             return False
         self._run = other._run
@@ -126,12 +126,12 @@ def results_of_batch(results: Any, calls: int) -> list[Any]:
     """Return what a batch function has returned as a list. Raises BadMessageError."""
     if isinstance(results, (str, bytes, Mapping, Set)) or not hasattr(results, "__len__"):
         raise BadMessageError(
-            f"a batch of {calls} requests gave a {type(results).__name__}: return a list of results"
+            f"a batch of {calls} requests returned a {type(results).__name__}: return a list of results"
         )
     if hasattr(results, "columns"):  # its length is that of its rows, but its items are not these
-        raise BadMessageError(f"a batch of {calls} requests gave a table: return a list of its rows")
+        raise BadMessageError(f"a batch of {calls} requests returned a table: return a list of its rows")
     if len(given := list(results)) != calls:
-        raise BadMessageError(f"a batch of {calls} requests gave {len(given)} results")
+        raise BadMessageError(f"a batch of {calls} requests returned {len(given)} results")
     return given
 
 
@@ -150,7 +150,8 @@ def with_settings(
         return function
     if not callable(function):
         raise InvalidArgumentError(
-            "batch_size, batch_wait_s, setup and replicas belong to the code: give the Python function"
+            "batch_size, batch_wait_s, setup and replicas require the Python function, not its registered "
+            "name"
         )
     if isinstance(function, Served):  # these settings take the place of its others
         function = function.__wrapped__
@@ -160,21 +161,23 @@ def with_settings(
     if batch_wait_s is not None:
         _check_number("batch_wait_s", batch_wait_s, (int, float), 0, MAX_BATCH_WAIT_S)
         if batch_size is None:
-            raise InvalidArgumentError("batch_wait_s is the time to fill a batch: give batch_size, too")
+            raise InvalidArgumentError("batch_wait_s requires batch_size")
     if setup is not None:
         _check_setup(setup)
     if replicas is not None:
         _check_number("replicas", replicas, int, 1, MAX_REPLICAS)
         if setup is None:
-            raise InvalidArgumentError("replicas is the number of executors that run setup: give setup, too")
+            raise InvalidArgumentError(
+                "replicas requires setup: it is the number of executors that run setup"
+            )
     replicas = 0 if setup is None else replicas or 1
     return Served(function, setup, FunctionSettings(batch_size or 0, float(batch_wait_s or 0), replicas))
 
 
 def _check_number(name: str, value: Any, kind: Any, least: int, most: int) -> None:
     if isinstance(value, bool) or not isinstance(value, kind) or not least <= value <= most:
-        number = "a whole number" if kind is int else "seconds"
-        raise InvalidArgumentError(f"{name} = {value!r} is not allowed: give {number} from {least} to {most}")
+        number = "an integer" if kind is int else "a number of seconds"
+        raise InvalidArgumentError(f"{name} must be {number} between {least} and {most}, got {value!r}")
 
 
 def _is_generator(function: Any) -> bool:
@@ -192,23 +195,26 @@ def _check_takes_batches(function: Callable[..., Any]) -> None:
         parameters = {}.values()
     if not parameters or any(each.kind in _VARIADIC for each in parameters):
         raise InvalidArgumentError(
-            "a function with batch_size gets a list for each parameter: give it at least one, and neither "
-            "*args nor **kwargs"
+            "a function with batch_size receives a list for each parameter: it must have at least one "
+            "parameter, and neither *args nor **kwargs"
         )
 
 
 def _check_setup(setup: Any) -> None:
     if not callable(setup):
         raise InvalidArgumentError(
-            f"setup is a {type(setup).__name__}: give a function without calling it, as in setup=load_model"
+            f"setup must be callable, got {type(setup).__name__}: pass the function without calling it, as "
+            "in setup=load_model"
         )
     if _is_generator(setup):
         raise InvalidArgumentError(
-            "setup is a generator, so its code would not run: give a function without yield"
+            "setup must not be a generator, because its code would not run: pass a function without yield"
         )
     try:
         read_signature(setup).bind()
     except ValueError:  # some built-in functions have no signature
         return
     except TypeError as error:
-        raise InvalidArgumentError(f"setup gets no arguments ({error}): use functools.partial") from None
+        raise InvalidArgumentError(
+            f"setup must be callable without arguments ({error}): use functools.partial"
+        ) from None

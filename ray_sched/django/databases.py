@@ -52,7 +52,7 @@ def warn_of_other_database(of_sender: bytes) -> None:
         return
     for line in django_databases.differences([sender], [parse(DjangoDatabase, own_database())], "its sender"):
         message = (
-            f"a task runs on another database than its sender's ({line}): deploy the app with the sender's "
+            f"a task runs on a different database than its sender ({line}): deploy the app with the sender's "
             "variables, for example with --env-file .env"
         )
         sys.stderr.write(f"warning: {message}\n")  # a failed job keeps its prints
@@ -67,7 +67,7 @@ def check_test_run(client: Client, function: str) -> None:
         return
     refusal = f"a test must not send {function} to the app {release.app}"
     if not release.HasField("django"):
-        unknown = "version 0.4 has deployed it, so its databases are not known"
+        unknown = "it was deployed by version 0.4, so its databases are unknown"
         raise ImproperlyConfigured(f"{refusal}: {unknown}. {TEST_REMEDY}")
     if difference := django_databases.differences_from_test(release):
         raise ImproperlyConfigured(f"{refusal}, which uses another database ({difference}). {TEST_REMEDY}")

@@ -18,7 +18,9 @@ IMMEDIATE_BACKEND: Final = f"{_PACKAGE}.backends.immediate.ImmediateBackend"
 try:
     base: Any = import_module(f"{_PACKAGE}.base")
 except ModuleNotFoundError as error:
-    raise ImproperlyConfigured('this Django has no tasks: pip install "ray-sched[django]"') from error
+    raise ImproperlyConfigured(
+        'this version of Django has no tasks framework: pip install "ray-sched[django]"'
+    ) from error
 
 task_backends: Any = import_module(_PACKAGE).task_backends
 exceptions: Any = import_module(f"{_PACKAGE}.exceptions")

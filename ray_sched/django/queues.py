@@ -69,9 +69,7 @@ class TaskQueues:
         where = f"TASKS[{self._alias!r}]['OPTIONS']"
         on_commit = given.pop("on_commit", True)
         if not isinstance(on_commit, bool):
-            raise ImproperlyConfigured(
-                f"{where}: on_commit = {on_commit!r} is not allowed: give True or False"
-            )
+            raise ImproperlyConfigured(f"{where}: on_commit must be True or False, got {on_commit!r}")
         if unknown := given.keys() - {*OF_CALLS, *OF_LIMITS}:
             known = ", ".join([*OF_CALLS, *OF_LIMITS, "on_commit"])
             raise ImproperlyConfigured(f"{where} has no option {min(unknown)!r}: use {known} and queues")

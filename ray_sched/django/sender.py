@@ -69,14 +69,14 @@ class OutboxSender:
 
     def add(self, jobs: Sequence[TaskJob]) -> None:
         with self._changed:
-            if time.monotonic() >= self._overdue_at or not self._has_thread():
+            if time.monotonic() >= self._overdue_at or not self._start_thread():
                 return
             if not self._unsent:
                 self._changed.notify_all()
             self._unsent += jobs
             self._added += len(jobs)
 
-    def _has_thread(self) -> bool:
+    def _start_thread(self) -> bool:
         """Start the thread unless it runs. Return False if that is not possible."""
         if self._thread is None:
             thread = threading.Thread(target=self._run, name="outbox-sender", daemon=True)

@@ -178,14 +178,14 @@ def open_same(file: File, flags: int) -> int:
     descriptor = os.open(file.path, flags | os.O_CLOEXEC | os.O_NONBLOCK)
     if identity_of(os.fstat(descriptor)) != file.identity:
         os.close(descriptor)
-        raise FileNotFoundError("another file has this path")
+        raise FileNotFoundError("the path refers to a different file")
     return descriptor
 
 
 def map_private(file: File) -> PrivateMapping:
     """Map the file of a memmap copy-on-write. Raises OSError, and ValueError if the file is empty."""
     if sys.platform != "linux":
-        raise FileNotFoundError("no executor runs on this system")
+        raise FileNotFoundError("executors do not run on this platform")
     descriptor = open_same(file, os.O_RDONLY)
     try:
         mapping = PrivateMapping(descriptor, 0, flags=mmap.MAP_PRIVATE | MAP_NORESERVE)
@@ -216,7 +216,7 @@ def _reduce_read_only(array: Any, whole: Any) -> Any:
     if (mapping := _for_pickles.get(file)) is None or len(mapping) < end:
         mapping = _for_pickles[file] = map_private(file)
     if len(mapping) < end:
-        raise ValueError("the file has become shorter")
+        raise ValueError("the file was truncated")
     buffer = pickle.PickleBuffer(memoryview(mapping)[start:end])
     return type(array), (array.shape, array.dtype, buffer, 0, array.strides)
 
@@ -256,7 +256,7 @@ def _open_writable(
                 whole = _for_writing[file] = numpy.memmap(opened, "u1", "r+")
     except (OSError, ValueError) as error:
         raise BadMessageError(
-            f"this executor does not see the file {path} of a writable memmap ({error}), so writes would be "
+            f"this executor cannot access the file {path} of a writable memmap ({error}), so writes would be "
             'lost: use executors on the machine of the file, open it with mode="r", or return the values'
         ) from None
     whole.filename = path

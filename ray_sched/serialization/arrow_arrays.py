@@ -51,7 +51,8 @@ def read_array(body: bytes) -> Any:
         import pyarrow as pa
     except ImportError as error:
         raise BadMessageError(
-            'an array of an original client needs pyarrow: pip install "ray-sched[arrays]" where it is read'
+            'an array from a Cloudburst client requires pyarrow: pip install "ray-sched[arrays]" where it '
+            "is read"
         ) from error
     try:
         reader = pa.BufferReader(pa.py_buffer(body))
@@ -70,7 +71,9 @@ def read_array(body: bytes) -> Any:
     except BadMessageError:
         raise
     except Exception as error:  # the tree may have any shape, and pickles in it
-        raise BadMessageError(f"{len(body)} bytes are not an array of an original client: {error}") from error
+        raise BadMessageError(
+            f"{len(body)} bytes are not a valid array from a Cloudburst client: {error}"
+        ) from error
     return array
 
 
@@ -135,4 +138,6 @@ def _from_items(items: list[Any]) -> Any:
 
 
 def _unreadable(kind: str) -> BadMessageError:
-    return BadMessageError(f"an original client's {kind} cannot be read here: send it pickled, as DEFAULT")
+    return BadMessageError(
+        f"a {kind} from a Cloudburst client cannot be deserialized: send it pickled, as DEFAULT"
+    )

@@ -47,7 +47,7 @@ def _array(given: Any, item_type: Any) -> Any:
         lengths = np.fromiter(map(len, objects.ravel()), np.int64)
         _check_padding(int(lengths.sum()) + len(lengths), int(lengths.max()) * len(lengths), "texts")
     elif not kinds <= _NUMBERS:
-        raise ValueError("Input should have only numbers or only texts, in rows of equal length")
+        raise ValueError("Input should have only numbers or only strings, in rows of equal length")
     del objects  # it is as large as the array
     if item_type is None and types.NoneType in kinds:
         item_type = np.float64
@@ -150,7 +150,7 @@ def rows_of(table: Any) -> list[Any]:
         if any(name is not None for name in table.index.names) or table.index.dtype.kind not in "iu":
             table = table.reset_index(allow_duplicates=True)
         if not table.columns.is_unique or len(set(map(str, table.columns))) < len(table.columns):
-            raise TypeError("a data frame has two columns of one name: rename one, or drop its index")
+            raise TypeError("a data frame has duplicate column names: rename one, or drop its index")
     objects = table.astype(object).where(table.notna(), None)
     rows: list[Any] = objects.to_dict("records") if table.ndim == 2 else objects.tolist()
     return rows

@@ -62,7 +62,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
         [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
-        raise ValueError(f"the name {name[:100]!r} is there twice")
+        raise ValueError(f"duplicate key {name[:100]!r}")
     return found
 
 
@@ -161,8 +161,8 @@ class _Reader:
 
 def _wrong_shape(is_for_dag: bool) -> BodyError:
     if is_for_dag:
-        return BodyError(422, 'give the arguments as a JSON object: {"function": [argument, ...], ...}')
-    return BodyError(422, "give the arguments as a JSON array, or as an object with their names")
+        return BodyError(422, 'the arguments must be a JSON object: {"function": [argument, ...], ...}')
+    return BodyError(422, "the arguments must be a JSON array, or an object of keyword arguments")
 
 
 def _main(size: int, is_for_dag: bool) -> None:

@@ -124,7 +124,7 @@ def _refusing(*code: Any) -> CodeType:
 def _refuse(*args: Any, **keywords: Any) -> None:
     from ray_sched import pickling  # as it runs with the variables of another module
 
-    raise pickling.other_python("a function that they made cannot run here")
+    raise pickling.other_python("a function created on an executor cannot run here")
 
 
 def _set_state(set_state: Callable[[type, Any], type], cls: type, state: Any) -> type:

@@ -159,7 +159,7 @@ def from_value(value: cb.Value) -> Any:
         try:
             return json.loads(body)
         except ValueError as error:
-            raise BadMessageError(f"a JSON value does not parse: {error}") from error
+            raise BadMessageError(f"a JSON value cannot be parsed: {error}") from error
     raise BadMessageError(f"a value has the unknown type {value.type}: send DEFAULT or STRING")
 
 
@@ -445,7 +445,7 @@ def _not_loaded(error: Exception) -> BadMessageError:
             "; make the module importable here (PYTHONPATH where the executors are started), or have "
             "it pickled by value (cloudpickle.register_pickle_by_value)"
         )
-    return BadMessageError(f"a pickled value does not load here: {type(error).__name__}: {error}{hint}")
+    return BadMessageError(f"a value cannot be unpickled: {type(error).__name__}: {error}{hint}")
 
 
 NOT_FOUND: Final = dumps(("ERROR", cb.GenericResponse(error=cb.FUNC_NOT_FOUND).SerializeToString()))

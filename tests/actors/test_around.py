@@ -188,7 +188,7 @@ def test_the_traceback_begins_in_the_function(client: Any, tmp_path: Path) -> No
         (contextlib.nullcontext(), "without calling it"),
         (renewing(), "without calling it"),
         (renewing.__wrapped__, "decorate it with contextmanager"),  # type: ignore[attr-defined]
-        (coroutine, "give one that returns a context manager"),
+        (coroutine, "pass a function that returns a context manager"),
     ],
 )
 def test_what_makes_no_context_is_refused(around: Any, advice: str) -> None:
@@ -197,7 +197,7 @@ def test_what_makes_no_context_is_refused(around: Any, advice: str) -> None:
 
 
 def test_a_context_that_does_not_fit_fails_the_attempt(tmp_path: Path) -> None:
-    with pytest.raises(TypeError, match="around has returned a list: return a context manager"):
+    with pytest.raises(TypeError, match="around must return a context manager, got list"):
         with_around(abs, list)(1)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="the function is not async"):
         with_around(abs, partial(noting_async, tmp_path))(1)

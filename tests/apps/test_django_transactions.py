@@ -302,7 +302,7 @@ direct, by_port, another, schema = describe(["other", "default", "template", "sc
 assert not schema.error and not is_same(direct, schema)
 assert direct.address != by_port.address and is_same(direct, by_port) and not is_same(direct, another)
 assert "secret" not in str(another)
-assert ended(exists.enqueue(-1)).return_value is False and not mails("another database")
+assert ended(exists.enqueue(-1)).return_value is False and not mails("a different database")
 """
 WEB_WORKER = """
 from django.db.models import Max

@@ -139,7 +139,7 @@ def test_a_rollback_of_django_brings_all_code_back_and_names_the_data_that_it_do
 
     (project.folder / f"shop/{EXTENSION.name}").unlink()
     project.write({"shop/templates/mail.txt": "edited", "shop/templates/new.txt": ""})
-    assert "Sent 20 B that the store did not have" in output_of(project, *deploy)
+    assert "Uploaded 20 B of new data" in output_of(project, *deploy)
     printed = output_of(project, "rollback", "cms")
     assert "restore these:\n  shop/templates/mail.txt (changed)\n  shop/templates/new.txt (new)\n" in printed
     assert client.function("cms.mail")().result() == (19, "edited")

@@ -231,7 +231,7 @@ def test_the_decorator_of_a_client_takes_the_options_of_calls(client: Client) ->
     assert client.function("third", retries=2, retry_delay_s=0.01)().result() == 3
     with pytest.raises(ray_sched.BadMessageError, match="its on_failure needs a name"):
         client.function(third_attempt, name="third", on_failure=print)
-    with pytest.raises(TypeError, match=r"no option 'retry': use .*retries.*batch_size"):
+    with pytest.raises(TypeError, match=r"unknown option 'retry': expected one of .*retries.*batch_size"):
         client.function(retry=2)  # type: ignore[call-overload]
     client.remove("third")
 
@@ -250,7 +250,8 @@ def test_a_release_that_drops_the_function_of_a_schedule_says_so(
     deploy(client, 2)
     client.remove("work")
     assert [message for message in caplog.messages if "schedule" in message] == [
-        f"the schedule {name!r} will fail, because its function {gone} is gone: ray-sched unschedule {name}"
+        f"the schedule {name!r} will fail, because its function {gone} was removed: "
+        f"ray-sched unschedule {name}"
         for name, gone in (("often", "work.double"), ("kept", "work.version"))
     ]
     assert project.command("unschedule", "often") == "Removed often.\n"

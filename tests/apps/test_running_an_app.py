@@ -112,7 +112,7 @@ def test_no_task_runs_on_another_database_in_silence(site: Site, client: Client)
     real, empty = (f"sqlite://{site.folder}/{name}.db" for name in ("real", "empty"))
     warnings = site.deploy()
     assert f"The executors' database 'default' is {empty}\n" in warnings
-    assert f"{empty} lacks the table of the outbox" in warnings
+    assert f"{empty} has no outbox table" in warnings
     assert f"default: this shell uses {real}, and the executors use {empty}" in warnings
     assert "--env-file .env" in warnings
 

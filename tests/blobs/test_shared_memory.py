@@ -130,7 +130,7 @@ def test_the_program_hears_that_large_results_have_no_room(tmp_path: Path) -> No
         in_container("fill_both_folders", mount), capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
-    assert done.stderr.count("go to the store") == 1
+    assert done.stderr.count("are written to the store") == 1
 
 
 def fill_both_folders() -> None:
@@ -148,7 +148,7 @@ def fill_both_folders() -> None:
                 stored = client.get_bytes(answer_forms.blob_in(ingress.outcome(run).value).key)
                 assert len(shared_files.Content(bytearray(stored)).load()) == 2_000_000
         [line] = [line for run in runs for progress in ingress.progress[run] for line in progress.lines]
-        assert "2.0 MB cannot stay on its machine (No space left" in line and "executor.result_dir" in line
+        assert "2.0 MB cannot be stored on its node (No space left" in line and "executor.result_dir" in line
 
 
 def test_the_cache_gives_way_to_a_result_but_not_in_vain() -> None:

@@ -180,7 +180,7 @@ def test_missing_and_unreadable_keys_raise(client: Client, kvs: KvsClient) -> No
     with pytest.raises(KeyMissingError, match="'no-such-key'"):
         client.get("no-such-key")
     kvs.put_bytes("arrow", cb.Value(body=b"x", type=cb.NUMPY).SerializeToString())
-    with pytest.raises(BadMessageError, match="not an array"):
+    with pytest.raises(BadMessageError, match="not a valid array"):
         client.get("arrow")
 
 
@@ -246,7 +246,7 @@ MISTAKES: list[tuple[str, type[Exception], Callable[[Client], Any]]] = [
     ("not empty", InvalidArgumentError, lambda c: c.register(len, "")),
     ("not 5", InvalidArgumentError, lambda c: c.register(len, 5)),
     ("UTF-8", InvalidArgumentError, lambda c: c.register(len, "\ud800")),
-    ("type int cannot be called", InvalidArgumentError, lambda c: c.register(5, "f")),
+    ("type int is not callable", InvalidArgumentError, lambda c: c.register(5, "f")),
     ("`run` method", InvalidArgumentError, lambda c: c.register((int, 5), "f")),
     ("as \\(class, its arguments\\)", InvalidArgumentError, lambda c: c.register(Adder, "f")),
     ("use client.function", InvalidArgumentError, lambda c: c.register(wait_async, "f")),
@@ -279,7 +279,7 @@ MISTAKES: list[tuple[str, type[Exception], Callable[[Client], Any]]] = [
     ("not empty", InvalidArgumentError, lambda c: c.call_dag("d", continuation=Continuation("", {}))),
     ("Continuation.*got 'next'", InvalidArgumentError, lambda c: c.call_dag("d", continuation="next")),
     ("not empty", InvalidArgumentError, lambda c: c.delete_dag("")),
-    ("type int cannot be called", InvalidArgumentError, lambda c: c.function(3)),
+    ("type int is not callable", InvalidArgumentError, lambda c: c.function(3)),
     ("not empty", InvalidArgumentError, lambda c: c.get("")),
     ("cannot be pickled", InvalidArgumentError, lambda c: c.put("key", UNPICKLABLE)),
 ]

@@ -47,7 +47,7 @@ def test_mistakes_show_at_the_import() -> None:
         function(retry=3)
     with pytest.raises(BadMessageError, match="retries must be an integer >= 0, got -1"):
         function(retries=-1)
-    with pytest.raises(BadMessageError, match="cannot be called"):
+    with pytest.raises(BadMessageError, match="is not callable"):
         function("name")
     with pytest.raises(BadMessageError, match="already a remote function"):
         function(send_mail)

@@ -94,7 +94,7 @@ def test_a_function_of_another_python_comes_but_does_not_run(monkeypatch: pytest
     local, function = loads(stored)
     assert local.number == 4
     for call in (local.method, function):
-        with pytest.raises(OtherPythonError, match="a function that they made cannot run here"):
+        with pytest.raises(OtherPythonError, match="a function created on an executor cannot run here"):
             call(1)
 
 

@@ -72,7 +72,7 @@ def test_our_secrets_never_enter_a_release(tmp_path: Path, include: list[str]) -
     project = scanned(folder, include=include)
     public = {name for name in names(project) if name.endswith(".key")}
     assert names(project) - public == {"store", "run.sh", "other.yaml", "other-token"}
-    assert "keys/group.key_secret is left out, because it has a secret access key." in project.warnings()
+    assert "keys/group.key_secret is excluded, because it contains a secret access key." in project.warnings()
 
 
 def test_files_that_look_like_secrets_or_databases_are_named(tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_all_that_is_left_out_has_a_reason(tmp_path: Path) -> None:
     assert names(project) == {".gitignore", *sent}
     assert reasons(project) == {
         "backup": ".gitignore has /backup",
-        "dangling": "a link to nothing",
+        "dangling": "a broken symlink",
         "env": "installed packages",
         "jobs.db": "the store of a group",
         "jobs.db-wal": "the store of a group",
@@ -125,7 +125,7 @@ def test_all_that_is_left_out_has_a_reason(tmp_path: Path) -> None:
         "shop/__pycache__": "Python's cache",
         "shop/generated/cache.bin": ".gitignore has generated",
         "shop/media": ".gitignore has media/",
-        "up": "a link to a folder above the project",
+        "up": "a symlink to a parent of the project folder",
     }
 
 
@@ -148,7 +148,7 @@ def test_options_change_the_choice(tmp_path: Path) -> None:
         ({"include": ["*.onx"]}, "--include \\*.onx matches no file"),
         ({"include": ["../missing"]}, "does not exist"),
         ({"exclude": ["!"]}, "write a pattern as in .gitignore"),
-        ({"exclude": "docs"}, "a list of patterns"),
+        ({"exclude": "docs"}, "lists of patterns"),
     ],
 )
 def test_a_wrong_pattern_is_refused(tmp_path: Path, patterns: dict[str, Any], error: str) -> None:
@@ -186,11 +186,11 @@ def test_a_dry_run_lists_the_files_and_refuses_too_many_bytes(
     os.truncate("models/large.bin", MAX_BYTES)
     assert CliRunner().invoke(deploy, ["shop", "--dry-run", "--exclude=models"]).output.splitlines() == [
         "       1 B  shop.py",
-        "  left out  models/ (--exclude models)",
+        "  excluded  models/ (--exclude models)",
         "The release would contain 1 file, 1 B.",
     ]
     refusal = CliRunner().invoke(deploy, ["shop", "--dry-run"]).exception
-    assert "may have 2.0 GB" in str(refusal) and "2.0 GB  models/large.bin" in str(refusal)
+    assert "limit for a release is 2.0 GB" in str(refusal) and "2.0 GB  models/large.bin" in str(refusal)
 
 
 @needs_git
@@ -280,6 +280,6 @@ def test_a_link_to_ignored_data_gets_a_warning_until_the_data_is_included(
     write(tmp_path, [".gitignore", "cache/a/weights"], "cache/")
     (tmp_path / "model").symlink_to(target)
     [warning] = scanned(tmp_path).broken_links()
-    assert f"model leads to {target}, which is left out (.gitignore has cache/)" in warning
+    assert f"model points to {target}, which is excluded (.gitignore has cache/)" in warning
     assert warning in scanned(tmp_path).listing()
     assert not scanned(tmp_path, include=[target]).broken_links()

@@ -123,7 +123,7 @@ def test_exclude_wins_and_other_tracked_files_that_are_left_out_get_a_warning(tm
     (tmp_path / "media").symlink_to("/no/such/folder")
     project = scanned(repository(tmp_path), exclude=["six.py", "dist"])
     assert not [name for name in names(project) if name.startswith(("dist", "vendor"))]
-    assert project.warnings() == ["media is left out although git tracks it (a link to nothing)."]
+    assert project.warnings() == ["media is excluded although git tracks it (a broken symlink)."]
 
 
 @pytest.mark.parametrize("has_git", [False, True])

@@ -290,7 +290,7 @@ def test_an_error_and_ctrl_c_cancel_the_remaining_calls(client, tmp_path, error)
     concurrent.futures.wait(client.calls.unfinished())
     assert not [*tmp_path.glob("later*")] and other.result() == 1
     shown = "".join(traceback.format_exception(raised.value))  # Python 3.10 has no notes
-    assert error is KeyboardInterrupt or "Dask's task 'stop' has failed" in shown
+    assert error is KeyboardInterrupt or "Dask task 'stop' failed" in shown
 
 
 def test_keywords_are_options_of_the_calls(client, tmp_path):

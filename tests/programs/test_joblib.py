@@ -207,7 +207,7 @@ def test_another_machine_fetches_the_data_once_and_refuses_a_writable_memmap(gro
     command = [*elsewhere, sys.executable, "-c", ELSEWHERE, group]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.stdout.splitlines()[:2] == ["True 1", "True 2"], done.stderr
-    assert "does not see the file /dev/shm/a.npy" in done.stdout
+    assert "cannot access the file /dev/shm/a.npy" in done.stdout
 
 
 # --- joblib's contract ---

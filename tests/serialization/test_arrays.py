@@ -71,7 +71,7 @@ def test_another_file_with_the_same_path_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a").unlink()
     table(tmp_path / "a")
     for each in (body, as_argument(sent)):
-        with pytest.raises(BadMessageError, match="does not see the file"):
+        with pytest.raises(BadMessageError, match="cannot access the file"):
             pickle.loads(each)
 
 

@@ -33,5 +33,5 @@ def test_an_array_of_the_oldest_version_is_read(name: str) -> None:
 
 
 def test_its_array_of_objects_is_refused() -> None:
-    with pytest.raises(BadMessageError, match="are not an array of an original client"):
+    with pytest.raises(BadMessageError, match="are not a valid array from a Cloudburst client"):
         read("objects")

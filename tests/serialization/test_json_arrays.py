@@ -42,7 +42,7 @@ assert sent(frame.groupby("city").sum()) == rows and sent(frame[frame.n > 1]) ==
 gaps = pd.DataFrame({"at": pd.to_datetime(["2030-01-02", None]), "n": pd.array([1, None]), "x": [0.5, None]})
 assert sent(gaps) == [{"at": "2030-01-02T00:00:00", "n": 1, "x": 0.5}, {"at": None, "n": None, "x": None}]
 assert sent(gaps.n) == [1, None] and sent(gaps["at"]) == ["2030-01-02T00:00:00", None]
-with pytest.raises(TypeError, match="two columns"):
+with pytest.raises(TypeError, match="duplicate column names"):
     sent(pd.concat([frame, frame], axis=1))
 """
 

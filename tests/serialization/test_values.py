@@ -129,12 +129,14 @@ def test_records_and_matrices_of_original_clients_are_read_but_no_data_frames() 
     assert from_value(recorded("records")).dtype == np.dtype([("a", "i4"), ("b", "f8")])
     matrix = from_value(recorded("matrix"))
     assert (type(matrix), matrix.tolist()) == (np.matrix, [[1, 2]])
-    with pytest.raises(BadMessageError, match=r"DataFrame cannot be read here: send it pickled"):
+    with pytest.raises(
+        BadMessageError, match=r"DataFrame from a Cloudburst client cannot be deserialized: send it pickled"
+    ):
         from_value(recorded("data frame"))
 
 
 def test_an_array_that_cannot_be_read_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(BadMessageError, match="5 bytes are not an array of an original client"):
+    with pytest.raises(BadMessageError, match="5 bytes are not a valid array from a Cloudburst client"):
         from_value(cb.Value(body=b"arrow", type=cb.NUMPY))
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     with pytest.raises(BadMessageError, match=r'pip install "ray-sched\[arrays\]"'):
@@ -308,4 +310,4 @@ json_of(pd.DataFrame({0: [1], "0": [2]}))
     ended = subprocess.run(
         [sys.executable, "-c", program, packages], capture_output=True, text=True, check=False
     )
-    assert ended.stdout == "[null, null]\n" and "two columns of one name" in ended.stderr
+    assert ended.stdout == "[null, null]\n" and "duplicate column names" in ended.stderr

@@ -385,7 +385,7 @@ def test_a_time_limit_stops_even_a_function_that_catches_everything(client: Clie
                 continue
 
     limited = client.function(hangs).options(time_limit_s=0.5)()
-    with pytest.raises(TimeoutError, match=r"ran for longer than its time limit, 0\.5 s"):
+    with pytest.raises(TimeoutError, match=r"exceeded its time limit of 0\.5 s"):
         limited.result(WAIT_S)
 
 

@@ -92,7 +92,7 @@ def test_an_exception_in_the_list_fails_its_item_and_another_length_fails_all(cl
     one, error, two = client.map(pairs, [1, 0, 2], errors="return")
     assert (one, two, isinstance(error, ValueError)) == ((1, 1), (2, 2), True)
     for error in client.map(pairs, [1, -1, 2], errors="return"):
-        assert "a batch of 3 requests gave 2 results" in str(error)
+        assert "a batch of 3 requests returned 2 results" in str(error)
 
 
 def test_a_batch_function_may_return_an_array_and_be_a_part_of_a_dag(client: Client) -> None:
@@ -119,7 +119,7 @@ def test_a_batching_function_of_a_dag_gets_batches_although_it_is_slow(client: C
 def test_settings_need_the_code(client: Client) -> None:
     named = client.register(lambda library: 1, "with_library")
     for function in "with_library", named:
-        with pytest.raises(BadMessageError, match="give the Python function"):
+        with pytest.raises(BadMessageError, match=r"requires? the Python function"):
             client.function(function, batch_size=2)
 
 

@@ -69,6 +69,6 @@ def test_no_line_of_a_map_or_a_dag_is_lost(client, capsys):
 def test_a_flood_is_cut_and_counted(client, capsys):
     client.submit(lambda: [print("again") for _ in range(20_000)]).result(60)
     shown = lines(capsys)
-    left_out = re.findall(r"([\d,]+) lines? left out", "\n".join(shown))
+    left_out = re.findall(r"([\d,]+) lines? omitted", "\n".join(shown))
     assert left_out
     assert shown.count("[<lambda>] again") + sum(int(each.replace(",", "")) for each in left_out) == 20_000

@@ -355,7 +355,7 @@ def test_the_programs_own_module_travels(scheduler: Any, shop: Any) -> None:
 
 def test_a_function_that_is_none_is_refused_by_the_result(scheduler: Any) -> None:
     refused = scheduler.register.remote(3, "handle_three")
-    with pytest.raises(ray_sched.BadMessageError, match="cannot be called"):
+    with pytest.raises(ray_sched.BadMessageError, match="is not callable"):
         get(refused)
 
 

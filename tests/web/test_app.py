@@ -242,7 +242,7 @@ def test_bodies_are_limited_and_checked() -> None:
     assert request("POST", "/functions/f", content=b"[").status_code == 400
     assert request("POST", "/functions/f", content=b"[" * 1000).status_code == 400
     twice = request("POST", "/functions/f", content=b'{"x": 1, "x": 2}')
-    assert twice.status_code == 400 and "the name 'x' is there twice" in twice.json()["detail"]
+    assert twice.status_code == 400 and "duplicate key 'x'" in twice.json()["detail"]
     assert request("POST", "/functions/a%2Fb?timeout_s=2").json() == {"name": "a/b", "timeout_s": 2.0}
 
 

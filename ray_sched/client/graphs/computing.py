@@ -59,7 +59,8 @@ def compute(client: Session, collection: Any, keys: Any, keywords: Mapping[str, 
     """
     if not isinstance(collection, Mapping) and not hasattr(collection, "__dask_graph__"):
         raise TypeError(
-            f"a client takes Dask's graphs, not a {type(collection).__name__}: for a function, use submit"
+            f"expected a Dask graph or collection, got {type(collection).__name__}: for a function, use "
+            "submit"
         )
     wanted = dict.fromkeys(_flattened(keys))
     graph = rewriting.needed_for(rewriting.graph_of(collection), wanted)
@@ -274,7 +275,7 @@ class _GraphCalls:
             is_result = (raw := future.at_hand) is not None and b"ERROR" not in raw[:64]
             if not is_result and future.large is None and (error := future.exception()) is not None:
                 with contextlib.suppress(Exception):  # the error's class may be frozen
-                    add_note(error, f"Dask's task {key!r} has failed")
+                    add_note(error, f"Dask task {key!r} failed")
                 raise error
             for each in (key, *self._aliases.pop(future, ())):
                 self._progress.on_ended(each)

@@ -62,8 +62,8 @@ def reduce(lock: Any, arguments: Iterable[Any], names: set[str]) -> Any:
         names.add(f"dask:{_PROGRAM}-{os.getpid()}-{id(lock):x}")
     else:
         raise TypeError(
-            "an object has a lock of your program's threads, and the task would change only a copy of that "
-            "object: let the task return its result, or give the lock to it as an argument"
+            "an object contains a threading lock, and the task would change only a copy of that object: "
+            "return the result from the task, or pass the lock as an argument"
         )
     return _new_lock, (_OF_THREADS[type(lock)],)
 

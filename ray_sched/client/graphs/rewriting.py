@@ -31,7 +31,7 @@ def needed_for(graph: Graph, wanted: Iterable[Key]) -> Graph:
         if (key := left.pop()) not in needed:
             if key not in graph:
                 raise InvalidArgumentError(
-                    f"the graph has no task {key!r}: if a collection was persisted on a cluster of Dask, "
+                    f"the graph has no task {key!r}: if a collection was persisted on a Dask cluster, "
                     "compute it there"
                 )
             needed[key] = node = graph[key]

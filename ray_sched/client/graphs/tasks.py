@@ -70,7 +70,7 @@ def _open_shuffle_folder(path: str, store: bytes) -> Any:
     """
     if not os.access(path, os.W_OK):
         raise FileNotFoundError(
-            f"Dask shuffles through the program's folder {path}, which this executor cannot use: call "
+            f"Dask shuffles through the client's directory {path}, which this executor cannot access: call "
             'dask.config.set({"dataframe.shuffle.method": "tasks"}) before you build the collection'
         )
     return pickle.loads(store)

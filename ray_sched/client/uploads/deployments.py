@@ -145,14 +145,14 @@ class Deployments(Jobs):
                 env=env,
                 kind=kind,
                 min_executors=executors[0],
-                max_executors=_limit("the most executors", executors[1]),
+                max_executors=_limit("the maximum number of executors", executors[1]),
                 max_calls=_limit("max_calls", max_calls),
                 max_memory=_limit("max_memory", None if max_memory is None else bytes_in(max_memory)),
                 timeout_s=timeout_s,
                 is_draft=draft,
             )
         except (TypeError, ValueError, IndexError) as error:
-            raise InvalidArgumentError(f"deploy has got a value that is not allowed: {error}") from None
+            raise InvalidArgumentError(f"invalid argument for deploy: {error}") from None
         releases.check_settings(settings)
         name = releases.default_app(modules, django) if app is None else app
         releases.check_app(name)
@@ -172,7 +172,7 @@ class Deployments(Jobs):
             DeployError: The release did not become ready. The current release is still live.
         """
         releases.check_app(app)
-        number = _limit("the number of a release", to)
+        number = _limit("the release number", to)
         request = AppRequest(action=AppRequest.ROLLBACK, name=app, id=uuid.uuid4().hex, number=number)
         release = self._release_of(request)
         with contextlib.suppress(TimedOutError, NoResourcesError, NotRunningError):  # the change is made
@@ -211,12 +211,12 @@ class Deployments(Jobs):
         project.check_size()
         log.info("The release has %s.", project.summary())
         if project.left_out:
-            log.info("Paths that are left out: %d. --dry-run lists them.", len(project.left_out))
+            log.info("Excluded paths: %d. --dry-run lists them.", len(project.left_out))
         for warning in project.warnings():
             log.warning("%s", warning)
         upload = ReleaseUpload(self._kvs, self._reply_patiently, partial(self._reply_to, timeout_s=REPLY_S))
         with upload.of(project) as id:
-            log.info("Sent %s that the store did not have.", size_text(upload.sent_bytes))
+            log.info("Uploaded %s of new data.", size_text(upload.sent_bytes))
             return self._release_of(AppRequest(action=AppRequest.DEPLOY, name=app, id=id, settings=settings))
 
     def _warn_of_data(self, release: Release) -> None:
@@ -227,7 +227,7 @@ class Deployments(Jobs):
         keys = {each.number: each.files for each in kept if each.state != releases.FAILED}
         replaced = max((number for number in keys if number < release.number), default=0)
         files, later = (self._files_at(keys.get(number, "")) for number in (release.number, replaced))
-        folder = release_files.absolute(files) if files.folder else "the project's folder"
+        folder = release_files.absolute(files) if files.folder else "the project folder"
         intro = f"Executors that have {folder} read data files from there. A rollback does not restore"
         if not files.folder or not release_files.has_folder(files):
             log.warning("%s these. This machine cannot check whether they have changed.", intro)
@@ -252,7 +252,7 @@ class Deployments(Jobs):
             if release is None:
                 raise DeployError(f"app {request.name!r} was removed before its release was ready")
             if release.state == releases.FAILED:
-                raise DeployError(f"release {release.number} of {release.app} has failed:\n{release.error}")
+                raise DeployError(f"release {release.number} of {release.app} failed:\n{release.error}")
             if release.state != releases.STARTING:
                 self.calls.on_apps_changed()
                 self._warn_of_schedules(before - {function.name for function in release.functions})
@@ -270,7 +270,8 @@ class Deployments(Jobs):
             for schedule in self.schedules() if removed else ():
                 if schedule.function in removed:
                     log.warning(
-                        "the schedule %r will fail, because its function %s is gone: ray-sched unschedule %s",
+                        "the schedule %r will fail, because its function %s was removed: "
+                        "ray-sched unschedule %s",
                         schedule.name, schedule.function, shlex.quote(schedule.name),
                     )  # fmt: skip
 
@@ -310,8 +311,8 @@ def _report_databases(release: AppRelease) -> None:
             log.warning("Warning: the executors cannot connect to %s: %s", each.address, each.error)
         elif each.lacks_outbox:
             log.warning(
-                "Warning: %s lacks the table of the outbox. If that is the right database, run `manage.py "
-                "migrate`. Otherwise deploy with your variables, for example with --env-file .env.",
+                "Warning: %s has no outbox table. If that is the right database, run `manage.py migrate`. "
+                "Otherwise deploy with your variables, for example with --env-file .env.",
                 each.address,
             )
     if error := release.django.outbox_error:
@@ -328,5 +329,5 @@ def _functions_of(app: str, found: Iterable[AppRelease]) -> set[str]:
 def _limit(what: str, value: int | None) -> int:
     """Return a positive number, or 0 for None. Raises InvalidArgumentError."""
     if value is not None and (type(value) is not int or not 0 < value < 2**63):
-        raise InvalidArgumentError(f"{what} is {value!r}: give a whole number above 0")
+        raise InvalidArgumentError(f"{what} must be an integer >= 1, got {value!r}")
     return value or 0

@@ -238,7 +238,7 @@ def check_keywords(keywords: Mapping[str, Any]) -> None:
     """Raise TypeError for a keyword that the two decorators do not take."""
     known = [*BatchOptions.__annotations__, "batch_size"]
     if unknown := keywords.keys() - known:
-        raise TypeError(f"there is no option {min(unknown)!r}: use {', '.join(known)}")
+        raise TypeError(f"unknown option {min(unknown)!r}: expected one of {', '.join(known)}")
 
 
 def unnamed_handler(function: str, handler: str) -> InvalidArgumentError:

@@ -233,7 +233,7 @@ class Registration:
 @functools.cache
 def _warn_once(first_file: str, count: int) -> None:
     log.warning(
-        "Data files that are too large to travel with a function: %d, such as %s. Other machines and "
+        "Data files that are too large to be sent with a function: %d, such as %s. Other machines and "
         "importlib.resources lack them. `ray-sched deploy` sends all files.",
         count,
         first_file,
@@ -260,12 +260,12 @@ class LatestFunctions:
             found = self._latest.get(function)
         except TypeError:  # the object has no hash
             return self._make(function, Captured(function))
-        if (
-            found is not None
-            and found[1].is_same()
-            and (found[1].is_constant or self._has_same_data(found[1]))
-        ):
-            return found[0]
+        if found is not None and found[1].is_same():
+            if found[1].is_constant:
+                return found[0]
+            if _has_same_data(found[1]):
+                self._count_large(found[1])
+                return found[0]
         captured = Captured(function)
         self._count_large(captured)
         remote = self._make(function, captured)
@@ -283,15 +283,6 @@ class LatestFunctions:
                 self._bytes -= self._latest.popitem(last=False)[1][2]
         return remote
 
-    def _has_same_data(self, captured: Captured) -> bool:
-        try:
-            is_same = captured.data is not None and captured.data.is_same()
-        except RuntimeError:  # another thread is changing a container
-            return False
-        if is_same:
-            self._count_large(captured)
-        return is_same
-
     def _count_large(self, captured: Captured) -> None:
         """Give one hint for each large object that many calls have had to check."""
         for value in captured.large:
@@ -302,6 +293,13 @@ class LatestFunctions:
             self._large_checks[what] += 1
             if self._large_checks[what] == CHECKS_BEFORE_HINT:
                 log.warning(SLOW_CHECKS, qualified_name(captured.roots[0]), what)
+
+
+def _has_same_data(captured: Captured) -> bool:
+    try:
+        return captured.data is not None and captured.data.is_same()
+    except RuntimeError:  # another thread is changing a container
+        return False
 
 
 def qualified_name(function: Callable[..., Any]) -> str:

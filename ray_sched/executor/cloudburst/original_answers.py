@@ -129,7 +129,7 @@ class OriginalAnswers:
         message, limit = continuation.SerializeToString(), self._config.scheduler.max_message_bytes
         if len(message) > limit:
             raise BadMessageError(
-                f"a continuation of {len(message)} bytes: a scheduler takes {limit} "
+                f"a continuation of {len(message)} bytes exceeds the limit of {limit} "
                 "(scheduler.max_message_bytes); put large results into the key-value store"
             )
         self._history.request(request, "{} calls DAG {} with its result", continuation.name)

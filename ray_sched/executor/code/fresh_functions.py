@@ -153,7 +153,7 @@ class _SlowCheckHint:
     def count(self, check_s: float) -> None:
         if self._total_s < HINT_AFTER_S <= self._total_s + check_s:
             sys.stderr.write(
-                f"ray_sched: {self._name} carries large objects that a call may change, and checking them "
+                f"ray_sched: {self._name} references large objects that a call may modify, and checking them "
                 f"takes {check_s * 1000:.0f} ms before each call. If calls only read them, keep them in a "
                 "global variable: client.map(lambda x: model.transform(x), items).\n"
             )

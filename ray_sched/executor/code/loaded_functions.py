@@ -61,9 +61,9 @@ LAST_CODE: Final = 2**64
 UNCHECKED: Final = -1
 """A time of registration that is earlier than that of any call, so the next call reads the function."""
 OTHER_VERSION: Final = (
-    "; it was pickled by another version of Python or cloudpickle: add an original executor, or register it "
-    "again with Python {}.{} and cloudpickle 2 or later".format(*sys.version_info)
-)
+    "; it was pickled by another version of Python or cloudpickle: add a Cloudburst executor, or register "
+    "it again with Python {}.{} and cloudpickle 2 or later"
+).format(*sys.version_info)
 _SIGNS_OF_OTHER_VERSION: Final = "on <module 'cloudpickle", "TypeError: code()", "TypeError: code expected"
 """The errors of a pickle that names a part of an old cloudpickle, or has the code of another Python."""
 
@@ -214,7 +214,7 @@ class Functions:
     def _add_to_release(self, name: str, new: _Loaded) -> None:
         if (served := served_of(new.call)) is not None:
             for other in self._pinned.values():
-                served.shares_setup(served_of(other.call))
+                served.share_setup(served_of(other.call))
         self._pinned[name] = replace(new, code=LAST_CODE)
 
     def is_set_up(self, name: str) -> bool:
@@ -458,7 +458,7 @@ class Functions:
             method: Callable[..., Any] = cls(library, *given).run
             return method
         if not callable(made):
-            raise BadMessageError(f"it is not a function but a {type(made).__name__}")
+            raise BadMessageError(f"expected a function, got {type(made).__name__}")
         function: Callable[..., Any] = made
         if keeps_state:
             return function

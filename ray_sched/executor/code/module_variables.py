@@ -109,7 +109,7 @@ class ModuleVariables:
 
 def _warn(place: Place, reason: str) -> None:
     warnings.warn(
-        f"the program's value of {place} {reason}, and the executor has another value: pass it as an "
+        f"the program's value of {place} {reason}, and the executor has a different value: pass it as an "
         "argument, or create it in a function with functools.cache",
         stacklevel=1,
     )

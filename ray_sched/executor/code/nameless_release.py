@@ -75,9 +75,9 @@ class LoadedNamelessRelease:
         new = [name for name in self._wanted if name not in self._tried]
         self._tried.update(new)
         # All functions are loaded first, because their variables would replace what the `setup` assigns.
-        loaded = [name for name in new if self._succeeds(name, partial(functions.get, name))]
+        loaded = [name for name in new if self._attempt(name, partial(functions.get, name))]
         for name in loaded:
-            self._succeeds(name, partial(_set_up, functions, name, unlocked))
+            self._attempt(name, partial(_set_up, functions, name, unlocked))
         ready = [name for name in sorted(self._tried) if functions.is_set_up(name)]
         if ready:
             described = tuple(DeployedFunction(name=name).SerializeToString() for name in ready)
@@ -89,15 +89,13 @@ class LoadedNamelessRelease:
             self._reported = state
             self._on_change(state)
 
-    def _succeeds(self, function: str, action: Callable[[], object]) -> bool:
+    def _attempt(self, function: str, action: Callable[[], object]) -> bool:
         try:
             action()
         except BaseException as error:  # it is the user's code
             kind = kind_of(error)
-            logger.warning(
-                "a setup has failed", extra=fields(function=function, error=kind, at=place_of(error))
-            )
-            self._error = f"its setup has raised {kind}"
+            logger.warning("setup failed", extra=fields(function=function, error=kind, at=place_of(error)))
+            self._error = f"its setup raised {kind}"
             return False
         return True
 

@@ -319,7 +319,7 @@ class LoadedPrograms:
             and folder
             and not os.path.isdir(folder)
         ):
-            missing = f"the executor does not have the program's folder {folder}"
+            missing = f"the executor does not have the project folder {folder}"
             error.strerror = f"{error.strerror} in {self._home}, because {missing}"
             error.args = (error.errno, error.strerror)
 
@@ -366,8 +366,8 @@ def _warn_if_unsent(top: str, program: LoadedProgram) -> None:
     place = Path(next(iter(spec.submodule_search_locations or ()), spec.origin))
     if not own_modules.is_installed(place):
         logger.warning(
-            "module %s did not travel with its function, so each new executor reads %s as it is then: name "
-            "it in an import statement, or use `ray-sched deploy`",
+            "module %s was not sent with its function, so each new executor reads the current version of "
+            "%s: name it in an import statement, or use `ray-sched deploy`",
             top,
             place,
         )

@@ -67,7 +67,7 @@ class LoadedRelease:
         self.kind = kind
         self.functions: dict[str, Callable[..., Any]] = {}
         """The release's functions by name, as executors call them."""
-        self.is_worn = False
+        self.needs_recycling = False
         self.may_load = threading.Event()
         """Set when the process is prepared for the user's code."""
         self._table_key = table_key
@@ -108,7 +108,7 @@ class LoadedRelease:
 
     def leave(self) -> None:
         """Give up the release's files when the executor stops. They stay for one that replaces it."""
-        if self._copy is not None and not self.is_worn:
+        if self._copy is not None and not self.needs_recycling:
             self._copy.leave()
 
     def _enter(
@@ -172,7 +172,7 @@ class LoadedRelease:
             if handler in collected and handler not in own:
                 raise DeployError(
                     f"function {name!r} has the on_failure {handler!r}: deploy the module "
-                    f"{collected[handler].module}, too. For a function of another app, give its name."
+                    f"{collected[handler].module}, too. For a function of another app, pass its name."
                 )
         declarations.deployed = frozenset(own)
         return own
@@ -191,7 +191,7 @@ class LoadedRelease:
     def _check_kind(self, name: str, declared: Declared) -> None:
         if declared.kind not in ("", self._settings.kind):
             raise DeployError(
-                f"function {name!r} needs the kind of executor {declared.kind!r}: deploy its module as an "
+                f"function {name!r} requires the executor kind {declared.kind!r}: deploy its module as an "
                 f"app of its own, with --kind {declared.kind}"
             )
 
@@ -200,11 +200,11 @@ class LoadedRelease:
             raise DeployError(f"the executor uses {used / 1e6:,.0f} MB before any call: raise --max-memory")
 
     def count(self, calls: int) -> None:
-        """Count calls that have run, and set `is_worn` if the executor has to be replaced."""
+        """Count calls that have run, and set `needs_recycling` if the executor has to be replaced."""
         self._calls += calls
         most_calls, most_bytes = self._settings.max_calls, self._settings.max_memory
         if 0 < most_calls <= self._calls or (most_bytes and _resident_bytes() > most_bytes):
-            self.is_worn = True
+            self.needs_recycling = True
             self._on_change(ReleaseLoad(ReleasePhase.WORN, self._described))
 
 
@@ -227,7 +227,7 @@ def _set_up(functions: list[Any]) -> None:
     """Run each `setup` once."""
     served = [each for each in functions if isinstance(each, Served)]
     for position, each in enumerate(served):
-        if not any(map(each.shares_setup, served[:position])):
+        if not any(map(each.share_setup, served[:position])):
             each.set_up()
 
 

@@ -181,7 +181,7 @@ class ReleaseCopy:
         return {
             "base": self._base,
             "roots": roots,
-            "present": [*filter(os.path.exists, roots)] if self._has_project_folder() else [],
+            "present": [*filter(os.path.exists, roots)] if self._check_project_folder() else [],
             "installed": [*installed, os.path.dirname(ray_sched.__file__)],
         }
 
@@ -194,8 +194,11 @@ class ReleaseCopy:
         further = [entry for entry in packages if entry not in sys.path and os.path.isdir(entry)]
         return [*dict.fromkeys([*standard, *own, *further, *sys.path])]
 
-    def _has_project_folder(self) -> bool:
-        """Return whether this machine has the project's folder. Later changes of its files do not count."""
+    def _check_project_folder(self) -> bool:
+        """Return whether this machine has the project folder, and persist a positive answer.
+
+        So later changes of the folder's files do not count.
+        """
         folder = absolute(self._files)
         if not os.path.isdir(folder):
             return False

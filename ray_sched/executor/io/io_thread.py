@@ -59,7 +59,7 @@ class IoThread:
         try:
             self._work()
         except Exception:
-            logger.exception("The I/O thread of executor %s ends", self._parts.place)
+            logger.exception("The I/O thread of executor %s exits", self._parts.place)
         finally:
             self._parts.receiver.finish()
 
@@ -104,7 +104,7 @@ class IoThread:
                     return
             except Exception:
                 if not parts.stopping.is_set():
-                    logger.exception("The I/O thread of executor %s goes on after an error", parts.place)
+                    logger.exception("The I/O thread of executor %s continues after an error", parts.place)
 
     def _return_calls(self, now: float) -> None:
         """Return the queued calls to the Ingress if a function or a block takes much longer than expected."""
@@ -175,7 +175,7 @@ class IoThread:
     def _give_up_loading(self) -> None:
         parts, pin = self._parts, self._run_thread.loading
         timeout_s = parts.config.executor.load_timeout_s
-        logger.error("Loading a function took longer than %g s: executor %s ends", timeout_s, parts.place)
+        logger.error("Loading a function took longer than %g s: executor %s exits", timeout_s, parts.place)
         if pin is not None:
             parts.reports.answer_pin(pin, False, cb.EXECUTION_ERROR)
         parts.reports.close(LINGER_MS)

@@ -37,7 +37,7 @@ class Outbox:
         with self._lock:
             sent = self._sockets.send(address, message)
         if not sent:
-            raise NoResourcesError(f"{address} is not taking more messages")
+            raise NoResourcesError(f"{address} is not accepting more messages")
 
     def close(self, linger_ms: int) -> None:
         """Close all sockets. Messages that wait in them are sent within `linger_ms`, or dropped."""

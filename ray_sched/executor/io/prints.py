@@ -84,7 +84,7 @@ class _Output:
 
     def _gap(self) -> list[str]:
         number, self._left_out = self._left_out, 0
-        return [f"... {number:,} {'line' if number == 1 else 'lines'} left out"] if number else []
+        return [f"... {number:,} {('line' if number == 1 else 'lines')} omitted"] if number else []
 
     def write_record(self, text: str) -> list[str]:
         """Add the text of a record, and return the new lines."""

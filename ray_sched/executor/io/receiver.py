@@ -305,7 +305,7 @@ class Receiver:
             elif len(parts) == 1:
                 self._takers[socket](parts[0])
             else:
-                raise BadMessageError(f"a message of {len(parts)} parts: send one")
+                raise BadMessageError(f"expected a message with 1 frame, got {len(parts)}")
         except (BadMessageError, DecodeError) as error:
             self.bad_messages += 1
             self._warnings.add("A message was dropped", error)

@@ -179,7 +179,7 @@ class Guard:
 
 def _note(path: str, used: int, total: int) -> None:
     with suppress(OSError), open(path, "a") as file:
-        file.write(f"memory ran out: its executor used {used / 1e9:.1f} GB of {total / 1e9:.1f} GB")
+        file.write(f"out of memory: its executor used {used / 1e9:.1f} GB of {total / 1e9:.1f} GB")
 
 
 def _membership(root: str, pid: int | str) -> tuple[bool, ControlGroup]:

@@ -33,7 +33,9 @@ SIGNALS: Final = {
     "Floating": "SIGFPE",
 }
 """By the first word of the description that `faulthandler` writes."""
-HELD_GIL: Final = "the executor ended, because a function ran for longer than its time limit and held the GIL"
+HELD_GIL: Final = (
+    "the executor was terminated, because a function exceeded its time limit while holding the GIL"
+)
 _STACKS: Final = ("Thread 0x", "Current thread 0x")
 _FATAL: Final = re.compile(r"Fatal Python error: ((\w+).*)")
 _FRAME: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)

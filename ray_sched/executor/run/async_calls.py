@@ -152,12 +152,15 @@ class AsyncCalls:
             return others
         return [call for call in others if blocker.ends_at <= call.ends_at + call.request.header.time_limit_s]
 
-    def is_stuck(self, call: AsyncCall, now: float) -> bool:
-        """Return whether a stopped call goes on. While another call blocks the loop, its time starts anew."""
+    def extend_stop_deadline(self, call: AsyncCall, now: float) -> None:
+        """Restart the grace period of a stopped call while another call blocks the loop."""
         step = self._loop.step
         is_blocked = step is not None and step.caller is not call.caller and now - step.began >= BLOCKED_S
         if call.finish is None and is_blocked:
             call.stopped_at = now
+
+    def is_stuck(self, call: AsyncCall, now: float) -> bool:
+        """Return whether a stopped call still runs after its grace period."""
         return call in self.all and now - call.stopped_at > STOP_S
 
     def abandon(self, call: AsyncCall) -> Callable[[], None] | None:

@@ -229,14 +229,14 @@ class Endings:
             return answer_forms.of_blob(self._blobs.add(name, parts))
         except OSError as error:
             size_mb = shared_files.size_of(parts) / 1e6
-            problem = f"a result of {size_mb:.1f} MB cannot stay on its machine ({error.strerror or error})"
+            problem = f"a result of {size_mb:.1f} MB cannot be stored on its node ({error.strerror or error})"
         try:
             blob = self._blobs.add_to_store(name, parts)
         except RaySchedError as error:
             way = "pass through the scheduler, which needs several times their size in memory"
             self._warn_of_no_room(request, f"{problem}, nor in the store ({error})", way)
             return None
-        self._warn_of_no_room(request, problem, "go to the store, which is slower")
+        self._warn_of_no_room(request, problem, "are written to the store, which is slower")
         return answer_forms.of_blob(blob)
 
     def _warn_of_no_room(self, request: RunRequest, problem: str, way: str) -> None:
@@ -245,7 +245,7 @@ class Endings:
             return
         self._warn_at = time.monotonic() + NO_ROOM_S
         text = (
-            f"{problem}. Large results now {way}. Make room in /dev/shm or in executor.result_dir, or drop "
+            f"{problem}. Large results now {way}. Free space in /dev/shm or in executor.result_dir, or drop "
             "the futures that you no longer need."
         )
         logger.warning(text, extra=fields(id=request.id))

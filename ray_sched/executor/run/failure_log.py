@@ -70,7 +70,7 @@ def _log(request: RunRequest, error: BaseException) -> None:
     if error is not request.logged_error:
         with contextlib.suppress(BaseException):  # handlers are the user's code
             logger_of_jobs().error(
-                "Job %s of %s has failed", id, facts["job_function"], exc_info=error, extra=facts
+                "Job %s of %s failed", id, facts["job_function"], exc_info=error, extra=facts
             )
     # Version 3 of Sentry's SDK makes no events of records by default. It ignores a repeated exception.
     if (sentry := sys.modules.get("sentry_sdk")) is not None:

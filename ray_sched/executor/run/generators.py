@@ -28,7 +28,7 @@ SILENT_S: Final = 60.0
 STALLED_S: Final = 1.0
 """After a pause of this length, the executor takes calls for which no other one has room."""
 PAUSE_S: Final = 0.02
-UNREAD: Final = "was cancelled, because nobody reads its items"
+UNREAD: Final = "was cancelled, because its stream has no consumer"
 
 
 class _ItemStream:
@@ -57,7 +57,7 @@ class Generators:
         with contextlib.closing(items), self._stream(request) as stream:
             for item in items:
                 self._add(stream, item)
-                if not self._may_go_on(stream):
+                if not self._check_capacity(stream):
                     self._pause(stream)
 
     def _pause(self, stream: _ItemStream) -> None:
@@ -69,7 +69,7 @@ class Generators:
 
     def _wait(self, stream: _ItemStream, until: float) -> bool:
         """Wait for room, until this time at the latest. Return whether there is room."""
-        while not self._may_go_on(stream):
+        while not self._check_capacity(stream):
             if time.monotonic() >= until:
                 return False
             stream.changed.wait(PAUSE_S)
@@ -83,7 +83,7 @@ class Generators:
                 async for item in items:
                     self._add(stream, item)
                     await asyncio.sleep(0)  # the generator may never wait
-                    while not self._may_go_on(stream):
+                    while not self._check_capacity(stream):
                         await asyncio.sleep(PAUSE_S)
 
     @contextlib.contextmanager
@@ -91,7 +91,7 @@ class Generators:
         stream = _ItemStream(request)
         request.items, request.on_credit = 0, stream.on_credit
         try:
-            self._may_go_on(stream)
+            self._check_capacity(stream)
             yield stream
         finally:
             request.on_credit = None
@@ -112,8 +112,8 @@ class Generators:
         stream.sizes.append(len(progress.item))
         stream.reported_at = time.monotonic()
 
-    def _may_go_on(self, stream: _ItemStream) -> bool:
-        """Return whether there is room for another item. Raises StoppedError."""
+    def _check_capacity(self, stream: _ItemStream) -> bool:
+        """Drop the sizes of read items, and return whether another item fits. Raises StoppedError."""
         request, sizes = stream.request, stream.sizes
         if request.is_unread or time.monotonic() - stream.reported_at > SILENT_S:
             raise StoppedError(UNREAD, cb.RemoteError.CANCELLED)

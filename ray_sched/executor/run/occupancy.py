@@ -100,7 +100,9 @@ class Occupancy:
         self.check_variables()
         if _runs_bound_call(own):
             if names := self._left_running():
-                self._warnings.add("Threads go on while the process runs another program", ", ".join(names))
+                self._warnings.add(
+                    "Threads keep running while the process runs another program", ", ".join(names)
+                )
         elif self._others(own):
             raise CannotShareError(Obstacle.FUNCTIONS)
         elif self._left_running():

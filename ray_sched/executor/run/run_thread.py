@@ -172,15 +172,13 @@ class RunThread:
             self._parts.thread_settings.capture()
             self._parts.loop.prepare_again()
 
-    def _is_worn(self, run: Run) -> bool:
-        """Count the calls of an app's executor. If it has to be replaced, let it leave and return True."""
-        if self._release is None:
-            return False
-        if not self._release.is_worn:
-            self._release.count(len(run.requests))
-            if self._release.is_worn:
+    def _count_calls(self, release: LoadedRelease, run: Run) -> bool:
+        """Count the calls of an app's executor. If it needs recycling, let it leave and return True."""
+        if not release.needs_recycling:
+            release.count(len(run.requests))
+            if release.needs_recycling:
                 self._handle(DepartArrived())
-        return self._release.is_worn
+        return release.needs_recycling
 
     def _work_while(self, condition: Callable[[], bool]) -> None:
         """Receive messages and run functions. The caller holds the lock."""
@@ -203,7 +201,7 @@ class RunThread:
                     if self._nameless is not None:
                         self._update_nameless(self._nameless)
                 while (work := self._next_work()) is not None:
-                    if isinstance(work, Leave) and self._has_new_events():
+                    if isinstance(work, Leave) and self._handle_new_events():
                         continue
                     self._do(work)
                     self._has_left = isinstance(work, Leave)
@@ -213,7 +211,7 @@ class RunThread:
             except Exception:
                 if not self._parts.stopping.is_set():
                     logger.exception(
-                        "The run thread of executor %s goes on after an error", self._parts.place
+                        "The run thread of executor %s continues after an error", self._parts.place
                     )
 
     # --- messages and events ---
@@ -238,14 +236,14 @@ class RunThread:
         except Exception:
             # For example, the disk is full, and a call cannot be added to the journal. Other work goes on.
             if not self._parts.stopping.is_set():
-                logger.exception("Executor %s goes on receiving after an error", self._parts.place)
+                logger.exception("Executor %s continues receiving after an error", self._parts.place)
         finally:
             self._receiving -= 1
             if not self._receiving:
                 self.busy_since = time.monotonic()
 
-    def _has_new_events(self) -> bool:
-        """Receive messages without waiting, and return whether there were any."""
+    def _handle_new_events(self) -> bool:
+        """Receive and handle messages without waiting. Return whether there were any."""
         self._receive(0.0)
         if not self._events:
             return False
@@ -280,7 +278,7 @@ class RunThread:
         self.handle_events()
         requests = self._queue.take_not_started()
         for request in requests:
-            self._history.request(request, "{} goes back to the scheduler")
+            self._history.request(request, "{} is returned to the scheduler")
         self._reports.give_back(requests)
         return bool(requests)
 
@@ -373,7 +371,7 @@ class RunThread:
     def _run(self, run: Run) -> None:
         """Run a request, and those of its batch that follow it while nothing else is due."""
         parts, first = self._parts, run.requests[0]
-        if self._release is not None and self._release.is_worn:
+        if self._release is not None and self._release.needs_recycling:
             for request in run.requests:
                 self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
             return
@@ -425,14 +423,14 @@ class RunThread:
                 return False
             finally:
                 running.end(function)
-            is_worn = self._release is not None and self._is_worn(run)
+            needs_recycling = self._release is not None and self._count_calls(self._release, run)
             if first.owner is None or run.batched or not ended[0]:
                 self._handle(Finished(run, ended))
                 return all(ended)
             if (
                 not self._ready
                 or is_long
-                or is_worn
+                or needs_recycling
                 or load.is_due
                 or running.all
                 or load.required_depth
@@ -454,16 +452,16 @@ class RunThread:
             self._queue.put_back(run.requests)
             return
         for request in run.requests:
-            self._history.request(request, "{} cannot share this process, and goes back to the scheduler")
+            self._history.request(request, "{} cannot share this process, and is returned to the scheduler")
             self._reports.end(request, pb.Outcome(kind=pb.Outcome.RETURNED, occupancy=self._load.occupancy))
         self.return_calls()  # the rest of a block would be refused item by item
 
     def _ends_block(self, run: Run) -> object:
         """Return whether something else is due before the next item of a block."""
         parts = self._parts
-        is_worn = self._release is not None and self._is_worn(run)
+        needs_recycling = self._release is not None and self._count_calls(self._release, run)
         is_crowded = self._events or parts.inbox or parts.async_calls.all
-        return is_worn or is_crowded or self._load.is_due or parts.stopping.is_set()
+        return needs_recycling or is_crowded or self._load.is_due or parts.stopping.is_set()
 
     def load_pins(self) -> None:
         """Load pinned functions while another function runs, because the creation of a DAG waits for them."""
@@ -492,7 +490,8 @@ class RunThread:
                 self._parts.functions.reload(name)
             except RaySchedError as error:
                 logger.warning(
-                    "a function stays as it was", extra=fields(function=name, error=kind_of(error))
+                    "a function could not be reloaded, and keeps its previous version",
+                    extra=fields(function=name, error=kind_of(error)),
                 )
 
     def _leave(self) -> None:

@@ -102,19 +102,20 @@ class TimeLimits:
 
     def _check_async(self, now: float) -> None:
         parts = self._parts
-        held_up = parts.async_calls.extend_blocked_deadlines(now)
+        blocked = parts.async_calls.extend_blocked_deadlines(now)
         for call in parts.async_calls.all.copy():
             limit_s = call.request.header.time_limit_s
             if call.request.is_cancelled:
                 error = StoppedError(f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
             elif call.request.is_unread:
                 error = StoppedError(UNREAD, cb.RemoteError.CANCELLED)
-            elif now >= call.ends_at and call not in held_up:
+            elif now >= call.ends_at and call not in blocked:
                 error = StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT)
             else:
                 continue
             with parts.lock:
                 parts.async_calls.stop(call, error)
+                parts.async_calls.extend_stop_deadline(call, now)
                 if parts.async_calls.is_stuck(call, now):
                     parts.occupancy.end_after_calls(f"to stop function {call.request.function}")
                     answer = parts.async_calls.abandon(call)
@@ -214,7 +215,7 @@ class TimeLimits:
         parts.load.is_late = True
         parts.reports.status()
         parts.original_answers.await_writes(parts.config.kvs.timeout_s)
-        logger.warning("executor %s ends %s", parts.place, parts.occupancy.restart_reason)
+        logger.warning("executor %s exits %s", parts.place, parts.occupancy.restart_reason)
         parts.endings.failure_log.flush()
         parts.stopping.wait(SEND_S)
         self._exit_process()
@@ -230,4 +231,4 @@ def _raise_in(thread: int) -> bool:
 
 
 def _too_long(limit_s: float) -> str:
-    return f"ran for longer than its time limit, {limit_s:g} s"
+    return f"exceeded its time limit of {limit_s:g} s"

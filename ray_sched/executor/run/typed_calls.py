@@ -32,7 +32,9 @@ _FROM_HTTP: Final = (cb.JSON, cb.BYTES, cb.FORM)
 _MAX_WRONG_ARGUMENTS: Final = 20
 _MAX_SHAPES: Final = 100
 _NONE_STORED: Final[Mapping[str, bytes]] = {}
-_TOO_MANY: Final = "so many short values need too much memory as objects: take an array, or send a file"
+_TOO_MANY: Final = (
+    "too many small values would need too much memory as objects: accept an array, or send a file"
+)
 T = TypeVar("T")
 Shape = tuple[int, tuple[str, ...]]
 """The number of a call's arguments, and the names of the last ones."""
@@ -193,14 +195,14 @@ def _written(known: ResultType | None, name: str, value: Any) -> Any:
     try:
         return known.write(name, value)
     except known.Error as error:
-        raise BadMessageError(f"the function's {name} does not fit its annotation: {error}") from None
+        raise BadMessageError(f"the function's {name} does not match its annotation: {error}") from None
 
 
 def _usable(type_of: Callable[[Any, Any], T], annotation: Any, names: Mapping[str, Any]) -> T | None:
     try:
         return type_of(annotation, names)
     except Exception as error:
-        logger.warning("HTTP calls are not checked against %.200r: %.500s", annotation, error)
+        logger.warning("HTTP calls are not validated against %.200r: %.500s", annotation, error)
         return None
 
 

@@ -87,7 +87,7 @@ class MachineBlobs:
                 users=config.security.user_ids,
             )
         except OSError as error:
-            logger.warning("Large results travel through the store: %s", error)
+            logger.warning("Large results are sent through the store: %s", error)
         self.origin = "" if self._server is None else self._server.origin
 
     # --- writing ---
@@ -104,7 +104,7 @@ class MachineBlobs:
         """Write a result for which the folders have no room. Raises RaySchedError."""
         size = shared_files.size_of(parts)
         if size > MAX_VALUE_BYTES:
-            raise KvsError(f"the store takes up to {MAX_VALUE_BYTES} bytes")
+            raise KvsError(f"the store accepts at most {MAX_VALUE_BYTES} bytes")
         self._kvs.put_expiring(BLOBS + name, shared_files.joined(parts), STORED_S)
         return cb.BlobRef(name=name, size=size, key=BLOBS + name)
 

@@ -122,7 +122,7 @@ class UserLibrary:
         """
         if not isinstance(dest, tuple | list) or len(dest) != 2:
             raise InvalidArgumentError(
-                f"{dest!r} is not the address of an executor: give (ip, thread id), as `getid` returns it"
+                f"{dest!r} is not an executor address: expected (ip, thread id), as returned by `getid`"
             )
         ip, tid = dest
         message = pickle.dumps((self.getid(), bytestr), protocol=PROTOCOL)

@@ -98,7 +98,7 @@ def test_missing_and_broken_functions_raise_errors(bench: Bench) -> None:
     with pytest.raises(FunctionNotFoundError, match="'none'"):
         functions.get("none")
     bench.register("number", 5)
-    with pytest.raises(LoadError, match="not a function but a int"):
+    with pytest.raises(LoadError, match="expected a function, got int"):
         functions.get("number")
 
     class Exits:

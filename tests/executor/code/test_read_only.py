@@ -158,4 +158,4 @@ def test_slow_checks_get_one_hint(
     monkeypatch.setattr(fresh_functions, "HINT_AFTER_S", 1e-9)
     each = fresh(Model().assigns)
     each(), each()
-    assert capsys.readouterr().err.count("Model.assigns carries large objects") == 1
+    assert capsys.readouterr().err.count("Model.assigns references large objects") == 1

@@ -142,7 +142,7 @@ def test_a_small_executor_is_not_the_cause_unless_the_kernel_killed_it(
         guard.join(0.2)  # the kernel counts the kill before the process has ended
         executor.kill()
     guard.join(WAIT_S)
-    assert re.search(r"memory ran out: its executor used 0\.\d GB of 2\.1 GB$", path.read_text())
+    assert re.search(r"out of memory: its executor used 0\.\d GB of 2\.1 GB$", path.read_text())
 
 
 def test_a_dying_executor_keeps_its_guard_and_its_size(
@@ -200,6 +200,6 @@ def test_only_the_greedy_executor_ends(limited: list[str], tmp_path: Path, way: 
         successor = start("third")
         assert successor.stdout is not None
         reason = successor.stdout.readline()
-        found = re.fullmatch(r"memory ran out: its executor used (0\.\d) GB of 1\.1 GB\n", reason)
+        found = re.fullmatch(r"out of memory: its executor used (0\.\d) GB of 1\.1 GB\n", reason)
         assert found and 0.5 <= float(found[1]) <= 0.8, reason
         assert [process.poll() for process in (*others, successor)] == [None] * 3

@@ -22,7 +22,7 @@ from tests.executor.bench import Bench, failure
 from tests.waiting import WAIT_S, eventually
 
 LIMITED = pb.CallOptions(time_limit_ms=100)
-TOO_LONG = "ERROR: ran for longer than its time limit, 0.1 s"
+TOO_LONG = "ERROR: exceeded its time limit of 0.1 s"
 
 
 @pytest.fixture

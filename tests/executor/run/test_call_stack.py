@@ -39,7 +39,7 @@ def test_only_deeper_calls_run_while_a_function_waits(bench: Bench, tmp_path: Pa
 
 @pytest.mark.parametrize(
     ("time_limit_ms", "message"),
-    [(100, "ERROR: ran for longer than its time limit, 0.1 s"), (0, "ERROR: was cancelled while it ran")],
+    [(100, "ERROR: exceeded its time limit of 0.1 s"), (0, "ERROR: was cancelled while it ran")],
 )
 def test_a_stopped_function_ends_the_process(
     bench: Bench, tmp_path: Path, time_limit_ms: int, message: str

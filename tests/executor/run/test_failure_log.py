@@ -50,7 +50,7 @@ def test_only_the_last_failure_of_a_job_has_a_record(bench: Bench, records: list
     ):
         ingress.outcome(run := ingress.run("fail", **fields))
         record = records.pop()
-        assert record.getMessage() == f"Job id-{run} of fail has failed" and not records
+        assert record.getMessage() == f"Job id-{run} of fail failed" and not records
         assert (record.job_id, record.job_function, record.exc_info[0]) == (f"id-{run}", "fail", KeyError)
         assert "<lambda>" in [frame.name for frame in traceback.extract_tb(record.exc_info[2])]
 

@@ -92,7 +92,7 @@ def test_a_wrong_field_is_named(http: Http) -> None:
         (list[int], ["1", "b"], "x[1]: Input should be a valid integer"),
         (list[int], ['[1, "b"]'], "x[1]: Input should be a valid integer"),
         (np.ndarray, ["[1,2"], "x: Input should be a JSON array"),
-        (np.ndarray, ["[[1],[2,3]]"], "x: Input should have only numbers or only texts"),
+        (np.ndarray, ["[[1],[2,3]]"], "x: Input should have only numbers or only strings"),
         (Line, ["{}"], "x.item: Field required"),
         (str, [b"\xff"], "x: Input should be a valid string"),
         (int, [""], "missing a required argument: 'x'"),
@@ -186,7 +186,7 @@ def test_no_function_gets_another_class_than_it_names(http: Http) -> None:
         (list[Unresolved], [{"part": 1}]),
     ]:
         status, text = http(shown(annotation), given)
-        assert status == 422 and "cannot give an object of the class" in text, annotation
+        assert status == 422 and "cannot provide an instance of" in text, annotation
     for annotation, given, expected in [
         (Picture | None, None, "None"),
         (Picture | str, "a", "'a'"),

@@ -217,7 +217,7 @@ def test_a_result_is_checked_and_has_only_the_fields_of_its_annotation(http: Htt
     assert http(returning(iter([1, "a"]), list[int]))[0] == 500, "and not the rest of its items"
     assert http(returning([np.arange(2)], Sequence[np.ndarray])) == (200, [[0, 1]])
     status, text = http(returning([1, "a"], list[int]))
-    assert status == 500 and "does not fit its annotation: result[1]: " in text
+    assert status == 500 and "does not match its annotation: result[1]: " in text
 
 
 def test_generators_and_async_functions_have_types(http: Http) -> None:
