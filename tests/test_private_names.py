@@ -16,7 +16,7 @@ ROOT = Path(ray_sched.__file__).parent
 SINGLE_USERS = {
     "client/graphs/files.py": {"_zmode"},  # zarr
     "code/captured.py": {"_abc_impl"},  # abc
-    "code/core_schemas.py": {"_is_protocol"},  # typing
+    "code/core_schemas.py": {"_is_protocol", "_types_namespace"},  # typing, pydantic
     "code/process_objects.py": {"_inst", "_rand"},  # random, numpy
     "executor/code/release_finder.py": {"_frozen_importlib_external", "_NamespaceLoader"},  # importlib
     "executor/process/child_processes.py": {"_extra_reducers"},  # multiprocessing
@@ -64,6 +64,8 @@ def foreign_names(tree: ast.AST, own: Set[str]) -> set[str]:
                 is_of_import = is_private(name) and ast.unparse(value).partition(".")[0] in imported
                 if is_of_import or name not in own:
                     found.add(name)
+            case ast.keyword(str(name)) if name not in own:
+                found.add(name)
             case ast.Constant(str(text)) if re.fullmatch(r"\w+(\.\w+)+", text):  # a module's name
                 found.update(text.split("."))
             case ast.Constant(str(text)) if text not in own and text not in NOT_NAMES:
@@ -90,6 +92,7 @@ def test_private_names_of_other_packages_are_only_in_their_modules() -> None:
         "import dask._secret",
         "manager._secret",
         "super()._secret()",
+        "replace(result, _secret=1)",
         "getattr(store, '_secret', None)",
         "sys.modules.get('dask._secret')",
         "import asyncio\n_secret = asyncio._secret",

@@ -83,14 +83,15 @@ class ExecutorActor:
         Until then, the Policy may end it without losing a call.
         """
         from ray_sched.code import process_objects
-        from ray_sched.executor.process import child_processes, event_loops, memory_guard
+        from ray_sched.executor.process import child_processes, memory_guard
+        from ray_sched.runtime import asyncio_internals
 
         if not self._has_begun:
             self._server.start()
             process_objects.watch()
             if not local_mode.is_on():
                 child_processes.prepare()
-                event_loops.prepare()
+                asyncio_internals.create_loops_on_demand()
                 folder = runtime_folder(self._config.executor.runtime_dir)
                 threading.Thread(
                     target=memory_guard.keep, args=(folder,), name="memory-guard", daemon=True

@@ -13,16 +13,14 @@ from __future__ import annotations
 import contextlib
 import dis
 import inspect
-import os
 import sys
 from collections.abc import Iterator
 from functools import lru_cache
 from types import CodeType, FrameType, MemberDescriptorType
 from typing import Any, Final, Protocol
 
-import ray_sched
+from ray_sched.runtime.remote_errors import PACKAGE_FOLDER
 
-_OURS: Final = os.path.dirname(ray_sched.__file__) + os.sep
 UNKNOWN: Final[Any] = object()
 """Stands for a value that this module cannot know."""
 _DEPTH: Final = 8
@@ -76,7 +74,11 @@ class _Watcher:
         also get a placeholder.
         """
         file, package = frame.f_code.co_filename, str(frame.f_globals.get("__name__")).partition(".")[0]
-        if file.startswith(_OURS) or package in sys.stdlib_module_names or not _has_tests(frame.f_code):
+        if (
+            file.startswith(PACKAGE_FOLDER)
+            or package in sys.stdlib_module_names
+            or not _has_tests(frame.f_code)
+        ):
             return False
         return "-packages" not in file or any(map(self.tests.has_placeholder, frame.f_locals.values()))
 
@@ -213,7 +215,7 @@ def _attribute(owner: Any, name: str) -> Any:
         return _Get(owner)
     found = inspect.getattr_static(owner, name, UNKNOWN)
     # The second type is that of the fields of all named tuples.
-    if type(found) is MemberDescriptorType or type(found) is type(inspect.ArgInfo.args):
+    if type(found) in (MemberDescriptorType, type(inspect.ArgInfo.args)):
         with contextlib.suppress(AttributeError, TypeError):
             return found.__get__(owner)
     return found

@@ -24,8 +24,9 @@ from ray_sched.code.process_objects import refuse_reference
 from ray_sched.code.served import Served
 from ray_sched.errors import BadMessageError
 from ray_sched.runtime import placeholders
+from ray_sched.serialization import unpickling
 from ray_sched.serialization.pickler import REDUCERS
-from ray_sched.serialization.values import PROTOCOL, loads_pickle
+from ray_sched.serialization.values import PROTOCOL
 from ray_sched.wire import cloudburst_pb2 as cb
 
 _CALL_OPTIONS: Final = frozenset(NAMES)
@@ -61,7 +62,7 @@ class HandleRequest(NamedTuple):
     def unpacked(body: bytes, values: Sequence[Any]) -> HandleRequest:
         """Return the request in a pickle, with `values` in the places of its `ObjectRef`s."""
         with placeholders.using(placeholders.reading, lambda number: values[int(number)]):
-            request: HandleRequest = loads_pickle(body)
+            request: HandleRequest = unpickling.load(body)
         return request
 
 

@@ -21,10 +21,9 @@ from contextlib import (
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, TypeVar
 
-from ray_sched.code.served import Served
+from ray_sched.code.served import Served, check_takes_no_arguments
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.runtime import nesting
-from ray_sched.serialization.lazy_annotations import read_signature
 
 Around = Callable[[], AbstractContextManager[Any] | AbstractAsyncContextManager[Any]]
 A = TypeVar("A", bound=Around)
@@ -69,9 +68,6 @@ def _within(function: Any, around: Around) -> Any:
 
 
 def _check(around: Any) -> None:
-    advice = "pass the function without calling it, as in around=transaction.atomic"
-    if not callable(around):
-        raise InvalidArgumentError(f"around must be callable, got {type(around).__name__}: {advice}")
     if inspect.isgeneratorfunction(around) or inspect.isasyncgenfunction(around):
         raise InvalidArgumentError(
             "around is a generator: decorate it with contextmanager or asynccontextmanager"
@@ -80,12 +76,7 @@ def _check(around: Any) -> None:
         raise InvalidArgumentError(
             "around must not be an async function: pass a function that returns a context manager"
         )
-    try:
-        read_signature(around).bind()
-    except ValueError:  # some built-in functions have no signature
-        return
-    except TypeError as error:
-        raise InvalidArgumentError(f"around must be callable without arguments ({error}): {advice}") from None
+    check_takes_no_arguments("around", around, example="transaction.atomic")
 
 
 # Tracebacks leave out the functions whose names begin with `ray_sched_`.

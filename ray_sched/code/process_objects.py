@@ -9,16 +9,14 @@ Ray's object references: only Ray can send them. Elsewhere, `ray.get` would wait
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 import warnings
 from typing import Any, Final, NoReturn
 
-import ray_sched
+from ray_sched.runtime.remote_errors import PACKAGE_FOLDER
 from ray_sched.serialization.pickler import Pickler
 
-_OURS: Final = os.path.dirname(ray_sched.__file__) + os.sep
 _GLOBAL: Final = {"random": "_inst", "numpy.random.mtrand": "_rand"}
 """Where modules keep the generator that each process has."""
 
@@ -45,7 +43,7 @@ def warn(function: str) -> None:
     if not _sent.generator:
         return
     frame, level = sys._getframe(), 1
-    while frame.f_code.co_filename.startswith(_OURS) and frame.f_back is not None:
+    while frame.f_code.co_filename.startswith(PACKAGE_FOLDER) and frame.f_back is not None:
         frame, level = frame.f_back, level + 1
     warnings.warn(
         f"function {function!r} refers to a random number generator ({_sent.generator}), so each executor "

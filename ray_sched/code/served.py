@@ -201,20 +201,23 @@ def _check_takes_batches(function: Callable[..., Any]) -> None:
 
 
 def _check_setup(setup: Any) -> None:
-    if not callable(setup):
-        raise InvalidArgumentError(
-            f"setup must be callable, got {type(setup).__name__}: pass the function without calling it, as "
-            "in setup=load_model"
-        )
     if _is_generator(setup):
         raise InvalidArgumentError(
             "setup must not be a generator, because its code would not run: pass a function without yield"
         )
+    check_takes_no_arguments("setup", setup, example="load_model")
+
+
+def check_takes_no_arguments(name: str, function: Any, example: str) -> None:
+    """Raise InvalidArgumentError unless the value of a setting can be called without arguments."""
+    advice = f"pass the function without calling it, as in {name}={example}"
+    if not callable(function):
+        raise InvalidArgumentError(f"{name} must be callable, got {type(function).__name__}: {advice}")
     try:
-        read_signature(setup).bind()
+        read_signature(function).bind()
     except ValueError:  # some built-in functions have no signature
         return
     except TypeError as error:
         raise InvalidArgumentError(
-            f"setup must be callable without arguments ({error}): use functools.partial"
+            f"{name} must be callable without arguments ({error}): {advice}, or use functools.partial"
         ) from None

@@ -1,16 +1,16 @@
-"""All uses of the undocumented attributes of Django's connections. A Django without them is refused.
+"""All uses of Django's private and undocumented attributes. A Django without them is refused.
 
 Django has no public way to read the `on_commit` hooks or the savepoints of a connection. An entry of its list
 `run_on_commit` has the savepoints whose rollback removes it, the hook, and whether the hook is robust.
 """
-
-from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, Final
 
 import django
 
+RETURN_VALUE: Final = "_return_value"
+"""The field of a `TaskResult` that a backend sets. The public `return_value` is read-only."""
 _ATTRIBUTES: Final = ("in_atomic_block", "run_on_commit", "savepoint_ids", "savepoint_state")
 
 

@@ -10,6 +10,7 @@ from django.conf import settings
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
+from ray_sched.django.django_internals import RETURN_VALUE
 from ray_sched.django.framework import base, normalize_json
 from ray_sched.serialization.values import dumps, loads
 
@@ -76,7 +77,7 @@ def change(result: Any, **fields: Any) -> None:
 
 
 def succeed(result: Any, value: Any, at: datetime | None) -> None:
-    change(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=at, _return_value=value)
+    change(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=at, **{RETURN_VALUE: value})
 
 
 def fail(result: Any, error: type[BaseException], traceback: str, at: datetime | None) -> None:

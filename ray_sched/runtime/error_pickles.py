@@ -19,7 +19,8 @@ from typing import Any, Final
 
 from ray_sched import pickling
 from ray_sched.errors import BadMessageError, ExecutionError, InvalidArgumentError
-from ray_sched.serialization.values import PROTOCOL, loads_pickle, sendable
+from ray_sched.serialization import unpickling
+from ray_sched.serialization.values import PROTOCOL, sendable
 
 MAX_BYTES: Final = 10_000_000
 """Larger arguments and attributes are left out."""
@@ -171,7 +172,7 @@ def unpickled(body: bytes, *, is_inner: bool = False) -> BaseException | None:
         pickles.insert(0, body[-5 - int.from_bytes(body[-5:-1], "big") : -5])
     for each in pickles:
         with suppress(Exception):
-            parts = loads_pickle(each)
+            parts = unpickling.load(each)
             if isinstance(parts, ExecutionError):
                 return parts
             if is_inner:

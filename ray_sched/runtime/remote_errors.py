@@ -32,7 +32,7 @@ from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.values import sendable
 from ray_sched.wire import cloudburst_pb2 as cb
 
-_OURS: Final = os.path.dirname(ray_sched.__file__) + os.sep
+PACKAGE_FOLDER: Final = os.path.dirname(ray_sched.__file__) + os.sep
 MAX_TRACEBACK: Final = 20_000
 """The most characters of a traceback. Of a longer one, the end is sent."""
 MAX_LINE: Final = MAX_TRACEBACK // 2
@@ -146,7 +146,7 @@ def _is_in(file: str, line: int, function: str) -> bool:
 
 def is_ours(file: str, function: str) -> bool:
     """Return whether code belongs to this package, or to a function made by `pickling.by_value`."""
-    return file.startswith(_OURS) or function.startswith("ray_sched_")
+    return file.startswith(PACKAGE_FOLDER) or function.startswith("ray_sched_")
 
 
 def trace_of(error: BaseException) -> str:
@@ -173,7 +173,7 @@ def place_of(error: BaseException) -> str:
         places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(raised_at)]
     except BaseException:
         return ""
-    users = [(file, line) for file, line in places if not file.startswith(_OURS)]
+    users = [(file, line) for file, line in places if not file.startswith(PACKAGE_FOLDER)]
     return sendable(f"line {users[-1][1]} of {users[-1][0]}") if users else ""
 
 

@@ -7,8 +7,6 @@ A `reducer_override` is not enough: an object may call cloudpickle itself in its
 of joblib do.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress

@@ -7,13 +7,12 @@ from collections.abc import Sequence
 from itertools import repeat
 from typing import Any, Final
 
-from ray_sched.serialization.values import PROTOCOL, loads
+from ray_sched.serialization.values import NUMBERS, PROTOCOL, loads
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import delimited
 
 MAX_BYTES: Final = 31
 """A pickle of this size has neither a class nor code, so `pickle.loads` can read it."""
-_NUMBERS: Final = frozenset((int, float, bool, type(None)))
 _VALUES: Final = {
     size: delimited(cb.Value.BODY_FIELD_NUMBER, bytes(size)) for size in range(1, MAX_BYTES + 1)
 }
@@ -29,7 +28,7 @@ def dumps_items(items: Sequence[Sequence[Any]]) -> list[bytes] | None:
     """Return serialized `Arguments` for items of one length; None unless all have only short numbers."""
     columns = []
     for column in zip(*items, strict=True):
-        if not _NUMBERS.issuperset(map(type, column)):
+        if not NUMBERS.issuperset(map(type, column)):
             return None
         pickles = map(pickle.dumps, column, repeat(PROTOCOL))
         try:

@@ -83,8 +83,8 @@ def _pair_in(body: bytes) -> tuple[str, bytes] | None:
     return None
 
 
-_NUMBERS = frozenset((int, float, bool, type(None)))
-_PLAIN = _NUMBERS | {bytes}
+NUMBERS = frozenset((int, float, bool, type(None)))
+_PLAIN = NUMBERS | {bytes}
 _IN_PLAIN = _PLAIN | {str}
 _MAX_CHECKED = 100
 """Longer containers are not checked: pickling them takes long in any case."""
@@ -296,7 +296,7 @@ def dumps_for_all(obj: Any) -> bytes:
 def dumps_small(obj: Any, as_json: bool = False) -> bytes | None:
     """Serialize a number, a short text or short bytes, as `dumps` does. Return None for other objects."""
     kind = type(obj)
-    if kind in _NUMBERS and not as_json:
+    if kind in NUMBERS and not as_json:
         return delimited(1, pickle.dumps(obj, PROTOCOL))
     if kind not in _IN_PLAIN or (kind in (str, bytes) and len(obj) > 1000):
         return None
@@ -407,11 +407,6 @@ def loads_stored(body: bytes) -> Any:
         return unpickling.load(body)
     value = parse(cb.Value, body)
     return unpickling.load(value.named) if value.named and not value.body else from_value(value)
-
-
-def loads_pickle(body: bytes) -> Any:
-    """Return the object in a bare pickle. Raises what unpickling raises."""
-    return unpickling.load(body)
 
 
 def _unpickle(body: bytes) -> Any:

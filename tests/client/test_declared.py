@@ -43,7 +43,7 @@ def test_an_inner_function_travels_with_its_code() -> None:
 
 def test_mistakes_show_at_the_import() -> None:
     function: Any = ray_sched.function
-    with pytest.raises(TypeError, match="no option 'retry'"):
+    with pytest.raises(TypeError, match="unknown option 'retry'"):
         function(retry=3)
     with pytest.raises(BadMessageError, match="retries must be an integer >= 0, got -1"):
         function(retries=-1)

@@ -20,8 +20,8 @@ from ray_sched.client.functions import plain
 from ray_sched.client.tracing import TracedCall, arguments_function, step_function
 from ray_sched.code.function_code import build_function
 from ray_sched.errors import OtherPythonError
-from ray_sched.serialization import own_modules
-from ray_sched.serialization.values import dumps, from_value, loads, loads_pickle, to_value
+from ray_sched.serialization import own_modules, unpickling
+from ray_sched.serialization.values import dumps, from_value, loads, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.ports import CONNECT, tcp
 
@@ -39,7 +39,7 @@ def sent(function: Any) -> Any:
     """Return what executors get."""
     value = cb.Value.FromString(build_function(function, "function").body)
     assert not (value.named and value.body), "a copy with byte code"
-    return loads_pickle(value.named or value.body)
+    return unpickling.load(value.named or value.body)
 
 
 @pytest.mark.usefixtures("other_python")

@@ -3,8 +3,6 @@
 `dask.task_spec` is public, but it lacks the conversion of older graphs, and in Dask 2025.4 also `Alias`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from typing import Any, Final

@@ -4,8 +4,6 @@ A file manager has no public attributes. If a private one is missing, its task c
 a guess could let two processes write one file.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final
 

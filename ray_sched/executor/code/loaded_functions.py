@@ -40,7 +40,7 @@ from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import describe, kind_of
 from ray_sched.serialization import unpickling
-from ray_sched.serialization.values import from_value, loads_pickle
+from ray_sched.serialization.values import from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
@@ -482,7 +482,7 @@ class Functions:
             with nesting.importing():
                 if self._programs is not None:
                     self._programs.enter(program, variables)
-                return loads_pickle(value.named)
+                return unpickling.load(value.named)
         except (Exception, SystemExit):
             if (setup := _take_setup(value)) is not None:  # as for the models of Django
                 Served(print, setup, NO_SETTINGS).set_up()
@@ -498,7 +498,7 @@ def _annotation_names(loaded: _Loaded) -> dict[str, Any]:
     names = {}
     for name, pickled in loaded.annotation_names.items():
         with suppress(Exception), nesting.importing():  # its module may be missing here
-            names[name] = loads_pickle(pickled)
+            names[name] = unpickling.load(pickled)
     unpickling.restore(loaded.classes)
     return names
 
@@ -539,5 +539,5 @@ def _take_setup(value: cb.Value) -> Any:
     """Remove a function's `setup` from its message, and return it if it can be imported."""
     pickled, value.setup = value.setup, b""
     with suppress(Exception), nesting.importing():
-        return loads_pickle(pickled) if pickled else None
+        return unpickling.load(pickled) if pickled else None
     return None

@@ -18,7 +18,6 @@ from ray_sched.code.changed_code import CODE
 from ray_sched.code.hashes import hash_of
 from ray_sched.code.variables import DEFINED, MEMBERS, NOT_SENT, SAME_AS
 from ray_sched.serialization import unpickling
-from ray_sched.serialization.values import loads_pickle
 
 
 class ModuleVariables:
@@ -75,8 +74,8 @@ class ModuleVariables:
                 _warn(place, "cannot be pickled")
         else:
             if place.name == CODE:
-                _define_if_missing(place, loads_pickle(sent))
-            value, imported = loads_pickle(sent), self._imported.get(place, _get(place))
+                _define_if_missing(place, unpickling.load(sent))
+            value, imported = unpickling.load(sent), self._imported.get(place, _get(place))
             self._replace(place, imported if _is_equal(imported, value) else value)
 
     def _check_large(self, place: Place, sent: bytes) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
@@ -10,15 +11,15 @@ from typing import Any, Final
 
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.blobs.reader import Ref
+from ray_sched.code.hashes import short_hash_of
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_log import CANCELLED
-from ray_sched.errors import ExecutionError, KvsError, TimedOutError
+from ray_sched.errors import ExecutionError, KvsError, RaySchedError, TimedOutError
 from ray_sched.executor.cloudburst.causal_dependencies import Dependencies
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import CannotShareError
-from ray_sched.executor.run.argument_hashes import store_hashes
 from ray_sched.executor.run.invocation import Failed, Prepared, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.state.lattice_values import clock_of, revealed
@@ -32,8 +33,13 @@ from ray_sched.runtime.remote_errors import shared_value_gone
 from ray_sched.serialization.small_values import loads_arguments
 from ray_sched.serialization.values import as_error, from_content, from_value, loads
 from ray_sched.wire import answer_forms
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 
+logger = logging.getLogger(__name__)
+
+HASHES_TTL_S: Final = 7 * 86_400
+"""How long argument hashes are stored from the start of their call, in addition to its `key_ttl_s`."""
 _MAY_REFER: Final = repeat((CloudburstReference, list))
 
 
@@ -124,7 +130,7 @@ class ArgumentReader:
                 else:
                     arguments = self._objects(values, request)
                 if header.key:
-                    store_hashes(self._kvs, request, arguments)
+                    _store_hashes(self._kvs, request, arguments)
             keywords: Sequence[str] = message.keywords or ()
             if indexes := message.indexes:
                 keywords = message.called_with
@@ -330,3 +336,27 @@ def _replaced(arguments: list[Any], values: Mapping[tuple[str, bool], Any], in_l
         else:
             replaced.append(argument)
     return replaced
+
+
+def _store_hashes(kvs: KvsClient, request: RunRequest, arguments: Sequence[Any]) -> None:
+    """Store the argument hashes of a call with an idempotency key, so that clients can compare them.
+
+    Call this before the function can change the arguments.
+    """
+    header = request.header
+    function = request.function if header.is_dag or header.is_step else ""
+    if function not in header.fields.hashes or header.fields.first_name:  # a continuation has other arguments
+        return
+    message = pb.ArgumentHashes()
+    message.CopyFrom(header.fields.hashes[function])
+    for place, (known, argument) in enumerate(zip(message.hashes[:], arguments, strict=False)):
+        if not known:
+            message.hashes[place] = short_hash_of(argument)
+    try:
+        kvs.put_expiring(
+            message.key, message.SerializeToString(), HASHES_TTL_S + int(header.options.key_ttl_s)
+        )
+    except RaySchedError as error:
+        logger.warning(
+            "later calls with the idempotency key of %s cannot compare their inputs: %s", request.id, error
+        )
