@@ -14,7 +14,7 @@ from django import db
 
 from ray_sched.client import declared
 from ray_sched.code.django_databases import outbox_alias
-from ray_sched.django import django_internals
+from ray_sched.django.django_internals import add_commit_hook, commit_hooks, is_in_transaction, savepoints
 from ray_sched.django.framework import signals
 from ray_sched.django.jobs import UNREACHABLE, TaskJob, check_deployed, is_outage, send_jobs
 from ray_sched.django.outbox import add_row, check_admitted, find_row, has_outbox, send_rows
@@ -29,13 +29,11 @@ def send_now(job: TaskJob, result: Any) -> None:
 
 def send_at_commit(job: TaskJob, result: Any) -> None:
     """Send a task when this thread's transactions have committed; at once if there are none."""
-    opened = [
-        each for each in db.connections.all(initialized_only=True) if django_internals.is_in_transaction(each)
-    ]
+    opened = [each for each in db.connections.all(initialized_only=True) if is_in_transaction(each)]
     batch = _latest_batch(opened) or _Batch(opened)
     batch.add(job, result)
     for connection in opened:
-        django_internals.add_commit_hook(connection, _Hook(batch.on_commit, connection.alias))
+        add_commit_hook(connection, _Hook(batch.on_commit, connection.alias))
     if not opened:
         batch.send()
 
@@ -55,7 +53,7 @@ class _Hook(partial[None]):
 
 def _batches_of(connection: Any, *, only_last: bool = False) -> list[_Batch]:
     """Return the batches that wait for a connection's commit."""
-    hooks = django_internals.commit_hooks(connection, only_last=only_last)
+    hooks = commit_hooks(connection, only_last=only_last)
     return [hook.func.__self__ for hook in hooks if type(hook) is _Hook]  # type: ignore[attr-defined]
 
 
@@ -69,7 +67,7 @@ def _latest_batch(opened: Sequence[Any]) -> _Batch | None:
 
 
 def _savepoints_of(opened: Sequence[Any]) -> dict[str, tuple[set[str], int]]:
-    return {each.alias: django_internals.savepoints(each) for each in opened}
+    return {each.alias: savepoints(each) for each in opened}
 
 
 class _Batch:
