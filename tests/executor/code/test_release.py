@@ -75,7 +75,9 @@ def test_the_context_of_the_app_is_entered_once_for_each_attempt(load: Load) -> 
     assert " ".join(sys.modules["released"].notes) == "setup app( own( inner ) ) app( batch )"
 
 
-@pytest.mark.parametrize(("name", "error"), [("missing", "no attribute 'missing'"), ("notes", "must be callable, got list")])
+@pytest.mark.parametrize(
+    ("name", "error"), [("missing", "no attribute 'missing'"), ("notes", "must be callable, got list")]
+)
 def test_a_wrong_around_fails_the_release(load: Load, name: str, error: str) -> None:
     functions, phase = load(TASKS, around=f"released:{name}")
     assert not functions and error in phase.error
