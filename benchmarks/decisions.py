@@ -41,7 +41,7 @@ def group(is_ours: bool) -> CallOwner:
         if is_ours:
             owner.on_status(("10.0.0.1", tid), ThreadStatus(running=True, session=1), 1.0)
     for length in LENGTHS:
-        owner.dispatcher.plans[f"{length}"] = plan_of(payloads.chain_of(f"{length}", NAMES[:length]))
+        owner.plans[f"{length}"] = plan_of(payloads.chain_of(f"{length}", NAMES[:length]))
     for name in NAMES:
         table.set_run_time(name, 1)
     return owner
@@ -58,8 +58,8 @@ def measure(message: OriginalCall, is_ours: bool) -> float:
         return accepted(id)
 
     seconds = timeit.timeit(call, number=CALLS)
-    if owner.dispatcher.sent != CALLS:
-        raise RuntimeError(f"only {owner.dispatcher.sent} of {CALLS} calls were sent")
+    if owner.sender.sent != CALLS:
+        raise RuntimeError(f"only {owner.sender.sent} of {CALLS} calls were sent")
     return seconds
 
 

@@ -98,7 +98,7 @@ class PolicyActor:
         )
         self._pinning.history.report_to(entry_logger(log, logging.DEBUG))
         for kind in config.kinds if config.ray_address else config.executor.kinds:
-            self._pinning.to_add[kind] = ""  # until `_executors` reports the supply
+            self._table.to_add[kind] = ""  # until `_executors` reports the supply
         self._pin_log = PinLog(runtime_file(config, "pins"))
         sent = self._pin_log.sent()
         if sent or was_restarted():
@@ -114,9 +114,7 @@ class PolicyActor:
             on_supply=self._on_supply,
         )
         self._needed_by_calls: Needed = {}
-        self._supply: Supply = {
-            kind: SupplyOfKind(to_add=self._pinning.to_add[kind]) for kind in config.kinds
-        }
+        self._supply: Supply = {kind: SupplyOfKind(to_add=self._table.to_add[kind]) for kind in config.kinds}
         self._died: dict[Address, float] = {}
         """When Ray reported that executors died; their earlier statuses do not count any more."""
         self._retired: frozenset[tuple[Address, str]] | None = None if was_restarted() else frozenset()
@@ -412,7 +410,7 @@ class PolicyActor:
     def _on_supply(self, supply: Supply) -> None:
         with self._lock:
             self._supply = supply
-            self._pinning.to_add = to_add_of(supply)
+            self._table.to_add = to_add_of(supply)
         self._ingress.notify("supply", supply)
 
     def _on_died(self, address: Address, returns: bool, pid: int = 0) -> None:

@@ -10,7 +10,8 @@ from typing import NamedTuple
 from ray_sched.core.catalog.releases import ReleaseLoad
 from ray_sched.core.pins.events import Pin
 from ray_sched.core.placement.executor import Address, Status
-from ray_sched.core.placement.scaling import Needed, ToAdd
+from ray_sched.core.placement.executor_table import ToAdd
+from ray_sched.core.placement.scaling import Needed
 
 Send = tuple[str, int, str, bytes]
 """A message that the Ingress sends for the Policy: the executor's IP address and thread, kind, and bytes."""

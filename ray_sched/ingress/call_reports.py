@@ -31,7 +31,7 @@ from ray_sched.core.calls.states import (
 from ray_sched.core.dispatch.pacing import Unread
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.limits import NamedLimit, describe
+from ray_sched.core.placement.limits import NamedLimit
 from ray_sched.core.slices import Work, in_slices
 from ray_sched.core.stats.history import MAX_FOUND, Ring, TraceLine
 from ray_sched.runtime.current_call import Progress, progress_in
@@ -121,7 +121,7 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
         "pauses": [{"name": name, "held": held} for name, held in sorted(owner.rules.paused.items())],
         "locks": [
             {"name": name, "first": lock.first.id, "calls": len(lock.calls)}
-            for name, lock in owner.rules.longest_locks(MAX_LOCKS_SHOWN).items()
+            for name, lock in owner.rules.locks.longest(MAX_LOCKS_SHOWN).items()
         ],
         "calls_by_function": owner.books.counts.by_function(waiting),
         "waiting_by_program": dict(Counter(waiting.by_program) + Counter(held.by_program)),
@@ -135,7 +135,7 @@ def _limit(limit: NamedLimit, now: float) -> dict[str, Any]:
         **limit.settings._asdict(),
         "running": len(limit.holders),
         "waiting": len(limit.waiting),
-        "use": describe(limit, now),
+        "use": limit.describe(now),
     }
 
 
@@ -365,7 +365,7 @@ def _has_name(owner: CallOwner, call: Call, name: str) -> bool:
 def _functions_of(owner: CallOwner, call: Call) -> tuple[str, ...]:
     """Return the functions that go to executors together with a call."""
     target = call.header.target
-    plan = owner.dispatcher.plans.of(target.name, target.generation) if target.is_dag else None
+    plan = owner.plans.of(target.name, target.generation) if target.is_dag else None
     return (call.header.name,) if plan is None else plan.names
 
 

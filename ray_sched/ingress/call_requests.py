@@ -20,7 +20,7 @@ from ray_sched.core.calls.states import Ended, Paused
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.cloudburst.original_messages import OriginalCall, split
 from ray_sched.core.jobs.input_aliases import NamedInputs
-from ray_sched.core.lifecycle.acceptance import Refusals
+from ray_sched.core.lifecycle.admission import Refusals
 from ray_sched.core.lifecycle.options import check_options
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.slices import LongWork
@@ -245,7 +245,7 @@ class CallRequests:
         owner = self._owner
         self._ledger.prepare(header, ids, now)
         new = [id for id in ids if id not in owner.table.calls]
-        if new and header.is_delayed and header.is_dag and header.name not in owner.dispatcher.plans:
+        if new and header.is_delayed and header.is_dag and header.name not in owner.plans:
             raise NoSuchDagError(f"no DAG {header.name!r} exists: create it first")
         if new and owner.mode.is_durable and not (header.key and owner.results.keys.is_taken(header)):
             self._jobs.file.check_room(size)

@@ -37,7 +37,7 @@ class DrainSearch:
         self._owner = ledger.owner
         self._executors = executors.executors
         self._work = work
-        self._dags = self._owner.dispatcher.plans.draining.keys() & dags
+        self._dags = self._owner.plans.draining.keys() & dags
         self._drained = {*self._dags}
         self._keys: dict[DagId, deque[str]] = defaultdict(lambda: deque(maxlen=LATEST_CALLS))
         self._originals: dict[DagId, set[Address]] = defaultdict(set)

@@ -114,7 +114,9 @@ class ExecutorUpdates:
             raise BadMessageError(f"a status of {size} bytes")
         if is_ours and self._owner.sessions.is_outdated(address, message):
             return
-        if message.HasField("store") and not self._may_share(address, message.store):
+        # Only a shared executor names its store. It is not used while either store is unknown.
+        if message.HasField("store") and (self._config.join or not is_same_store(message.store, self.store)):
+            self._warn_not_shared(address, message.store)
             return
         running = message.running or message.serves_ours
         if running and not is_ours:
@@ -132,22 +134,17 @@ class ExecutorUpdates:
         else:
             self._forget_port(address)
 
-    def _may_share(self, address: Address, store: internal_pb2.StoreName) -> bool:
-        """Return whether this group may use a shared executor; False while that is not known."""
+    def _warn_not_shared(self, address: Address, store: internal_pb2.StoreName) -> None:
         unused = "The executor {}:{} is not used".format(*address)
         if self._config.join:
             self._warnings.add("A joined group has only executors of its own", unused)
-            return False
-        if is_same_store(store, self.store):
-            return True
-        if store.identity and self.store.identity:
+        elif store.identity and self.store.identity:
             self._counts["statuses_of_other_stores"] += 1
             self._warnings.add(
                 "Groups with different stores cannot share executors",
                 f"{unused}, because its store is {store.address[:100]}. Give both groups the same --kvs, or "
                 "use --join in place of executor.scheduler_ips.",
             )
-        return False
 
     # --- the processes of original executors ---
 
@@ -195,7 +192,7 @@ class ExecutorUpdates:
         self._reports_due_at = now + self._config.scheduler.executor_timeout_s
         for ip, number in self._owner.sessions.by_address if self.is_in_new_cluster else ():
             # It has ended with the earlier cluster. Ray does not report that, and starts no successor.
-            if ip == self._config.host and number >= FIRST_PLACED and (ip, number) not in self._table.ours:
+            if ip == self._config.host and number >= FIRST_PLACED and (ip, number) not in self._table.native:
                 self._verdicts.setdefault((ip, number), 0)
         for address, pid in self._verdicts.items():
             self._owner.sessions.on_died(address, pid, now)
@@ -210,7 +207,7 @@ class ExecutorUpdates:
                 self._unheard[address] = restored_at
         for address in sorted(with_calls - self._table.executors.keys()):
             self._silent[address] = now  # it may have gone while no Ingress was there
-        for address in sorted({*self._table.ours, *self._owner.sessions.by_address}):
+        for address in sorted({*self._table.native, *self._owner.sessions.by_address}):
             self._owner.sessions.ask_for_status(address)
 
     def _on_ended(self, address: Address, now: float) -> None:
@@ -406,7 +403,7 @@ class ExecutorUpdates:
         if session is None:
             if now < self._reports_due_at or owner.blobs.would_lose(address[0]):
                 return False
-        elif session.calls or not owner.blobs.may_leave(session, needed, now):
+        elif session.calls or not owner.blobs.try_retire(session, needed, now):
             return False
         self._table.suspect(address, full=True)
         return True
@@ -464,7 +461,7 @@ def _describe(executor: Executor, now: float) -> dict[str, Any]:
         "tid": executor.tid,
         "type": kinds.label(executor.kind),
         "functions": sorted(executor.functions),
-        "free": executor.free or executor.has_room,
+        "free": executor.free or executor.has_capacity,
         "overloaded": executor.overloaded,
         "extra": executor.is_extra,
         "open_runs": _open_runs(executor),

@@ -177,9 +177,9 @@ class CallHandler:
             SHELVED_S,
         )
         self._dispatcher = owner.dispatcher
-        self._functions = owner.dispatcher.functions.known
+        self._functions = owner.known
         for kind in config.kinds if config.ray_address else config.executor.kinds:
-            self._dispatcher.to_add[kind] = ""  # until the Policy reports the supply
+            self.table.to_add[kind] = ""  # until the Policy reports the supply
         self.jobs = JobHandler(config, owner, files.jobs, outside, counts, out.send_typed, in_loop, self.work)
         self._ledger = self.jobs.ledger
         self._journal = JournalWriter(files.journal, owner.table, self.work, counts.warn)
@@ -204,14 +204,14 @@ class CallHandler:
         )  # fmt: skip
         self._pending: Final = (
             self.work.begun, *owner.pending, owner.table.changed, owner.table.with_files,
-            owner.rules.new_starts, owner.blobs.to_remove, effects.to_originals, *self._for_outside,
+            owner.rules.limits.new_starts, owner.blobs.to_remove, effects.to_originals, *self._for_outside,
         )  # fmt: skip
         """A part says that it has work by filling one of these. A plain call leaves all of them empty."""
 
     @property
     def waiting_calls(self) -> int:
         """The number of calls that wait for an executor with room."""
-        return self._dispatcher.waiting.count
+        return self._waiting.count
 
     @property
     def is_due(self) -> object:
@@ -240,14 +240,14 @@ class CallHandler:
         self._send(now)
         if has_work:
             self._follow_up(now)
-        if not self._reported and (self._dispatcher.sent != self._sent_before or self._waiting.count):
+        if not self._reported and (self.owner.sender.sent != self._sent_before or self._waiting.count):
             self._report_needed(now)  # the next heartbeat would be later
 
     def _decide(self, now: float) -> None:
         """Make all changes of this turn, so that the journal gets them before any message leaves."""
         owner = self.owner
         owner.decide(now)
-        if owner.table.changed or owner.rules.new_starts or now >= self.jobs.due_at:
+        if owner.table.changed or owner.rules.limits.new_starts or now >= self.jobs.due_at:
             self.jobs.note_changes(now)
         if owner.table.with_files:
             owner.given.follow_table(now)
@@ -368,9 +368,9 @@ class CallHandler:
         self.startup.refuse_expired(now)
         self.owner.books.update_if_long()
         self.requests.send_acceptances()
-        if self._reported and self._config.ray_address and self._dispatcher.sent == self._sent_before:
+        if self._reported and self._config.ray_address and self.owner.sender.sent == self._sent_before:
             self._report_needed(now, repeats=False)  # calls wait for nodes, or the last ones end
-        self._sent_before = self._dispatcher.sent
+        self._sent_before = self.owner.sender.sent
 
     def drain(self, now: float) -> int:
         """Begin to drain, once the table is restored. Return how many calls still run."""
@@ -389,9 +389,9 @@ class CallHandler:
 
     def _report_needed(self, now: float, *, repeats: bool = True) -> None:
         """Send the Policy how many executors the calls can use, for as long as there are calls."""
-        needed = needed_by_calls(self._dispatcher.waiting, self.table, self._dispatcher.plans, now)
+        needed = needed_by_calls(self._waiting, self.table, self.owner.plans, now)
         needed = {**needed, **self._dispatcher.displaced.needed()}
-        self._sent_before = self._dispatcher.sent
+        self._sent_before = self.owner.sender.sent
         if needed != self._reported or (needed and repeats):
             self._events.add(CallsWaiting(needed), urgent=not self._reported)
             self._reported = needed
@@ -407,13 +407,13 @@ class CallHandler:
     def _request_releases(self) -> None:
         """Tell the Scheduler which functions with `setup` have calls, but no release."""
         self._functions.lacks_release = False
-        if called := release_switch.without_release(self._dispatcher.waiting):
+        if called := release_switch.without_release(self._waiting):
             self._outside.request_releases(called)
 
     def on_supply(self, supply: Supply) -> None:
         """Note the Policy's report of how many executors there are, and whether further ones may start."""
         self._supply = supply
-        self._dispatcher.to_add = to_add_of(supply)
+        self.table.to_add = to_add_of(supply)
 
     # --- requests ---
 
@@ -448,7 +448,7 @@ class CallHandler:
 
     def learn(self, update: Update, now: float) -> None:
         """Apply the Scheduler's changes of DAGs and functions."""
-        outcome, plans = self._updates.take(update), self._dispatcher.plans
+        outcome, plans = self._updates.take(update), self.owner.plans
         if outcome is UpdateOutcome.GAP:
             self.startup.on_update_lost()
             self._outside.request_state(now)
@@ -465,9 +465,9 @@ class CallHandler:
         has_other_apps = update.kinds != self._functions.kinds
         self._functions.learn(update.settings, update.kinds, update.versions)
         self.owner.deployed_options = update.options
-        codes = self._dispatcher.codes
+        codes = self._functions.codes
         codes.update({name: max(at_us, codes.get(name, 0)) for name, at_us in update.functions.items()})
-        self._dispatcher.traits.update(update.traits)
+        self._functions.traits.update(update.traits)
         for pin in update.pins:
             self.table.pinned(pin.address, pin.function, now)
         if has_other_apps and self.owner.rules.paused and self.startup.is_restored:
@@ -478,9 +478,9 @@ class CallHandler:
 
     def on_registered(self, function: str) -> None:
         """Let calls run the new code of a function. Each registration has a later time than the last one."""
-        before_us = max(self._registered_us, self._dispatcher.codes.get(function, 0))
+        before_us = max(self._registered_us, self._functions.codes.get(function, 0))
         self._registered_us = max(time.time_ns() // 1000, before_us + 1)
-        self._dispatcher.codes[function] = self._registered_us
+        self._functions.codes[function] = self._registered_us
         self._dispatcher.routes.clear()
 
     def learn_executors(self, known: Known, now: float) -> None:
@@ -548,7 +548,7 @@ class CallHandler:
 
     def status(self, now: float) -> dict[str, Any]:
         return {
-            "dags": len(self._dispatcher.plans),
+            "dags": len(self.owner.plans),
             **call_reports.status(self.owner, now),
             **self.jobs.status(now),
             "maps": self.requests.maps.shown(now),

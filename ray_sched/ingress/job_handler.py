@@ -153,7 +153,7 @@ class JobHandler:
         if self._pausing and not self._owner.sessions.has_open_recalls:
             while self._pausing:
                 self.reply_after_commit(self._pausing.pop(), OK.body)
-        first_end = next(iter(ledger.unstored.values()), math.inf)
+        first_end = next(iter(ledger.durability.unstored.values()), math.inf)
         if unsettled and now >= unsettled[0][0] + SETTLE_S:
             ledger.write_cancels()
         while unsettled and (unsettled[0][0] < first_end or now >= unsettled[0][0] + SETTLE_S):
@@ -253,7 +253,7 @@ class JobHandler:
         unix_s = self.ledger.unix_s(now)
 
         def on_found(found: Future[list[Deadline]], now: float) -> None:
-            if not self._has_failed(found):
+            if self._check_result(found):
                 self._clock_steps.deadlines = found.result()
 
         self._lists.run(lambda: deadlines(self.file.ahead_of(unix_s), unix_s, now), on_found, now)
@@ -261,14 +261,14 @@ class JobHandler:
     def _expire(self, now: float) -> None:
         def on_removed(result: Future[bool], now: float) -> None:
             self._is_expiring, self._figures_of = False, 0
-            if not self._has_failed(result) and result.result() and not self._owner.mode.is_draining:
+            if self._check_result(result) and result.result() and not self._owner.mode.is_draining:
                 self._expire(now)
 
         self._is_expiring = True
         self._commits.run(partial(self.file.remove_expired, self.ledger.unix_s(now)), on_removed, now)
 
     def _renew_uses(self, needs: Future[set[tuple[str, str]]], now: float) -> None:
-        if not self._has_failed(needs):
+        if self._check_result(needs):
             programs = {program for program, _ in needs.result()}
             programs.update(row.program for row in self.schedules.by_name.values())
             names = {name for _, name in needs.result()}
@@ -276,12 +276,13 @@ class JobHandler:
             if names:
                 self._outside.keep_dags([*names])
             work = partial(self.file.renew_uses, programs, self.ledger.unix_s(now))
-            self._commits.run(work, lambda result, now: self._has_failed(result), now)
+            self._commits.run(work, lambda result, now: self._check_result(result), now)
 
-    def _has_failed(self, result: Future[Any]) -> bool:
+    def _check_result(self, result: Future[Any]) -> bool:
+        """Log the error of work on the disk. Return whether the work has succeeded."""
         if (error := _error_of(result)) is not None:
             self._counts.warn("old jobs cannot be removed", error)
-        return error is not None
+        return error is None
 
     def finish_commit(self) -> None:
         """Wait for the commit that is under way. Its end is then in the loop's mailbox."""
@@ -340,7 +341,8 @@ class JobHandler:
     def on_retry(self, body: bytes, peer: Peer, now: float) -> None:
         ids, ledger, retried = [*dict.fromkeys(parse(pb.Retry, body).ids)], self.ledger, pb.Retried()
 
-        def may_run_again(now: float, id: str) -> bool:
+        def check_job(now: float, id: str) -> bool:
+            """Add a job to the refusals if it cannot run again. Return whether it has passed."""
             if id not in retried.refused and (reason := ledger.why_not_again(id, now)):
                 retried.refused[id] = reason
             return id not in retried.refused
@@ -348,13 +350,13 @@ class JobHandler:
         def remove_errors(error: RaySchedError | None, now: float) -> None:
             if error is not None:
                 raise error
-            failed = self.file.by_ids([id for id in ids if may_run_again(now, id)])
+            failed = self.file.by_ids([id for id in ids if check_job(now, id)])
             keys = [header_of(row.header).key_of(row.id) for row in failed]
             self._outside.remove_results(keys, self._refusing(peer, run_again))
 
         def run_again(now: float) -> None:
             # An earlier job of this request may have taken a job's idempotency key.
-            for id in filter(partial(may_run_again, now), ids):
+            for id in filter(partial(check_job, now), ids):
                 retried.ids.append(id)
                 ledger.run_again(id, now)
             self.reply_after_commit(peer, retried.SerializeToString())
@@ -435,7 +437,7 @@ class JobHandler:
         rules, dispatcher = self._owner.rules, self._owner.dispatcher
         if name == ALL_JOBS or name in rules.limits or name in rules.paused:
             return True
-        dags = {each.partition(GENERATED_MARK)[0] for each in dispatcher.plans}
+        dags = {each.partition(GENERATED_MARK)[0] for each in self._owner.plans}
         return name in dags or name in self._owner.books.counts.by_function(dispatcher.waiting)
 
     def _await_recalls(self, peer: Peer) -> None:

@@ -338,7 +338,7 @@ class IngressLoop:
     def _run(self) -> None:
         next_sweep = next_tick = next_flush = 0.0
         measured_calls, measured = 0, metrics_enabled(self._config)
-        readiness, calls, dispatcher = self._readiness, self.calls, self.calls.owner.dispatcher
+        readiness, calls, owner = self._readiness, self.calls, self.calls.owner
         timer, heartbeat_s = self._timer, self._config.constants.heartbeat_s
         sockets: dict[Any, None] = {}
         try:
@@ -359,7 +359,7 @@ class IngressLoop:
                     if self._handlers[socket](socket, now):
                         readiness.check(socket)
                 calls.flush(now)
-                if measured and (sent := dispatcher.sent + dispatcher.handed_over) != measured_calls:
+                if measured and (sent := owner.sender.sent + owner.handover.sent) != measured_calls:
                     self._turns.observe(time.monotonic() - now, sent - measured_calls)  # one reading for all
                     measured_calls = sent
                 self._events.flush_if_due(now)

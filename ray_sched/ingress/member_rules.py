@@ -32,7 +32,7 @@ def refuse(primary: str, *request: object) -> NoReturn:
 
 def check_call(primary: str, header: Header, owner: CallOwner) -> None:
     """Raise NotPrimaryError unless this is a plain call. The deployed functions are the primary's."""
-    plan = owner.dispatcher.plans.get(header.name) if header.is_dag else None
+    plan = owner.plans.get(header.name) if header.is_dag else None
     functions = plan.names if plan is not None else () if header.is_dag else (header.name,)
     if header.is_kept or header.is_ruled or any(name in owner.deployed_options for name in functions):
         refuse(primary)

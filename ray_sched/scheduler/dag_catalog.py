@@ -93,7 +93,10 @@ class DagCatalog:
             for function in dag.functions:
                 if not function.kind and not function.gpu and function.name not in self._functions.deployed:
                     function.kind = self._updates.kinds.get(function.name, "")
-            if self._is_unchanged(dag, replicas, program) and replace:
+            with self._lock:
+                self._unnamed.on_registered(dag.name, program, time.monotonic())
+                known = self._registry.dags().get(dag.name)
+            if replace and known and known.is_pinned_here and (known.dag, known.replicas) == (dag, replicas):
                 self._change_record(dag.name, replicas)
                 return
             if replace and not is_private(dag.name) and self._registry.has_dag(dag.name):
@@ -107,12 +110,6 @@ class DagCatalog:
             raise
         self._create_time.observe(time.monotonic() - began)
         self._catalog.note(dag.name, "DAG {} is created")
-
-    def _is_unchanged(self, dag: cb.Dag, replicas: int, program: str) -> bool:
-        with self._lock:
-            self._unnamed.on_registered(dag.name, program, time.monotonic())
-            known = self._registry.dags().get(dag.name)
-        return known is not None and known.is_pinned_here and (known.dag, known.replicas) == (dag, replicas)
 
     def _change_record(self, name: str, replicas: int) -> None:
         """Make this group the owner of a DAG that exists, with this number of replicas."""

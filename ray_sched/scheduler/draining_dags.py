@@ -134,14 +134,17 @@ class DrainingDags:
         if not (drains := self._drains.copy()):
             return
         drained = self._catalog.ingress.get("drained_dags", [*drains], timeout_s=self._timeout_s)
-        ended = [id for id, results in drained.items() if not self._awaits_results(drains[id], results)]
+        ended = [id for id, results in drained.items() if not self._poll_results(drains[id], results)]
         for id in ended:
             self.forget(id)
         if ended:
             self._catalog.publish()
 
-    def _awaits_results(self, drain: _Drain, results: HandedOverResults) -> bool:
-        """Return whether original executors may still have calls, which an unpin would end."""
+    def _poll_results(self, drain: _Drain, results: HandedOverResults) -> bool:
+        """Note which results are missing. Return whether Cloudburst executors may still have calls.
+
+        An unpin would end these calls.
+        """
         missing, now = self._store.missing(results.keys), time.monotonic()
         if missing != drain.missing or results.is_busy:
             drain.missing, drain.missing_since = missing, now

@@ -48,7 +48,7 @@ class SimulatedGroup:
         self.table = ExecutorTable(config, places_calls=True)
         self._owner = CallOwner(config, self.table, load_policy(config.policy), rng, rng.getrandbits(32), 1e9)
         self._dispatcher = self._owner.dispatcher
-        self._plans = self._dispatcher.plans
+        self._plans = self._owner.plans
 
     def create(self, dag: cb.Dag) -> None:
         self._plans[dag.name] = plan_of(dag)
@@ -74,7 +74,7 @@ class SimulatedGroup:
 
     def expect_executors(self) -> None:
         """Let calls wait while no executor runs: one will start."""
-        self._dispatcher.to_add[CPU] = ""
+        self.table.to_add[CPU] = ""
 
     def submit(self, header: Header, id: str, arguments: bytes) -> None:
         if self._owner.submit(header, [id], [arguments], self._clock.now):

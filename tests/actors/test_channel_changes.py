@@ -37,7 +37,7 @@ def test_calls_go_on_from_local_channels_to_zeromq_and_back(tmp_path):
                     outlasting.callback(executor.stop)
                     client = outlasting.enter_context(closing(ray_sched.connect(HOST)))
                 table = actors[names.INGRESS]._loop.calls.table
-                eventually(lambda: table.ours, "the Ingress knows the executor")  # noqa: B023
+                eventually(lambda: table.native, "the Ingress knows the executor")  # noqa: B023
                 assert client.submit(note, step).result(WAIT_S) == step
                 channels = actors[names.INGRESS]._loop.out.local
                 eventually(lambda: len(channels) == local_peers, "the peers have their channels")  # noqa: B023

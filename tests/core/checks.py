@@ -24,10 +24,12 @@ def check_table(table: ExecutorTable) -> None:
             assert executor in table.functions[function]
         for kind in ("cpu", "gpu"):
             assert (executor in table.free[kind]) == (executor.free and executor.kind == kind)
-            assert (executor in table.room[kind]) == (executor.has_room and executor.kind == kind)
+            assert (executor in table.with_capacity[kind]) == (
+                executor.has_capacity and executor.kind == kind
+            )
             is_counted = executor.reports and executor.kind == kind and not executor.is_extra
             assert (executor in table.reporting[kind]) == is_counted
-    for pool in [*table.functions.values(), *table.free.values(), *table.room.values()]:
+    for pool in [*table.functions.values(), *table.free.values(), *table.with_capacity.values()]:
         for executor in pool:
             assert table.executors.get(executor.address) is executor
             assert (executor in pool.overloaded) == executor.overloaded

@@ -69,7 +69,7 @@ class Ingress(Process, ingress.Ingress):
         world.clocks.on_ingress_started()
         call._cached_header.cache_clear()  # a new process has checked no header
         self.build(world.rng, world)
-        self.dispatcher.to_add[kinds.CPU] = ""  # executors start by themselves
+        self.table.to_add[kinds.CPU] = ""  # executors start by themselves
         self.unwritten = 0
         self._wakes_at = self._sweeps_at = self._restored_at = math.inf
         self._heard_at: dict[Address, float] = {}

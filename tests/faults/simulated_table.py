@@ -166,6 +166,7 @@ def used_limits_and_locks(owner: CallOwner) -> list[object]:
 def leaks(handler: CallHandler, accepted: Collection[str]) -> dict[str, object]:
     """Return what the Ingress still has, by subject. `accepted` has the calls that it has not refused."""
     owner, waiting, results = handler.owner, handler.owner.dispatcher.waiting, handler.owner.results
+    ledger = handler.jobs.ledger
     left = {
         "calls": [(call.id, call.state, call.holders) for call in owner.table.calls.values()],
         "holds": [call.id for call in owner.table.forgotten if call.holders and call.id in accepted],
@@ -182,7 +183,7 @@ def leaks(handler: CallHandler, accepted: Collection[str]) -> dict[str, object]:
         "producers": _filled(owner.pacing),
         "large arguments": owner.given.of or owner.table.with_files,
         "streams": results.callers._streams or results.callers._bytes or owner.table.unread,
-        "jobs": _filled(handler.jobs.ledger) + _filled(handler.jobs.ledger._inputs),
+        "jobs": _filled(ledger) + _filled(ledger.durability) + _filled(ledger._inputs),
     }
     return {name: what for name, what in left.items() if what}
 

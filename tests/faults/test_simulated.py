@@ -16,8 +16,8 @@ import pytest
 from ray_sched.core.calls import records
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.clock import SteadyClock
-from ray_sched.core.dispatch.dispatcher import Dispatcher
 from ray_sched.core.dispatch.pacing import Pacing
+from ray_sched.core.dispatch.selection import ExecutorSelector
 from ray_sched.core.jobs.clock_steps import ClockSteps
 from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.ledger import Ledger
@@ -244,10 +244,10 @@ BUGS = {
         Results, "_store", " or call.is_provisional", "", "a call ends once"
     ),
     "a limit admits all calls": Bug(
-        NamedLimit, "room", "(concurrency or math.inf)", "math.inf", "than their limit allows"
+        NamedLimit, "capacity", "(concurrency or math.inf)", "math.inf", "than their limit allows"
     ),
     "a rate ignores calls that are on their way": Bug(
-        NamedLimit, "room", " - len(self.unstarted)", "", "a rate holds"
+        NamedLimit, "capacity", " - len(self.unstarted)", "", "a rate holds"
     ),
     "enqueue does not wait for the disk": Bug(
         CallRequests, "on_submit", "if kept and", "if False and", "when enqueue returns", DURABLE
@@ -306,9 +306,9 @@ BUGS = {
         Features(has_many_streams=True),
     ),
     "a waiting function keeps its executor": Bug(
-        Dispatcher,
-        "_next_with_room",
-        "executors.deep_room",
+        ExecutorSelector,
+        "_next_with_capacity",
+        "self._executors.limited_capacity",
         "()",
         "every accepted call ends",
         Features(has_nested_calls=True),

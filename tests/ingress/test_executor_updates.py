@@ -164,6 +164,6 @@ def test_a_late_report_of_a_death_does_not_hit_the_next_process(ingress: Ingress
     ingress.report(session=1, pid=101, process=1, running=False)
     ingress.report(session=1, pid=101, process=1)
     ingress.executors.died(A, True, 100, 1000.5)
-    assert ingress.ended == [A] and ingress.handler.table.executors[A].has_room
+    assert ingress.ended == [A] and ingress.handler.table.executors[A].has_capacity
     ingress.executors.died(A, True, 101, 1010.0)
     assert ingress.ended == [A, A]

@@ -46,7 +46,7 @@ def test_calls_of_a_loop_fill_their_executor_and_are_counted_one_by_one(ingress:
     ingress.request(loop(*IDS))
     assert len(ingress.runs) in (10, 11), "a millisecond of work; the next call may be sent ahead"
     assert ingress.finish_all() == IDS
-    assert ingress.counts["calls"] == ingress.handler.owner.dispatcher.sent == 50
+    assert ingress.counts["calls"] == ingress.handler.owner.sender.sent == 50
 
 
 def test_each_call_of_a_loop_can_be_cancelled_and_survives_the_ingress(

@@ -8,7 +8,7 @@ import pytest
 
 from ray_sched.cluster.messages import ExecutorEnded
 from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_FUNCTION
-from ray_sched.core.dispatch.dispatcher import NO_EXECUTOR_S
+from ray_sched.core.placement.executor_table import NO_EXECUTOR_S
 from ray_sched.ingress.executor_updates import DRAIN_S
 from ray_sched.ingress.port_watch import BROKEN, GONE, OPEN, PortState
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -59,7 +59,7 @@ class Originals(Group):
 @pytest.mark.parametrize("traits", [ORIGINAL_FUNCTION, OUR_FUNCTION])
 def test_calls_wait_from_an_unpin_until_their_function_is_pinned_again(traits: Any) -> None:
     group = Originals()
-    group.dispatcher.traits["k"] = traits
+    group.owner.known.traits["k"] = traits
     group.call("kept", "before")
     group.handler.executors.send(((*A, "unpin", b"d"),), group.now)
     group.call("kept", "while it drains")

@@ -122,7 +122,7 @@ class Ingress:
             )
         self.owner, self.table = self.handler.owner, self.handler.table
         self.dispatcher, self.calls = self.owner.dispatcher, self.owner.table.calls
-        self.plans = self.dispatcher.plans
+        self.plans = self.owner.plans
 
     def learn(
         self,

@@ -31,7 +31,7 @@ class Pipelines(Group):
         super().__init__(0, **settings)
         self.names: dict[str, str] = {}
         """Of the latest blob of each call."""
-        self.dispatcher.to_add[kinds.CPU] = ""  # executors start by themselves
+        self.table.to_add[kinds.CPU] = ""  # executors start by themselves
         for tid in range(machines):
             self.join(tid, ip=ip(tid))
 
@@ -82,7 +82,7 @@ class Pipelines(Group):
     def retire(self, tid: int) -> bool:
         needed = [each for inputs in self.owner.inputs.of.values() for each in inputs]
         session = self.owner.sessions.by_address[self.nodes[tid].status.address]
-        may_leave = self.owner.blobs.may_leave(session, needed, self.now)
+        may_leave = self.owner.blobs.try_retire(session, needed, self.now)
         self.flush()
         return may_leave
 

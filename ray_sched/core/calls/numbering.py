@@ -40,9 +40,11 @@ class Outgoing(Generic[T]):
         count = min(received, self.last) + 1 - self.oldest
         return [*map(deque.popleft, repeat(self.unconfirmed, count))]
 
-    def has_to_repeat(self, receipt: pb.Receipt) -> bool:
-        """Return whether all unconfirmed messages have to be sent again: the receiver has a gap, and has
-        found it with a message that followed the last repetition."""
+    def begin_repeat(self, receipt: pb.Receipt) -> bool:
+        """Begin a repetition if the receiver has found a gap since the last one. Return whether it has.
+
+        The caller then sends all unconfirmed messages again.
+        """
         if receipt.seen <= max(receipt.received, self._repeated_after):
             return False
         self._repeated_after = self.last

@@ -336,7 +336,7 @@ class Lane(NamedTuple):
     """The calls that wait for a kind of executor."""
 
     any: CallQueue
-    ours: CallQueue
+    native: CallQueue
 
 
 class _Lanes(dict[str, Lane]):

@@ -105,7 +105,7 @@ class NeedsInputs(Held):
 
 @dataclass(slots=True)
 class NeedsRules(Held):
-    """The call waits for its lock and its limit, or for a resume: see `core/placement/limits.py`."""
+    """The call waits for its lock and its limit, or for a resume: see `core/placement/rules.py`."""
 
     reason: ClassVar[str] = "rules"
 

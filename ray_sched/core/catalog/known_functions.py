@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from ray_sched.core.calls.programs import program_of
-from ray_sched.core.catalog.function_settings import FunctionSettings, settings_in
+from ray_sched.core.catalog.function_settings import FunctionSettings, Traits, settings_in
 from ray_sched.core.catalog.nameless_releases import FunctionVersions
 from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
 from ray_sched.errors import InvalidArgumentError
@@ -29,6 +29,10 @@ class KnownFunctions:
         self.settings: Mapping[str, FunctionSettings] = {}
         self.kinds: Mapping[str, str] = {}
         self.versions: Mapping[str, FunctionVersions] | None = None
+        self.codes: dict[str, int] = {}
+        """When each function was registered, in Unix microseconds. Calls from then on run that code."""
+        self.traits: dict[str, Traits] = {}
+        """The traits of the public functions."""
         self.has_other_kinds = False
         """True if waiting calls may need another kind of executor since this was reset."""
         self.lacks_release = False

@@ -19,7 +19,7 @@ from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.cloudburst import original_messages
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
 from ray_sched.core.cloudburst.original_executors import (
-    OriginalExecutors,
+    CloudburstExecutors,
     are_sole_holders,
     check_arguments,
     check_dag_arguments,
@@ -60,7 +60,7 @@ class Handover:
         self,
         table: CallTable,
         executors: ExecutorTable,
-        originals: OriginalExecutors,
+        cloudburst: CloudburstExecutors,
         sessions: Sessions,
         handed_over: HandedOverCalls,
         inputs: Inputs,
@@ -68,9 +68,11 @@ class Handover:
         policy: CallPolicy,
         rng: Rng,
     ) -> None:
+        self.sent = 0
+        """How many calls were sent."""
         self._table = table
         self._executors = executors
-        self._originals = originals
+        self._cloudburst = cloudburst
         self._sessions = sessions
         self._handed_over = handed_over
         self._inputs = inputs
@@ -152,9 +154,9 @@ class Handover:
 
     def _check_may_wait(self, plan: Plan, function: str, now: float) -> None:
         """Raise RaySchedError unless an executor may come for a function of a DAG."""
-        pinned, originals = self._executors.functions, self._originals
+        pinned, cloudburst = self._executors.functions, self._cloudburst
         lacks_pin = not all(map(pinned.__contains__, plan.names))
-        if originals.in_restart(plan) or (lacks_pin and originals.may_come(plan.kinds[0], now)):
+        if cloudburst.in_restart(plan) or (lacks_pin and self._executors.may_come(plan.kinds[0], now)):
             return
         if is_private(plan.name) and function not in pinned:  # its client then registers it again
             raise NoSuchDagError(f"DAG {plan.name!r} has lost its pins: register it again")
@@ -163,6 +165,7 @@ class Handover:
     def _note(self, call: Call, picked: list[Executor], state: HandedOver, now: float) -> None:
         self._table.transition([call], HAND_OVER, now, state)
         self._handed_over.add(call, now)
+        self.sent += 1
         if self._executors.limits_calls:
             self._executors.note_calls(picked)
         if self._inputs.is_used:

@@ -40,23 +40,20 @@ class SharedArgumentError(BadMessageError):
     """An argument is in shared memory, and the executor may be an original one."""
 
 
-class OriginalExecutors:
+class CloudburstExecutors:
     """Applies the rules of this module.
 
-    `may_come` says whether our executors of a kind will start or restart. `has_settings` says whether a
-    function has batches or `setup`.
+    `has_settings` says whether a function has batches or `setup`.
     """
 
     def __init__(
         self,
         table: ExecutorTable,
         traits: Mapping[str, Traits],
-        may_come: Callable[[str, float], bool],
         has_settings: Callable[[str], bool],
     ) -> None:
         self._table = table
         self._traits = traits
-        self.may_come = may_come
         self._has_settings = has_settings
         self.unloadable: dict[str, tuple[int, ...]] = {}
         """The functions that our executors cannot load, each with `Route.codes` of that version."""
@@ -64,11 +61,11 @@ class OriginalExecutors:
     @property
     def are_known(self) -> bool:
         """True if the table has an executor that may be an original one."""
-        return bool(self._table.originals)
+        return bool(self._table.cloudburst)
 
     def check_function(self, header: Header, kind: str, now: float) -> None:
         """Raise BadMessageError if a new call has only original executors, and would lose a guarantee."""
-        if not self.has_ours(kind, now) and (promise := self._promise_of(header, [header.name])):
+        if not self.has_native(kind, now) and (promise := self._promise_of(header, [header.name])):
             executors = self._table.executors.values()
             if any(each.reported and each.kind == kind for each in executors):
                 raise BadMessageError(
@@ -79,7 +76,7 @@ class OriginalExecutors:
     def check_dag(self, header: Header, plan: Plan, now: float) -> None:
         """Raise BadMessageError if a new DAG call needs original executors, and would lose a guarantee."""
         promise = self._promise_of(header, plan.names)
-        if promise and self._has_original_holder(plan) and not self.runs_on_ours(plan, now):
+        if promise and self._has_original_holder(plan) and not self.runs_on_native(plan, now):
             raise BadMessageError(
                 f"DAG {plan.name!r} is pinned on an original executor, which {promise}: create it again when "
                 "executors of ray_sched have room for it"
@@ -88,28 +85,28 @@ class OriginalExecutors:
     def may_run(self, call: Call, kind: str, now: float) -> bool:
         """Return whether an original executor may get the call of a function."""
         header = call.header
-        if self.has_ours(kind, now):
+        if self.has_native(kind, now):
             return header.is_original and not header.is_step and not self._traits_of(header.name).is_ours
-        return not (header.is_step or self._needs_ours(call) or self._has_settings(header.name))
+        return not (header.is_step or self._needs_native(call) or self._has_settings(header.name))
 
     def may_stand_in(self, call: Call, kind: str) -> bool:
         """Return whether an original executor can run a call whose function ours cannot load."""
         header = call.header
-        if header.is_dag or header.is_step or header.is_of_map or self._needs_ours(call):
+        if header.is_dag or header.is_step or header.is_of_map or self._needs_native(call):
             return False
         return not self._traits_of(header.name).is_ours and bool(self._table.originals_for_one_shots(kind))
 
-    def get_dag(self, call: Call, plan: Plan, was_for_ours: bool, now: float) -> bool:
+    def should_get_dag(self, call: Call, plan: Plan, was_for_native: bool, now: float) -> bool:
         """Return whether a DAG call goes to the executors that hold its functions, by the original protocol.
 
-        A call that `was_for_ours` waits until ours are back, unless original ones have its functions by now.
+        A call that `was_for_native` waits for native executors, unless others have its functions by now.
         No function of the DAG may have settings.
         """
-        if self.runs_on_ours(plan, now) or self._needs_ours(call):
+        if self.runs_on_native(plan, now) or self._needs_native(call):
             return False
-        return not was_for_ours or self._has_original_holder(plan)
+        return not was_for_native or self._has_original_holder(plan)
 
-    def without_pin_on_ours(self, plan: Plan) -> str:
+    def without_native_pin(self, plan: Plan) -> str:
         """Return a function of a DAG that steps cannot reach; "" if there is none.
 
         That is a function that keeps state, and whose pin is on an original executor or may go to one.
@@ -138,14 +135,14 @@ class OriginalExecutors:
     def _traits_of(self, function: str) -> Traits:
         return traits_of(function, self._traits)
 
-    def has_ours(self, kind: str, now: float) -> bool:
+    def has_native(self, kind: str, now: float) -> bool:
         """Return whether our executors of a kind are there, or will come."""
         table = self._table
-        if table.reporting[kind].items or self.may_come(kind, now):
+        if table.reporting[kind].items or table.may_come(kind, now):
             return True
-        return any(table.executors[address].kind == kind for address in table.ours)
+        return any(table.executors[address].kind == kind for address in table.native)
 
-    def _needs_ours(self, call: Call) -> bool:
+    def _needs_native(self, call: Call) -> bool:
         """Return whether only our executors can run a call.
 
         Original executors read no inputs. And after a failed attempt here, the client would count attempts
@@ -159,21 +156,21 @@ class OriginalExecutors:
             return "knows neither batch_size nor setup"
         return header.promise
 
-    def runs_on_ours(self, plan: Plan, now: float) -> bool:
+    def runs_on_native(self, plan: Plan, now: float) -> bool:
         """Return whether our executors can run all functions of a DAG."""
         table = self._table
-        if table.ours and not self.are_known:
+        if table.native and not self.are_known:
             return True
         for function in plan.functions:
             holders = table.functions.get(function.name)
             if holders is None:
-                is_on_ours = bool(table.ours)
-            elif table.ours and any([executor.takes_runs for executor in holders]):
-                is_on_ours = True
+                is_on_native = bool(table.native)
+            elif table.native and any([executor.takes_runs for executor in holders]):
+                is_on_native = True
             else:
                 is_free = self._traits_of(function.name) == OUR_FUNCTION
-                is_on_ours = is_free and self.has_ours(function.kind, now)
-            if not is_on_ours:
+                is_on_native = is_free and self.has_native(function.kind, now)
+            if not is_on_native:
                 return False
         return True
 

@@ -2,10 +2,13 @@
 
 | part | subject |
 | --- | --- |
-| `dispatcher` | which executor gets a queued call |
+| `dispatcher` | moves calls into their queues, and from there to executors |
+| `queue_router` | which queue a call waits in, and how a DAG call runs |
+| `selection` | which call is next, and which executor gets it |
+| `run_sender` | sends calls to native executors |
+| `shortage` | when calls fail because no executor can run them |
 | `routes` | what holds for all calls of a function or DAG |
 | `pacing` | which calls wait because unread results pile up |
 | `blocks` | how a block of a map is cut into smaller blocks and single calls |
 | `dag_runs` | the DAGs whose functions run as separate calls |
-| `run_messages` | what an executor is sent for its calls |
 """

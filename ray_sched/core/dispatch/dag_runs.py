@@ -23,7 +23,7 @@ from ray_sched.core.calls.notices import Notices, ToAdmit
 from ray_sched.core.calls.states import EXPAND, QUEUED, SENT, Ended, RunsSteps, Sent
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.dag_plans import Plan, plan_of
-from ray_sched.core.placement.limits import Rules
+from ray_sched.core.placement.rules import Rules
 from ray_sched.core.values.holds import Holds
 from ray_sched.serialization.values import pickle_of_input
 from ray_sched.wire import answer_forms

@@ -267,7 +267,7 @@ class Pacing:
         return ready
 
     def _is_full(self, backlog: Unread) -> bool:
-        least = SPARE_RESULTS + RESULTS_PER_EXECUTOR * len(self._executors.ours)
+        least = SPARE_RESULTS + RESULTS_PER_EXECUTOR * len(self._executors.native)
         return backlog.results >= least and backlog.size >= self._full_bytes
 
     def _large_inputs(self, call: Call) -> Iterator[Blob]:

@@ -39,22 +39,22 @@ class Route(NamedTuple):
     """True if the call waits in a usual queue, and one executor runs all of it."""
     has_settings: bool
     """True if one of the `functions` has batches or `setup`, or is deployed."""
-    has_original_functions: bool = False
+    has_cloudburst_functions: bool = False
     """True if the DAG has stateless functions of original clients."""
     is_pinned: bool = False
     """True if the call may run only where its function is pinned."""
 
 
 class Routes(dict[Target, Route]):
-    """The route of each target. Call `clear` after a change of `plans`, `codes`, or what `queues` knows.
+    """The route of each target. Call `clear` after a change of `plans`, or of what `queues` knows.
 
     Looking up a DAG that does not exist raises NoSuchDagError.
     """
 
-    def __init__(self, plans: Plans, codes: Mapping[str, int], queues: FunctionQueues) -> None:
-        self._plans = plans
-        self._codes = codes
-        self._queues = queues
+    def __init__(self, plans: Plans, queues: FunctionQueues) -> None:
+        self.plans = plans
+        self._codes = queues.known.codes
+        self.queues = queues
         self._stateless: dict[str, int] = {}
         """The functions of original clients that keep no state, each with the code for which that holds."""
 
@@ -80,21 +80,21 @@ class Routes(dict[Target, Route]):
     def work_out(self, target: Target) -> Route:
         name = target.name
         if not target.is_dag:
-            kind = self._queues.known.kind_of(name, target.kind)
-            is_usual, has_settings = not self._queues.has_queue(target), self._queues.has_settings(name)
+            kind = self.queues.known.kind_of(name, target.kind)
+            is_usual, has_settings = not self.queues.has_queue(target), self.queues.has_settings(name)
             dag = DagId(target.step_of, target.generation)
-            if dag in self._plans.draining and name == arguments_of(dag.name):
+            if dag in self.plans.draining and name == arguments_of(dag.name):
                 name = kept_arguments_of(dag)
-            codes, is_pinned = self._codes_of((name,)), self._queues.is_pinned(target)
+            codes, is_pinned = self._codes_of((name,)), self.queues.is_pinned(target)
             return Route(kind, (name,), codes, None, is_usual, has_settings, is_pinned=is_pinned)
-        if (plan := self._plans.of(name, target.generation)) is None:
+        if (plan := self.plans.of(name, target.generation)) is None:
             raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
         others = [name for name in plan.names if self._stateless.get(name, -1) < self._codes.get(name, 0)]
         needs_copy = (
-            DagId(name, target.generation) in self._plans.draining and arguments_of(name) in plan.names
+            DagId(name, target.generation) in self.plans.draining and arguments_of(name) in plan.names
         )
-        is_whole = plan.is_chain and not needs_copy and not self._queues.needs_steps(others)
-        codes, has_settings = self._codes_of(plan.chain), any(map(self._queues.has_settings, plan.names))
+        is_whole = plan.is_chain and not needs_copy and not self.queues.needs_steps(others)
+        codes, has_settings = self._codes_of(plan.chain), any(map(self.queues.has_settings, plan.names))
         return Route(
             plan.kinds[0], plan.chain, codes, plan, is_whole, has_settings, len(others) < len(plan.names)
         )

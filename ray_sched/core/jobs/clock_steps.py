@@ -55,12 +55,10 @@ class ClockSteps:
 
     def on_step(self, now: float) -> None:
         """Recompute the pauses of the jobs in the table that have the option `at`."""
-        ledger = self._ledger
-        ledger.stepped_at = now
+        self._ledger.stepped_at = now
         for call in [each for each in self._owner.table.calls.values() if each.header.is_delayed]:
-            options = call.header.options
-            if options.at_unix_s and isinstance(call.state, Paused) and not call.failures:
-                due = max(call.came_at + options.delay_s, options.at_unix_s - ledger.unix_s(0.0))
+            if call.header.options.at_unix_s and isinstance(call.state, Paused) and not call.failures:
+                due = self._owner.pauses.first_attempt_at(call.header, call.came_at)
                 if abs(due - call.state.until) > STEP_S:
                     self._owner.pauses.pause(call, due, now)
 

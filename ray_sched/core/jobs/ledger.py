@@ -1,24 +1,24 @@
-"""Keeps the rows of jobs, and of calls with idempotency keys, in step with the table of calls.
+"""Persists jobs, and calls with idempotency keys, as rows, and loads them again.
 
-One commit is under way at a time, and has all that has changed since the one before it.
+`durability.py` has the states of such a call, and says which rows a commit gets. This module adds the rest:
 
 - A call's end is written with its result, or after that is in the store (see `core/values/results.py`). The
   call stays in the table until its end is committed.
 - The jobs that need its result get it in the same commit, up to a slice of them. So its row may expire first.
-- If rows are durable, a run must not leave before the commit that has its call as running (`gates`).
-- If that commit fails, the runs are taken back, and the calls whose callers have no reply yet are refused.
-- A job that is not nearly due is *shelved*: it is only a row. It comes back when it is nearly due, and for a
-  moment when somebody asks for its id or idempotency key. Ended calls come back for such a moment, too.
-- After a restart, the journal is newer than the rows. Open rows that the journal lacks are loaded. If such a
-  row was running, that attempt counts as failed.
+- With `kvs.path`, a run must not be sent before the commit that has its call as running (`gates`).
+- If that commit fails, the runs are withdrawn, and the calls whose clients have no reply yet are refused.
+- A job that is not due soon is *shelved*: it is only a row. It is loaded when it is nearly due, and for a
+  moment when a client asks for its id or idempotency key. Ended calls are *recalled* for such a moment, too.
+- After a restart, the journal is newer than the rows. Pending rows that the journal lacks are loaded. If such
+  a row was running, that attempt counts as failed.
 """
 
 from __future__ import annotations
 
 import math
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterable, Sequence
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Final
 
 from ray_sched.config import Config
@@ -38,6 +38,7 @@ from ray_sched.core.calls.states import (
     Sent,
 )
 from ray_sched.core.clock import STEP_S
+from ray_sched.core.jobs import durability
 from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.row_states import end_of, failures_of, is_as_accepted, longest_pause_s, row_of
@@ -61,11 +62,11 @@ NEARLY_DUE_S: Final = 30.0
 """A shelved job comes back into the table this long before it is due."""
 LOADED_AT_ONCE: Final = 500
 MAX_LOADED: Final = 20_000
-"""Due jobs stay shelved while this many jobs that were loaded from the disk are open."""
+"""Due jobs stay shelved while this many jobs that were loaded from disk are pending."""
 RECALLED_S: Final = 5.0
 """Time for which an ended call stays in memory after it was read."""
 NO_DISK_S: Final = 2.0
-"""The pause of a call whose start could not be written."""
+"""The backoff of a call whose start could not be written."""
 TABLE: Final = "the table of calls"
 """Takes the place of a program in `use`."""
 INTERRUPTED: Final = "the group ended while this call ran"
@@ -84,11 +85,9 @@ class Ledger:
         """The number of the next commit."""
         self.gates: dict[Address, int] = {}
         """The executors whose further messages have to wait, each with the number of the commit."""
-        self.unstored: dict[Call, float] = {}
-        """The ended calls whose results or inputs are not in the store yet, with their end times, in order.
-        """
+        self.durability = durability.Durability()
         self.unconfirmed: set[Call] = set()
-        """New calls that are refused if their commit fails."""
+        """The new calls whose clients wait for the commit. They are refused if it fails."""
         self.failed: list[Row] = []
         """The jobs whose failures were committed. The caller takes them after `on_committed`."""
         self.stepped_at = 0.0
@@ -96,25 +95,20 @@ class Ledger:
         self._config = config
         self._table = owner.table
         self._keys = owner.results.keys
-        self._held: set[Call] = set()
-        """The calls whose rows are open. Each has the holder `ROW`."""
-        self._new: set[Call] = set()
-        """The held calls whose rows are written without waiting for the store.
-
-        These are new calls, cancelled ones after `write_cancels`, and those that have freed a key or a lock.
-        """
-        self._only_keys: set[Call] = set()
-        """The held calls that are not jobs, and have a row only for their idempotency keys."""
+        self._states = self.durability.states
         self._inputs = KeptInputs(owner, self.use, self.recall_input)
-        self._dirty: dict[Call, None] = {}
-        self._writing: dict[Call, Row] = {}
-        self._written = Commit()
+        self._only_keys: set[Call] = set()
+        """The tracked calls that are not jobs, and have a row only for their idempotency keys."""
+        self._in_flight = Commit()
+        self._rows_in_flight: dict[Call, Row] = {}
         self._gated: dict[Call, int] = {}
-        self._far: OrderedDict[Call, None] = OrderedDict()
-        """Shelved jobs that are in memory, too."""
+        """The calls and steps whose runs wait at the `gates`, each with the number of the commit."""
         self._loaded: set[Call] = set()
+        """The pending jobs that count against `MAX_LOADED`."""
         self._has_more = False
+        """True if the disk may have further shelved jobs that are due."""
         self._recalled: deque[tuple[float, Call]] = deque()
+        """The ended calls that were read from their rows, each with the time at which it leaves again."""
 
     def unix_s(self, now: float) -> float:
         return now + self.owner.sessions.unix_offset_s
@@ -130,30 +124,37 @@ class Ledger:
 
         Young calls are left out, because a use also delays the removal of a value.
         """
-        owner, old = self.owner, now - STORED_S / 2
-        keys = [blob.key for call, blob in owner.blobs.of.items() if call.came_at < old and blob.key]
-        keys += [key for call, given in owner.given.of.items() if call.came_at < old for key in given.keys]
+        old = now - STORED_S / 2
+        keys = [blob.key for call, blob in self.owner.blobs.of.items() if call.came_at < old and blob.key]
+        keys += [
+            key for call, given in self.owner.given.of.items() if call.came_at < old for key in given.keys
+        ]
         for key in keys:
             self.use(TABLE, key, now)
 
     @property
     def has_changes(self) -> bool:
-        return bool(self._dirty or self.changes)
+        return bool(self.durability.queue or self.changes)
 
     def note_changes(self, now: float) -> None:
         """Process the table's transitions. Call this before their effects are carried out."""
-        changed, owner = self._table.changed, self.owner
-        for call, has_new_state in changed.items():
-            state, is_new_run = call.state, has_new_state and call.latest_event == SEND
-            if isinstance(state, Sent) and is_new_run and owner.mode.is_durable:
+        owner = self.owner
+        for call, has_new_state in self._table.changed.items():
+            state = call.state
+            if (
+                owner.mode.is_durable
+                and has_new_state
+                and isinstance(state, Sent)
+                and call.latest_event == SEND
+            ):
                 self._gated[call] = self.gates[state.executor] = self.number
             if not call.header.is_step:
                 self._note(call, now)
             elif isinstance(state, Sent) and not (whole := owner.dag_runs.whole(call)).has_ended:
                 self._note(whole, now)
-        changed.clear()
+        self._table.changed.clear()
         self._inputs.note_ends()
-        if starts := owner.rules.new_starts:
+        if starts := owner.rules.limits.new_starts:
             self.changes.starts += [start._replace(at=self.unix_s(start.at)) for start in starts]
             starts.clear()
 
@@ -163,7 +164,7 @@ class Ledger:
 
     def set_limit(self, name: str, settings: LimitSettings) -> None:
         """Create or change a limit, and add it to the next commit. Raises BadMessageError."""
-        self.owner.rules.check_new(name, settings)
+        self.owner.rules.limits.check_new(name, settings)
         self.owner.rules.set_limit(name, settings)
         self.changes.limits[name] = settings
 
@@ -173,40 +174,35 @@ class Ledger:
         self.changes.limits[PAUSE_PREFIX + name] = LimitSettings(0, 0, 0.0) if is_paused else None
 
     def _note(self, call: Call, now: float) -> None:
-        self._far.pop(call, None)
+        """Translate the change of a call into events of `durability.py`."""
         if isinstance(call.state, Forgotten):  # it was refused
             return
-        if isinstance(call.state, HandedOver):  # original executors do not report its end
+        if isinstance(call.state, HandedOver):  # Cloudburst executors do not report its end
             self.changes.removed.add(call.id)
             self._drop(call, now)
             return
-        if call not in self._held:
-            self._new.add(call)
-            self._hold(call)
-        if call.header.is_job and call in self._only_keys:  # a job has joined it
+        if call not in self._states:
+            self._track(call, durability.ACCEPT)
+        elif call in self._only_keys and call.header.is_job:  # a job has joined it
             self._only_keys.remove(call)
             self.changes.promoted.add(call.id)
-            self._new.add(call)
-        if call.inputs:
+            self.durability.apply(call, durability.EXPEDITE)
+        if call.inputs:  # first, because this may begin a copy for which the end has to wait
             self._inputs.update(call, now)
         if call.has_ended and (call.latest_event != STORE or call in self._inputs.copying):
-            self.unstored.setdefault(call, call.changed_at)
+            self.durability.apply(call, durability.END)
             if _may_have_successor(call):  # the disk must not get that one first
-                self._new.add(call)
-            if call in self._new:
-                self._dirty[call] = None
+                self.durability.apply(call, durability.EXPEDITE)
         else:
-            self.unstored.pop(call, None)
-            self._dirty[call] = None
+            self.durability.apply(call, durability.CHANGE)
             if Holder.CALL in call.holders and call.has_ended:  # a large result has a store key only now
                 self.owner.inputs.ended.append(call)
 
     def write_cancels(self) -> None:
         """Add the cancelled calls to the next commit, although the store does not have their errors yet."""
-        for call in self.unstored:
+        for call in self.durability.unstored:
             if call.outcome == pb.Outcome.CANCELLED:
-                self._new.add(call)
-                self._dirty[call] = None
+                self.durability.apply(call, durability.EXPEDITE)
 
     def take(self, now: float, *, is_last: bool = False) -> Commit:
         """Return the next commit. The caller must then call `on_committed` or `on_failed`.
@@ -217,47 +213,55 @@ class Ledger:
         if is_last:
             self.note_history(now)
             self._inputs.poll()
-            self._dirty.update(dict.fromkeys(self._inputs.grown(now)))
+            for job in filterfalse(self.durability.unstored.__contains__, self._inputs.grown(now)):
+                self.durability.apply(job, durability.CHANGE)
         elif self._inputs.due:
             self._note_inputs(now)
-        calls = {**self._dirty, **self.unstored} if is_last else self._dirty
-        self._writing = {
+        self._rows_in_flight = {
             call: row_of(call, self.owner, self._inputs, self._config)
-            for call in calls
-            if is_last or call not in self.unstored or call in self._new
+            for call in self.durability.begin_commit(is_last=is_last)
         }
-        self._written, self.changes, self._dirty = self.changes, Commit(), {}
-        self._written.rows = [*self._writing.values()]
+        commit = self._in_flight = self.changes
+        self.changes = Commit()
+        commit.rows = [*self._rows_in_flight.values()]
         self.owner.given.follow_table(now)
-        for call, row in self._writing.items():
+        for call, row in self._rows_in_flight.items():
             for key in self.owner.given.keys_of(call):
-                self._written.given[key, row.id] = bool(row.arguments)
+                commit.given[key, row.id] = bool(row.arguments)
             if row.state == states.FAILED and row.is_job and call.header.options.on_failure.function:
-                self._written.after_failures[row.id] = call.header.options.on_failure
+                commit.after_failures[row.id] = call.header.options.on_failure
         self.number += 1
-        return self._written
+        return commit
 
     def on_committed(self, now: float) -> None:
-        self.note_changes(now)
-        self._has_more |= bool(self._written.after_failures)
-        written, self._writing, self._written = self._writing, {}, Commit()
-        for call, row in written.items():
-            self.unconfirmed.discard(call)
-            self._new.discard(call)
-            if call not in self._held or call in self._dirty or call in self.unstored:
-                continue
-            if row.ended_at:
-                self._drop(call, now)
-                if row.is_job and row.state == states.FAILED:
-                    self.failed.append(row)
-            elif row.is_shelved and not self._shelve(call, now):
-                self._far[call] = None
-        self.gates = {address: number for address, number in self.gates.items() if number >= self.number}
-        self._gated = {call: number for call, number in self._gated.items() if number >= self.number}
+        """Handle a successful commit. The caller sends the messages whose `gates` are now open."""
+        self.note_changes(now)  # first, or a call that has changed meanwhile would count as persisted
+        self._has_more |= bool(self._in_flight.after_failures)  # these jobs begin as shelved rows
+        self._in_flight = Commit()
+        for call, row in self._rows_in_flight.items():
+            if call in self._states:  # otherwise it was dropped during the commit
+                self._on_row_committed(call, row, now)
+        self._rows_in_flight = {}
+        if self.gates:
+            self.gates = {address: number for address, number in self.gates.items() if number >= self.number}
+            self._gated = {call: number for call, number in self._gated.items() if number >= self.number}
         if self._inputs.due:
             self._note_inputs(now)
         if self._has_more:
             self._load_due(now)
+
+    def _on_row_committed(self, call: Call, row: Row, now: float) -> None:
+        self.unconfirmed.discard(call)
+        self.durability.apply(call, durability.COMMIT)
+        if self._states[call] is not durability.PERSISTED:
+            return
+        if row.ended_at:
+            self._drop(call, now)
+            if row.is_job and row.state == states.FAILED:
+                self.failed.append(row)
+        elif row.is_shelved:
+            self.durability.apply(call, durability.SHELVE)
+            self._evict_if_unused(call, now)
 
     def _note_inputs(self, now: float) -> None:
         for call in self._inputs.grown(now, SLICE):
@@ -266,24 +270,20 @@ class Ledger:
     def on_failed(self, error: RaySchedError, now: float) -> None:
         """Handle a failed commit. The caller drops all messages that wait at `gates`."""
         self.note_changes(now)
-        owner, failed, changes = self.owner, self._written, self.changes
-        self._dirty = {call: None for call in (*self._writing, *self._dirty) if call in self._held}
-        changes.removed |= failed.removed
-        changes.promoted |= failed.promoted
-        changes.starts[:0] = [start for start in failed.starts if self._is_in_window(start, now)]
-        changes.limits = failed.limits | changes.limits
-        changes.schedules, changes.uses = failed.schedules | changes.schedules, failed.uses | changes.uses
-        self._writing, self._written = {}, Commit()
+        self.durability.fail_commit(self._rows_in_flight)
+        self._in_flight.starts = [start for start in self._in_flight.starts if self._is_in_window(start, now)]
+        self.changes.include_failed(self._in_flight)
+        self._in_flight = Commit()
+        self._rows_in_flight = {}
         self.take_back(now)
-        refused, self.unconfirmed = self.unconfirmed, set()
-        for call in sorted(refused, key=lambda call: call.id):
+        for call in sorted(self.unconfirmed, key=lambda call: call.id):
             if not isinstance(call.state, (Ended, Forgotten)):
-                owner.interrupt(
+                self.owner.interrupt(
                     call, pb.Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now
                 )
-            owner.results.answer_unwritten(call, now)  # after a restart, no reply carries the refusal
+            self.owner.results.answer_unwritten(call, now)  # after a restart, no reply carries the refusal
             self._forget(call, now)
-            changes.removed.add(call.id)  # in case only the sync has failed
+            self.changes.removed.add(call.id)  # in case only the sync has failed
 
     def _is_in_window(self, start: Start, now: float) -> bool:
         return self.unix_s(now) < start.at + self.owner.rules.limits[start.limit].settings.window_s
@@ -296,27 +296,24 @@ class Ledger:
         for address in self.gates:
             if (session := self.owner.sessions.by_address.get(address)) is not None:
                 self.owner.sessions.send_heartbeat(session)
-        self.gates, self._gated = {}, {}
+        self.gates = {}
+        self._gated = {}
 
-    def _hold(self, call: Call) -> None:
-        if call not in self._held:
-            self._held.add(call)
-            if not call.header.is_job:
-                self._only_keys.add(call)
-            call.add_holder(Holder.ROW)
+    def _track(self, call: Call, event: str) -> None:
+        """Begin to track a call, with the event ACCEPT or LOAD. It stays in the table until `_drop`."""
+        self.durability.apply(call, event)
+        call.add_holder(Holder.ROW)
+        if not call.header.is_job:
+            self._only_keys.add(call)
 
     def _drop(self, call: Call, now: float) -> None:
-        """Stop tracking a call."""
-        self._dirty.pop(call, None)
-        self.unstored.pop(call, None)
+        """Stop tracking a call. One that is refused or handed over at once was never tracked."""
         self.unconfirmed.discard(call)
-        self._new.discard(call)
         self._only_keys.discard(call)
-        self._far.pop(call, None)
         self._loaded.discard(call)
         self._inputs.forget(call, now)
-        if call in self._held:
-            self._held.remove(call)
+        if call in self._states:
+            self.durability.apply(call, durability.DROP)
             self.owner.holds.release([call], Holder.ROW, now)
             self.owner.given.follow(call, now)
 
@@ -328,14 +325,13 @@ class Ledger:
         self._keys.remove(call, now)
         self._drop(call, now)
 
-    def _shelve(self, call: Call, now: float) -> bool:
-        """Take a job out of the table, unless somebody waits for it there."""
+    def _evict_if_unused(self, call: Call, now: float) -> None:
+        """Take a shelved job out of the table, unless a client or another call waits for it there."""
         if call.holders.keys() - {Holder.ROW, Holder.KEY} or self.owner.results.is_watched(call):
-            return False
+            return
         self.owner.inputs.wake([call])  # this clears the list of its waiters, which have all ended
         self._table.transition([call], SHELVE, now, GONE)
         self._forget(call, now)
-        return True
 
     # --- from the disk to the table ---
 
@@ -345,9 +341,9 @@ class Ledger:
             self.note_history(now)
         self._inputs.poll()
         self._note_inputs(now)
-        for call in [*islice(self._far, SLICE)]:
-            self._far.move_to_end(call)
-            self._shelve(call, now)
+        for call in [*islice(self.durability.shelved, SLICE)]:
+            self.durability.shelved.move_to_end(call)  # the next tick looks at the others
+            self._evict_if_unused(call, now)
         while self._recalled and self._recalled[0][0] <= now:
             call = self._recalled.popleft()[1]
             self._keys.remove(call, now)
@@ -391,7 +387,7 @@ class Ledger:
         call = self._table.calls.get(row.id)
         if call is None:
             self._recall([row], now)
-        elif row.ended_at and call not in self._held and not self._keys.is_taken(call.header):
+        elif row.ended_at and call not in self._states and not self._keys.is_taken(call.header):
             self._keys.add(call, now)  # it was recalled before, and another holder has kept it in the table
             self._keep_recalled(call, now)
 
@@ -408,7 +404,7 @@ class Ledger:
         )
 
     def _is_removed(self, row: Row) -> bool:
-        return row.id in self.changes.removed or row.id in self._written.removed
+        return row.id in self.changes.removed or row.id in self._in_flight.removed
 
     def _recall(self, rows: Iterable[Row], now: float) -> None:
         for row in rows:
@@ -420,22 +416,23 @@ class Ledger:
                 self._keep_recalled(self._call_of(row, now), now)
 
     def _load(self, row: Row, now: float) -> Call:
-        """Put an open row into the table, and let its call continue."""
-        call, owner = self._call_of(row, now), self.owner
-        self._hold(call)
+        """Put a pending row into the table, and let its call continue."""
+        call = self._call_of(row, now)
+        self._track(call, durability.LOAD)
         self._inputs.restore(call, row.inputs, now)
         if row.state == states.RUNNING:
             error = failure(INTERRUPTED, cause=cb.RemoteError.EXECUTOR_DIED)
-            owner.interrupt(call, pb.Outcome.MAY_RETRY, INTERRUPTED, error, now)
-        elif row.is_shelved and owner.pauses.is_far(call):
-            self._far[call] = None
+            self.owner.interrupt(call, pb.Outcome.MAY_RETRY, INTERRUPTED, error, now)
+        elif row.is_shelved and self.owner.pauses.is_far(call):
+            self.durability.apply(call, durability.SHELVE)
         else:
-            owner.pauses.pause(call, max(self._pause_of(row, call.header, now).until, now), now)
+            self.owner.pauses.pause(call, max(self._pause_of(row, call.header, now).until, now), now)
         return call
 
     def _call_of(self, row: Row, now: float) -> Call:
         """Put a row into the table: `Ended`, or `Paused` without a timer."""
-        header, offset = header_of(row.header), self.owner.sessions.unix_offset_s
+        header = header_of(row.header)
+        offset = self.owner.sessions.unix_offset_s
         call = Call(
             row.id, header, b"" if row.ended_at else row.arguments, min(now, row.accepted_at - offset)
         )
@@ -455,7 +452,8 @@ class Ledger:
         return Paused(until, row.error if failures_of(row) else None)
 
     def _load_due(self, now: float) -> None:
-        owner, most = self.owner, min(LOADED_AT_ONCE, MAX_LOADED - len(self._loaded))
+        owner = self.owner
+        most = min(LOADED_AT_ONCE, MAX_LOADED - len(self._loaded))
         if owner.mode.is_draining:
             self._has_more = False
             return
@@ -476,8 +474,9 @@ class Ledger:
     def why_not_again(self, id: str, now: float) -> str:
         """Return why a job cannot be run again; "" if it can."""
         self.note_changes(now)
-        call, rows = self._table.calls.get(id), self.rows.by_ids([id])
-        if call is not None and call.header.is_job and call in self._held:
+        call = self._table.calls.get(id)
+        rows = self.rows.by_ids([id])
+        if call is not None and call.header.is_job and call in self._states:
             if call.has_ended:
                 return "its end is not on the disk yet: try again"
             state = states.RUNNING if self.owner.dag_runs.phase_of(call) == SENT else states.WAITING
@@ -502,7 +501,7 @@ class Ledger:
 
         The job takes its idempotency key back, even if another failed call has it.
         """
-        [row], owner = self.rows.by_ids([id]), self.owner
+        [row] = self.rows.by_ids([id])
         if (before := self._table.calls.get(id)) is not None:
             self._forget(before, now)
         self.changes.removed.add(id)
@@ -517,7 +516,7 @@ class Ledger:
         if header.key:
             self._keys.add(call, now)
         self._inputs.restore(call, row.inputs, now)
-        owner.admit(call, now)
+        self.owner.admit(call, now)
 
     # --- a restart ---
 
@@ -542,12 +541,13 @@ class Ledger:
         if RECALLED in call.marks:  # its row has expired since
             self._keep_recalled(call, now)
             return
-        self._hold(call)
+        if row is None and not call.header.fields.schedule:  # its client has no reply yet
+            self._track(call, durability.ACCEPT)
+            self.unconfirmed.add(call)
+        else:
+            self._track(call, durability.LOAD)
         if row is not None and call.inputs:
             self._inputs.resume(call, row.inputs)
-        if row is None and not call.header.fields.schedule:  # its caller has no reply yet
-            self._new.add(call)
-            self.unconfirmed.add(call)
         if row is None or not is_as_accepted(call, row):
             self._table.changed[call] = True
 
@@ -570,11 +570,12 @@ class Ledger:
         return [start._replace(at=start.at - self.unix_s(0.0)) for start in self.rows.starts()]
 
     def restore(self, now: float) -> Work[None]:
-        """Go on with the open rows that the table lacks."""
+        """Load the pending rows that the table lacks."""
         self.note_changes(now)
-        self._gated.clear()  # these runs have left, or will be missed
+        self._gated.clear()  # these runs were sent, or their executors will report them as missing
         self.gates.clear()
-        in_journal, with_locks = {*self._held}, []
+        in_journal = {*self._states}
+        with_locks = []
         for row in self.rows.unshelved():
             self._recall([row], now)
             call = self._table.calls.get(row.id)

@@ -103,6 +103,15 @@ class Commit:
     def __bool__(self) -> bool:
         return any(vars(self).values())
 
+    def include_failed(self, earlier: Commit) -> None:
+        """Add the changes of a failed commit, except its rows and its history. Later changes win."""
+        self.removed |= earlier.removed
+        self.promoted |= earlier.promoted
+        self.starts[:0] = earlier.starts
+        self.limits = earlier.limits | self.limits
+        self.schedules = earlier.schedules | self.schedules
+        self.uses = earlier.uses | self.uses
+
 
 class Rows(Protocol):
     """Reads what is committed. Each method uses an index."""

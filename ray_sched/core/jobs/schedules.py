@@ -66,7 +66,7 @@ class Schedules:
             )
         check_options(options)
         for limit in limits_in(options):
-            self._ledger.owner.rules.limit_named(limit)
+            self._ledger.owner.rules.limits.named(limit)
         if before is None and len(self.by_name) >= MAX_SCHEDULES:
             raise QueueFullError(f"there are {MAX_SCHEDULES} schedules: remove some")
         times = Cron(cron, timezone)

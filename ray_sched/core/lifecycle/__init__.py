@@ -7,6 +7,8 @@ notice (`core/calls/notices.py`).
 | --- | --- |
 | `recovery`, `shutdown` | the start and the end of the Ingress |
 | `acceptance`, `reports` | what clients and executors send |
+| `amendments` | what later messages add to accepted calls |
+| `validation`, `queue_limits` | which new calls are refused |
 | `store_failures` | results that are lost on their way to the store, or pile up before it |
 | `step_ends` | what follows the end of a DAG's function |
 | `admission` | what a call waits for before it is queued |

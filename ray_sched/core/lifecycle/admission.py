@@ -14,10 +14,14 @@ from typing import Final
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.states import (
+    END,
+    FORGET,
+    GONE,
     HOLD,
     IN_QUEUE,
     RELEASE,
     REMAKE,
+    Ended,
     Held,
     NeedsInputs,
     NeedsRules,
@@ -26,6 +30,7 @@ from ray_sched.core.calls.states import (
     Sent,
 )
 from ray_sched.core.calls.table import CallTable
+from ray_sched.core.cloudburst.original_executors import SharedArgumentError
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.dispatch.dispatcher import Dispatcher
 from ray_sched.core.dispatch.pacing import Pacing
@@ -35,10 +40,14 @@ from ray_sched.core.lifecycle.mode import STORE_PAUSE_S, GroupMode
 from ray_sched.core.lifecycle.pause_gate import PauseGate, paused_error
 from ray_sched.core.lifecycle.pauses import Pauses
 from ray_sched.core.placement.depths import Depths
-from ray_sched.core.placement.limits import Rules
+from ray_sched.core.placement.rules import Rules
 from ray_sched.core.slices import SLICE, Work
 from ray_sched.core.values.inputs import InputError, Inputs
 from ray_sched.errors import BadMessageError, RaySchedError
+from ray_sched.wire import calls_pb2 as pb
+
+Refusals = list[tuple[str, RaySchedError]]
+"""The ids of calls that were not accepted, and why."""
 
 
 class Admission:
@@ -74,19 +83,51 @@ class Admission:
         self.pending: Final = table.held.calls, *inputs.pending, depths.needed, pacing.lines, pacing.early
         """While all of these are empty, nothing is due."""
 
+    def admit_new(self, calls: list[Call], now: float, *, may_send: bool) -> Refusals:
+        """Admit new calls with one header. Those that cannot run leave the table again.
+
+        For `may_send` see `Dispatcher.place`.
+        """
+        header = calls[0].header
+        # While the group stops, a job with inputs has to take them, so it is turned away only in `place`.
+        is_stopped = self._mode.is_draining and not self._mode.may_start(header) and not calls[0].inputs
+        if header.is_delayed or is_stopped:
+            for call in calls:
+                self._inputs_of(call)  # the call holds them while it waits
+                self._pauses.pause(call, self._pauses.first_attempt_at(header, now), now)
+        elif header.is_ruled or calls[0].inputs or (self._rules.paused and self._gate.covering(header)):
+            for call in calls:
+                self.admit(call, now)
+        elif header.is_dag and len(calls) > 1:
+            return [refusal for call in calls for refusal in self._place_new([call], now, may_send=False)]
+        else:
+            return self._place_new(calls, now, may_send=may_send)
+        return []
+
+    def _place_new(self, calls: list[Call], now: float, *, may_send: bool) -> Refusals:
+        try:
+            self._dispatcher.place(calls, now, is_new=True, may_send=may_send)
+        except SharedArgumentError:
+            self._attempts.ask_for_arguments(calls[0], now, into_message=True)
+        except RaySchedError as error:
+            self._table.transition(calls, END, now, Ended(pb.Outcome.NOT_RUN, str(error)))
+            self._table.transition(calls, FORGET, now, GONE)
+            return [(call.id, error) for call in calls]
+        return []
+
     def admit(self, call: Call, now: float, *, first: bool = False) -> None:
         """Let a call that is in no queue wait for its inputs, its lock and its limit, and for an executor."""
         try:
             # Skip a call that is made again: it goes to the front of its lock, and must not wait for its
             # inputs there.
             if call.latest_event != REMAKE:
-                self._rules.join(call, self._inputs_of, now)
-            if not self._has_inputs(call, now):
+                self._rules.join(call, self._inputs_of)
+            if call.inputs and not self._await_inputs(call, now):
                 return
             self._inputs.forget(call)
             self._pacing.on_ready(call)
             if call.header.is_ruled:
-                self._rules.join(call, self._inputs_of, now)
+                self._rules.join(call, self._inputs_of)
             if self._rules.paused and self._park(call, now):
                 return
             if call.header.is_ruled:
@@ -126,7 +167,7 @@ class Admission:
             self._attempts.on_unsendable(call, error, now)
 
     def rewrite(self, call: Call, header: Header, arguments: bytes, now: float) -> None:
-        """Give an open call a new header and arguments, and move it to the queue where it then belongs."""
+        """Give a pending call a new header and arguments, and move it to the queue where it then belongs."""
         was_in_queue = call.queue is not None
         self._dispatcher.waiting.remove(call, may_return=True)
         self._table.rewrite(call, header, arguments, now)
@@ -136,10 +177,11 @@ class Admission:
     def _inputs_of(self, call: Call) -> Sequence[Call]:
         return self._inputs.take(call) if call.inputs else ()
 
-    def _has_inputs(self, call: Call, now: float) -> bool:
-        """Return whether a call has its inputs. If not, it is held or has ended. Raises BadMessageError."""
-        if not call.inputs:
-            return True
+    def _await_inputs(self, call: Call, now: float) -> bool:
+        """Hold a call that lacks inputs, or fail it with one. Return True if all are there instead.
+
+        Raises BadMessageError.
+        """
         whole = self._dag_runs.whole(call)
         verdict = self._inputs.check(call, whole, now)
         if isinstance(verdict, InputError):
@@ -156,7 +198,7 @@ class Admission:
     def _wait_for_rules(self, call: Call, now: float) -> None:
         """Hold a call until it gets its lock and its limit. Raises NoSuchLimitError."""
         if call.header.limit:
-            self._rules.limit_named(call.header.limit)
+            self._rules.limits.named(call.header.limit)
         if not isinstance(call.state, NeedsRules):
             self._table.transition([call], HOLD, now, NeedsRules())
         self._rules.hold(call)

@@ -261,7 +261,7 @@ class Attempts:
         """Handle a call whose executor cannot read its large arguments: ask its program to move them."""
         whole = self._dag_runs.whole(call)
         caller = whole.header.caller
-        if isinstance(call.state, Sent) and self._given.may_be_readable(whole, call, now):
+        if isinstance(call.state, Sent) and self._given.note_miss(whole, call, now):
             self.give_back(call, now)
             return
         is_moving = not into_message and self._given.move_linked(whole, now)

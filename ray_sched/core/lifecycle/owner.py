@@ -7,7 +7,6 @@ the journal as one record, and only then carries out the effects and sends its r
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
@@ -15,31 +14,45 @@ from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, CallerId, Header, Holder
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.notices import Notices, StepEnded, ToAdmit, ToPause, ToPlace, TurnUnused, Unsendable
+from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import ExecutorSession, Sessions
 from ray_sched.core.calls.states import NeedsArguments, Queued
 from ray_sched.core.calls.table import CallTable
+from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
-from ray_sched.core.dispatch.blocks import may_be_one_record
+from ray_sched.core.cloudburst.handover import Handover
+from ray_sched.core.cloudburst.original_executors import CloudburstExecutors
+from ray_sched.core.dispatch.blocks import BlockSplitter, may_be_one_record
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.dispatch.dispatcher import Dispatcher
 from ray_sched.core.dispatch.pacing import Pacing
-from ray_sched.core.lifecycle.acceptance import Acceptance, Refusals
-from ray_sched.core.lifecycle.admission import Admission
+from ray_sched.core.dispatch.queue_router import QueueRouter
+from ray_sched.core.dispatch.routes import Routes
+from ray_sched.core.dispatch.run_sender import RunSender
+from ray_sched.core.dispatch.selection import ExecutorSelector
+from ray_sched.core.dispatch.shortage import Shortage
+from ray_sched.core.lifecycle.acceptance import Acceptance
+from ray_sched.core.lifecycle.admission import Admission, Refusals
+from ray_sched.core.lifecycle.amendments import Amendments
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.options import with_release
 from ray_sched.core.lifecycle.pause_gate import PauseGate
 from ray_sched.core.lifecycle.pauses import Pauses
+from ray_sched.core.lifecycle.queue_limits import QueueLimits
 from ray_sched.core.lifecycle.recovery import Recovery
 from ray_sched.core.lifecycle.reports import RunReports
 from ray_sched.core.lifecycle.shutdown import Shutdown
 from ray_sched.core.lifecycle.step_ends import StepEnds
 from ray_sched.core.lifecycle.store_failures import StoreFailures
+from ray_sched.core.lifecycle.validation import Validation
+from ray_sched.core.placement.choice import Choice
 from ray_sched.core.placement.depths import Depths
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.limits import Rules, Start
+from ray_sched.core.placement.limits import Start
+from ray_sched.core.placement.rules import Rules
 from ray_sched.core.policies import CallPolicy, Rng
 from ray_sched.core.slices import Work, finish
 from ray_sched.core.stats.books import Books
@@ -77,8 +90,7 @@ class CallOwner:
         self._rng = rng
         self._nonce = nonce
         self._has_more = False
-        self._notices: Notices = deque()
-        notices = self._notices
+        self._notices = notices = Notices()
         self.mode = mode = GroupMode(is_durable=bool(config.kvs.path))
         self.deployed_options: Mapping[str, bytes] = {}
         """The serialized `CallOptions` of each deployed function: see `Update.options`."""
@@ -96,35 +108,58 @@ class CallOwner:
         self.inputs = inputs = Inputs(table, blobs, holds, has_ledger=has_ledger)
         self.pacing = pacing = Pacing(config, executors, sessions, blobs, inputs)
         self.handed_over = handed_over = HandedOverCalls(config, table, holds, results, effects)
-        self.pauses = pauses = Pauses(table, shelved_s)
+        self.pauses = pauses = Pauses(table, sessions, shelved_s)
         self.dag_runs = dag_runs = DagRuns(table, holds, rules, notices, nonce >> 32)
-        self.dispatcher = dispatcher = Dispatcher(
-            config, table, executors, sessions, handed_over, inputs, pacing, rules, dag_runs, notices,
-            effects, policy, rng,
-        )  # fmt: skip
-        plans, waiting = dispatcher.plans, dispatcher.waiting
+        self.plans = plans = Plans()
         self.books = books = Books(table.log, plans)
         self._executors = executors
-        self._splitter = splitter = dispatcher.splitter
+
+        waiting = WaitingCalls()
+        choice = Choice(executors, policy, rng)
+        self._splitter = splitter = BlockSplitter(table, waiting, sessions)
+        self.sender = sender = RunSender(table, executors, sessions, dag_runs, inputs, choice)
+        selector = ExecutorSelector(
+            config, executors, waiting, sessions, inputs, rules, plans, choice, sender
+        )
+        self.known = known = selector.functions.known
+        routes = Routes(plans, selector.functions)
+        cloudburst = CloudburstExecutors(executors, known.traits, selector.functions.has_settings)
+        self.handover = handover = Handover(
+            table, executors, cloudburst, sessions, handed_over, inputs, effects, policy, rng
+        )
+        self._shortage = Shortage(
+            config, executors, waiting, selector.functions, selector.displaced, cloudburst
+        )
+        router = QueueRouter(
+            config, executors, waiting, routes, cloudburst, self._shortage, handover, dag_runs, notices
+        )
+        self.dispatcher = dispatcher = Dispatcher(
+            executors, waiting, splitter, router, selector, pacing, sender, handover, notices
+        )
+
         self.attempts = attempts = Attempts(
             mode, table, results, given, inputs, pauses, dag_runs, plans, books, notices, rng
         )
         self._cancellations = cancellations = Cancellations(
             table, waiting, sessions, results.keys, pauses, dag_runs, attempts, splitter
         )
-        self._gate = gate = PauseGate(rules, dispatcher.functions.known, plans, sessions, dag_runs)
+        self._gate = gate = PauseGate(rules, known, plans, sessions, dag_runs)
         self._admission = admission = Admission(
             config, mode, table, pauses, inputs, pacing, rules, depths, dag_runs, dispatcher, attempts,
             cancellations, gate,
         )  # fmt: skip
         self._step_ends = StepEnds(blobs, dag_runs, attempts, cancellations, results)
+        self._queue_limits = QueueLimits(config, mode, waiting, router, inputs, rules, pauses, gate)
+        self._amendments = Amendments(
+            table, waiting, results, given, depths, handed_over, plans, dag_runs, admission
+        )
+        validation = Validation(routes, cloudburst, rules, gate, results.keys, dag_runs, inputs)
         self._acceptance = Acceptance(
-            config, mode, table, sessions, results, handed_over, pauses, inputs, rules, dag_runs, dispatcher,
-            attempts, admission, given, depths, gate,
-        )  # fmt: skip
+            mode, table, results.keys, given, validation, self._queue_limits, self._amendments, admission
+        )
         self._reports = RunReports(
             table, executors, sessions, results.callers, blobs, inputs, rules, books, dag_runs, attempts,
-            splitter, dispatcher.leave_to_originals,
+            splitter, router.leave_to_cloudburst,
         )  # fmt: skip
         self._store_failures = StoreFailures(mode, blobs, results, inputs, waiting, pauses, attempts)
         self._shutdown = Shutdown(mode, table, waiting, sessions, blobs, dag_runs, cancellations)
@@ -167,7 +202,7 @@ class CallOwner:
         return table.calls.get(name) or self.results.keys.latest.get(name) or table.blocks.with_item(name)
 
     def alone(self, call: Call, name: str, now: float) -> Call:
-        """Return the call that `find` gave for `name`. An item of an open block becomes a call of its own."""
+        """Return the call that `find` gave for `name`. An item of a pending block becomes a separate call."""
         return call if call.count == 1 or call.has_ended else self._splitter.take_item(call, name, now)
 
     def new_id(self) -> str:
@@ -189,15 +224,15 @@ class CallOwner:
         turn: CallerId = b"",
         inputs: Sequence[Sequence[str]] = (),
     ) -> Refusals:
-        """Accept calls with different ids, and send those for which there is room.
+        """Accept calls with different ids, and send those that need not wait.
 
         Calls that are in the table are not accepted again. `inputs` is empty, or has for each call the ids of
         the calls whose results it needs.
         """
         if self.deployed_options:
             header = with_release(header, self.deployed_options)
-        if header.is_dag and self.dispatcher.plans.generations:
-            header = self.dispatcher.plans.bound(header)
+        if header.is_dag and self.plans.generations:
+            header = self.plans.bound(header)
         if not header.is_of_map:
             return self._submit(header, ids, arguments, now, turn, inputs)
         refusals: Refusals = []
@@ -218,8 +253,8 @@ class CallOwner:
             return [(root, BadMessageError(f"a block needs 2 to {blocks.MAX_ITEMS} items, and no blocks"))]
         if root in self.table.blocks:
             return []
-        if (full := self._acceptance.why_no_room(header, items, now)) is not None:
-            return [(root, full)]
+        if (fitting := self._queue_limits.fitting(header, items, now, is_held=True)) < len(items):
+            return [(root, self._queue_limits.error(header, fitting))]
         first = blocks.item_id(root, 0)
         if may_be_one_record(header):
             refusals = self._submit(header, [first], [block], now, turn, ())
@@ -249,7 +284,7 @@ class CallOwner:
 
         If the call does not need the arguments, they are parsed with this `header`, and freed.
         """
-        self._acceptance.replace_arguments(header, id, arguments, now)
+        self._amendments.replace_arguments(header, id, arguments, now)
         self._pass_on(now)
 
     def on_moved(self, call: Call, arguments: bytes | None, now: float) -> None:
@@ -307,7 +342,7 @@ class CallOwner:
     # --- from executors ---
 
     def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
-        """Process a status of one of our executors. `ExecutorTable` must get it first."""
+        """Process a status of a native executor. `ExecutorTable` must get it first."""
         self.dispatcher.routes.learn_stateless(status.functions, status.stateless)
         self._reports.on_status(address, status, now)
         self._pass_on(now)
@@ -323,22 +358,21 @@ class CallOwner:
         self._pass_on(now)
 
     def continue_dag(self, continuation: cb.Continuation, now: float) -> None:
-        """Queue the continuation of a DAG that has ended on an original executor.
+        """Queue the continuation of a DAG that has ended on a Cloudburst executor.
 
         Raises BadMessageError.
         """
-        self._acceptance.continue_dag(continuation, self.new_id, now)
+        self._amendments.continue_dag(continuation, self.new_id, now)
         self._pass_on(now)
 
     # --- from the ledger of jobs ---
 
     def admit(self, call: Call, now: float) -> None:
         """Let a new job wait for its inputs, lock, limit and executor. See `Admission.admit`."""
-        plans = self.dispatcher.plans
-        if (header := plans.bound(call.header)) is not call.header:
+        if (header := self.plans.bound(call.header)) is not call.header:
             self.table.rewrite(call, header, call.arguments, now)
         try:
-            plans.check_not_deleted(header)
+            self.plans.check_not_deleted(header)
         except NoSuchDagError as error:
             self.attempts.on_unsendable(call, error, now)
         else:
@@ -346,7 +380,7 @@ class CallOwner:
         self._pass_on(now)
 
     def interrupt(self, call: Call, kind: int, error: str, answer: bytes, now: float) -> None:
-        """End an open call's attempt with an error. See `Cancellations.interrupt`."""
+        """End a pending call's attempt with an error. See `Cancellations.interrupt`."""
         self._cancellations.interrupt(call, kind, error, answer, now)
         self._pass_on(now)
 
@@ -371,7 +405,7 @@ class CallOwner:
         return min(due_at, self.dispatcher.functions.due_at) if waiting.by_function else due_at
 
     def decide(self, now: float) -> None:
-        """Let a slice of the held calls go on, and send the calls for which there is room."""
+        """Let a slice of the held calls go on, and send the calls that executors can take."""
         self._has_more = False
         if self.dispatcher.waiting.count or any(self.pending):
             self.release_due(now)
@@ -384,7 +418,7 @@ class CallOwner:
             self._pass_on(now)
 
     def send_waiting(self, now: float) -> bool:
-        """Send waiting calls to the executors that have room. Returns whether there may be more to send."""
+        """Send waiting calls to the executors that have capacity. Return whether there may be more."""
         if self.mode.queue_sweeps:
             return False
         has_more = self.dispatcher.send_waiting(now) or bool(self._notices)
@@ -396,7 +430,8 @@ class CallOwner:
         self.books.update()
         self._reports.tick(now)
         self._pass_on(now)
-        for call, error in self.dispatcher.take_expired(now):
+        self.dispatcher.tick(now)
+        for call, error in self._shortage.take_expired(now):
             self.attempts.on_unsendable(call, error, now)
             self._pass_on(now)
         self.pauses.drop_outdated()
@@ -417,12 +452,16 @@ class CallOwner:
     def restore_rules(self, starts: Iterable[Start], now: float) -> None:
         """Restore the locks and limits.
 
-        This is the last step of a restart, when the table has all open calls.
+        This is the last step of a restart, when the table has all pending calls.
         """
-        calls, due_at = self.table.calls.values(), self._acceptance.due_at
-        self.rules.restore(calls, starts, lambda call: due_at(call.header, call.came_at), now)
+        self.rules.restore(
+            self.table.calls.values(),
+            starts,
+            lambda call: self.pauses.first_attempt_at(call.header, call.came_at),
+            now,
+        )
         if self.mode.is_durable:
-            self.rules.wait_one_window(now)
+            self.rules.limits.wait_one_window(now)
 
     def begin_drain(self, now: float) -> Work[None]:
         """Start no further calls, except for those that running ones need."""

@@ -18,7 +18,8 @@ from ray_sched.core.catalog.known_functions import KnownFunctions
 from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.placement.limits import ALL_JOBS, Rules
+from ray_sched.core.placement.limits import ALL_JOBS
+from ray_sched.core.placement.rules import Rules
 from ray_sched.errors import NoResourcesError
 from ray_sched.wire import kinds
 

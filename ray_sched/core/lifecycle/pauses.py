@@ -7,7 +7,8 @@ import itertools
 import math
 from collections.abc import Iterator
 
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.states import HOLD, NeedsArguments, Paused
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.slices import SLICE
@@ -19,16 +20,22 @@ class Pauses:
     A job with a pause above `longest_timer_s` has none: the `Ledger` resumes it.
     """
 
-    def __init__(self, table: CallTable, longest_timer_s: float) -> None:
+    def __init__(self, table: CallTable, sessions: Sessions, longest_timer_s: float) -> None:
         self.longest_timer_s = longest_timer_s
         self.timers: list[tuple[float, int, Call, Paused | NeedsArguments]] = []
         """A heap of timers. An entry counts only while its call is in the entry's state."""
         self._table = table
+        self._sessions = sessions
         self._serials = itertools.count()
 
     @property
     def due_at(self) -> float:
         return self.timers[0][0] if self.timers else math.inf
+
+    def first_attempt_at(self, header: Header, accepted_at: float) -> float:
+        """Return when a call may have its first attempt."""
+        options = header.options
+        return max(accepted_at + options.delay_s, options.at_unix_s - self._sessions.unix_offset_s)
 
     def hold(self, call: Call, event: str, state: Paused | NeedsArguments, now: float) -> None:
         """Let a call that is in no queue wait until the time in `state`."""

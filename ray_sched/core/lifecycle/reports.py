@@ -14,7 +14,7 @@ from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.limits import Rules
+from ray_sched.core.placement.rules import Rules
 from ray_sched.core.runs.retry_rule import outcome_after
 from ray_sched.core.stats.books import Books
 from ray_sched.core.values.blobs import Blobs
@@ -42,9 +42,9 @@ class RunReports:
         dag_runs: DagRuns,
         attempts: Attempts,
         splitter: BlockSplitter,
-        leave_to_originals: Callable[[Call], bool],
+        leave_to_cloudburst: Callable[[Call], bool],
     ) -> None:
-        self._leave_to_originals = leave_to_originals
+        self._leave_to_cloudburst = leave_to_cloudburst
         self._table = table
         self._executors = executors
         self._sessions = sessions
@@ -207,7 +207,7 @@ class RunReports:
             self._on_not_started(call, outcome, now)
         elif kind in (pb.Outcome.DONE, pb.Outcome.INVALID):
             self._attempts.end(call, Ended(kind), _result_in(outcome), now)
-        elif outcome.cannot_load and self._leave_to_originals(call):
+        elif outcome.cannot_load and self._leave_to_cloudburst(call):
             self._attempts.give_back(call, now)
         else:
             if kind != pb.Outcome.CANCELLED:

@@ -45,7 +45,7 @@ from ray_sched.core.pins.states import (
 )
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import MAX_PAUSE_S, ExecutorTable
-from ray_sched.core.placement.scaling import Needed, ToAdd
+from ray_sched.core.placement.scaling import Needed
 from ray_sched.core.policies import Rng
 from ray_sched.core.stats.history import REQUEST, Ring, serving
 
@@ -94,8 +94,6 @@ class Pinning:
         """When DAGs were created or deleted, since the last list of all DAGs."""
         self._listed_at = float("-inf")
         self._knows_dags = True
-        self.to_add = ToAdd()
-        """By kind, what the user has to do for further executors: see `ToAdd`."""
         self._returning: dict[Address, float] = {}
         """Executors that restart, and until when pins wait for them."""
         self._last_tick: float | None = None
@@ -158,7 +156,9 @@ class Pinning:
         dags = [dag for dag, creation in self._creations.items() if creation.transaction == transaction]
         pins = [pin for dag in dags for pin in self._pins.of(dag)]
         wanted = [pin for pin in pins if pin.state is WANTED]
-        return any(not self.to_add[pin.request.kind] or self._waits_for_former(pin) for pin in wanted)
+        return any(
+            not self._executors.to_add[pin.request.kind] or self._waits_for_former(pin) for pin in wanted
+        )
 
     def cancel(self, transaction: int, reason: str, now: float) -> list[Effect]:
         """Give up a creation that no client waits for any more."""
@@ -306,7 +306,7 @@ class Pinning:
             self._pins.move(pin, ENDED, now, "rejected it")
         return self._advance(now)
 
-    def _await_statuses(self) -> list[TrackedPin]:
+    def _pins_awaiting_status(self) -> list[TrackedPin]:
         """Return the pins in flight whose outcome only a status can show."""
         return [pin for pin in self._pins.of(SENT, CANCELLED) if not self._pins.is_ours(pin.address)]
 
@@ -319,7 +319,7 @@ class Pinning:
             self._pins.move(pin, HELD, now, "accepted it")
 
     def _find_rejected(self, now: float) -> None:
-        missing = [pin for pin in self._await_statuses() if pin.missing]
+        missing = [pin for pin in self._pins_awaiting_status() if pin.missing]
         if len(missing) <= self._rejections:
             self._rejections -= len(missing)
             for pin in missing:
@@ -335,7 +335,7 @@ class Pinning:
         self._recalled.pop(address, None)
         # The table keeps a function for a while if the status may be older than the pin.
         known = self._executors.executors[address].functions
-        awaited = self._await_statuses()
+        awaited = self._pins_awaiting_status()
         for pin in self._pins.of(address):
             if pin.function in functions:
                 pin.reported = True
@@ -438,7 +438,7 @@ class Pinning:
             return True
         by_kind = {pin.request.kind: pin for pin in pins}.values()
         lacking = [p for p in by_kind if not (self._placement.has_room_for_all(p) or self._may_come_free(p))]
-        return not lacking or any(self.to_add[pin.request.kind] for pin in lacking)
+        return not lacking or any(self._executors.to_add[pin.request.kind] for pin in lacking)
 
     def _place(self, pin: TrackedPin, now: float) -> None:
         """Send a pin to an executor. If there is none, wait for one that may come free, or give up."""
@@ -446,7 +446,7 @@ class Pinning:
             return
         executor = self._placement.choose(pin, self._owed(pin.request.kind) if pin.creation else 0)
         if executor is not None:
-            if not self._await_statuses():
+            if not self._pins_awaiting_status():
                 self._rejections = 0
             pin.tried |= {executor.address}
             before = sum(other.state is SENT for other in self._pins.of(executor.address))
@@ -454,8 +454,8 @@ class Pinning:
             self._pins.move(pin, SENT, now, "is asked", executor.address)
         elif self._may_come_free(pin):
             return
-        elif pin.creation and (pin.rejected or self.to_add[pin.request.kind]):
-            self._fail(pin.dag, self._placement.why_none(pin, self.to_add), now)
+        elif pin.creation and (pin.rejected or self._executors.to_add[pin.request.kind]):
+            self._fail(pin.dag, self._placement.why_none(pin, self._executors.to_add), now)
         else:
             # A new DAG looks again at each event: an executor may have started.
             due = now if pin.creation else now + RETRY_S
@@ -475,7 +475,7 @@ class Pinning:
             self._placement.may_come_free(pin)
             or self._waits_for_former(pin)
             or not pin.tried.issuperset(self._returning)
-            or (not self._capacity and bool(self._await_statuses()))  # it may turn out to be ours
+            or (not self._capacity and bool(self._pins_awaiting_status()))  # it may turn out to be ours
         )
 
     def _owed(self, kind: str) -> int:

@@ -30,8 +30,7 @@ from ray_sched.core.pins.states import (
     TrackedPin,
 )
 from ray_sched.core.placement.executor import Address, Executor
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.scaling import ToAdd
+from ray_sched.core.placement.executor_table import ExecutorTable, ToAdd
 from ray_sched.core.policies import Rng
 from ray_sched.wire import kinds
 

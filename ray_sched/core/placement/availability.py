@@ -66,18 +66,18 @@ class Availability:
         self.limits_calls = bool(config.policy.max_recent_calls)
         self._is_standalone = config.standalone
         self.executors: dict[Address, Executor] = {}
-        self.ours: set[Address] = set()
+        self.native: set[Address] = set()
         """The executors that take runs."""
-        self.originals: set[Address] = set()
+        self.cloudburst: set[Address] = set()
         """All other executors. Some may be ours, but have not said so yet."""
         self.functions: dict[str, ExecutorPool] = {}
         self.free = defaultdict[str, ExecutorPool](ExecutorPool)
         """Executors that report no load and can take a one-shot call, by kind."""
-        self.room = defaultdict[str, ExecutorPool](ExecutorPool)
+        self.with_capacity = defaultdict[str, ExecutorPool](ExecutorPool)
         """Executors that report their load and have room, by kind."""
         self.reporting = defaultdict[str, IndexedSet](IndexedSet)
         """The executors that report their load, by kind, without the extra ones: they add no capacity."""
-        self.deep_room: dict[Executor, None] = {}
+        self.limited_capacity: dict[Executor, None] = {}
         """Executors with room only for calls of `Executor.least_depth` or deeper, and reserved ones."""
         self.restricted: dict[Executor, None] = {}
         """Extra executors, and those that refuse some calls: see `displaced_calls.py`."""
@@ -149,7 +149,7 @@ class Availability:
         if executor.batch_runs:
             executor.batch_runs = max(0, executor.batch_runs - len(runs) + unfinished)
         executor.left_us -= sum(map(deque.popleft, itertools.repeat(runs, len(runs) - unfinished)))
-        if not executor.has_room or executor.left_us >= ROOM_US or executor.ahead_at < math.inf:
+        if not executor.has_capacity or executor.left_us >= ROOM_US or executor.ahead_at < math.inf:
             executor.others = 0
             self._plan_ahead(executor, now)
 
@@ -164,10 +164,10 @@ class Availability:
                 executor.is_ahead = True
                 self._update_room(executor)
 
-    def room_us(self, executor: Executor) -> int:
+    def capacity_us(self, executor: Executor) -> int:
         """Return how much more work an executor has room for."""
-        room_us = RESERVED_ROOM_US if executor.is_reserved else ROOM_US
-        return room_us + executor.round_trip_us - executor.left_us
+        capacity_us = RESERVED_ROOM_US if executor.is_reserved else ROOM_US
+        return capacity_us + executor.round_trip_us - executor.left_us
 
     def _plan_ahead(self, executor: Executor, began: float) -> None:
         """Compute when an executor needs its next run.
@@ -176,7 +176,7 @@ class Availability:
         """
         executor.is_ahead, executor.ahead_at = False, math.inf
         may_be_full = ROOM_US <= executor.left_us < LONG_US
-        if may_be_full and began < math.inf and (missing_us := -self.room_us(executor)) >= 0:
+        if may_be_full and began < math.inf and (missing_us := -self.capacity_us(executor)) >= 0:
             earlier_us = max(0, executor.runs[-1] // AHEAD_DIVISOR - ROOM_US)
             executor.ahead_at = began + (missing_us - earlier_us) / 1e6
             heapq.heappush(self.ahead, (executor.ahead_at, next(self._order), executor))
@@ -215,21 +215,21 @@ class Availability:
             and not executor.overloaded
             and not executor.others
             and not executor.is_late
-            and (executor.left_us < ROOM_US or executor.is_ahead or self.room_us(executor) > 0)
+            and (executor.left_us < ROOM_US or executor.is_ahead or self.capacity_us(executor) > 0)
         )
         if executor.closed_below or (executor.is_extra and not executor.least_depth):
             can_run = False  # it is in no pool, because only `DisplacedCalls` chooses it
-        has_room = can_run and not executor.least_depth and not executor.is_reserved
-        if has_room != executor.has_room:
-            executor.has_room = has_room
-            if has_room:
-                self.room[executor.kind].add(executor)
+        has_capacity = can_run and not executor.least_depth and not executor.is_reserved
+        if has_capacity != executor.has_capacity:
+            executor.has_capacity = has_capacity
+            if has_capacity:
+                self.with_capacity[executor.kind].add(executor)
             else:
-                self.room[executor.kind].discard(executor)
-        if can_run and not has_room:
-            self.deep_room[executor] = None
-        elif self.deep_room:
-            self.deep_room.pop(executor, None)
+                self.with_capacity[executor.kind].discard(executor)
+        if can_run and not has_capacity:
+            self.limited_capacity[executor] = None
+        elif self.limited_capacity:
+            self.limited_capacity.pop(executor, None)
 
     def _forget_load(self, executor: Executor) -> None:
         self.reporting[executor.kind].discard(executor)

@@ -47,12 +47,12 @@ class Choice:
         """Return the executor for a call; None if it has to wait."""
         has_places = request.references or (takes_originals and header.has_locations)
         last = self._last_executors.get(header.name)
-        is_idle = last and last.has_room and not (last.left_us or last.foreign_runs)
+        is_idle = last and last.has_capacity and not (last.left_us or last.foreign_runs)
         if not (last and is_idle and last.kind == kind and self._prefers_code):
             last = None
         elif not has_places:
             return last
-        room, free = self._table.room[kind], self._table.free[kind]
+        room, free = self._table.with_capacity[kind], self._table.free[kind]
         if takes_originals and (locations := header.fields.locations):
             near = self._pick_near(room, locations) or self._pick_near(free, locations)
             if near is not None:
@@ -74,7 +74,7 @@ class Choice:
             return 1
         run_us = max(1, run_us)
         share = max(waiting // (len(table.reporting[executor.kind]) or 1), WAKING_US // run_us)
-        return max(1, min(share, -(-table.room_us(executor) // run_us), BATCH_CALLS))
+        return max(1, min(share, -(-table.capacity_us(executor) // run_us), BATCH_CALLS))
 
     def items_for(self, executor: Executor, header: Header, run_us: int, waiting: int) -> int:
         """Return how many items of a map an executor gets at once.
@@ -130,7 +130,7 @@ class Choice:
             holders = self._table.functions.get(request.function)
             if holders is not None:
                 for executor in holders.available.items[:SAMPLE_SIZE]:
-                    if executor.has_room and _load_of(executor) == _IDLE and executor in room:
+                    if executor.has_capacity and _load_of(executor) == _IDLE and executor in room:
                         return executor
         picked = self._policy.pick(room, request, self._table, self._rng) or room.at(0)
         if last is not None and last.ip == picked.ip:  # it has the code, and the data is as near

@@ -96,8 +96,10 @@ class DisplacedCalls:
     def executors_for(self, call: Call, kind: str) -> list[Executor]:
         """Return the best executors that may get a call now."""
         table = self._table
-        others = [each for each in {**table.deep_room, **table.restricted} if each.kind == kind]
-        able = [each for each in {*table.room[kind].available.items, *others} if self._takes(each, call)]
+        others = [each for each in {**table.limited_capacity, **table.restricted} if each.kind == kind]
+        able = [
+            each for each in {*table.with_capacity[kind].available.items, *others} if self._takes(each, call)
+        ]
         able.sort(key=lambda each: each.address)
         # The async calls of a program stay together, so that it occupies few processes.
         last = self._choice.last_executor(call.header.name)

@@ -88,12 +88,12 @@ class Executor:
     """True from a one-shot call until the next status."""
     free: bool = False
     """True if the executor is in the table's `free` pool."""
-    has_room: bool = False
-    """True if the executor is in the table's `room` pool."""
+    has_capacity: bool = False
+    """True if the executor is in the table's `with_capacity` pool."""
     can_run: bool = False
     """True if the executor has the capacity for a further call, although it may take only some."""
     is_reserved: bool = False
-    """True if the executor is kept for short calls (see `reserve.py`). Then it is not in `room`."""
+    """True if the executor is kept for short calls (see `reserve.py`). Then it is not in `with_capacity`."""
     overloaded: bool = False
     """True if the executor is in the overloaded part of its pools."""
     suspected: bool = False

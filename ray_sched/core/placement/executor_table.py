@@ -26,6 +26,7 @@ from ray_sched.core.placement.availability import Availability
 from ray_sched.core.placement.cached_keys import CachedKeys
 from ray_sched.core.placement.executor import Address, Executor, Status
 from ray_sched.core.placement.executor_pool import ExecutorPool
+from ray_sched.wire.kinds import is_release
 
 __all__ = ["DEPARTED_KEPT", "ExecutorPool", "ExecutorTable"]
 
@@ -41,8 +42,21 @@ packets after up to three seconds."""
 LOST_S = 60.0
 """How long a function counts as lost in a restart, unless it is pinned again."""
 
+NO_EXECUTOR_S = 60.0
+"""How long calls wait if no known executor can run them, and no further one is going to start.
+
+They wait at all because an executor may be restarting.
+"""
+
 DEPARTED_KEPT = 10_000
 """How many departed executors are remembered, so that old reports of other schedulers do not revive them."""
+
+
+class ToAdd(dict[str, str]):
+    """By kind: what the user has to do for further executors. Empty if they start by themselves."""
+
+    def __missing__(self, kind: str) -> str:
+        return "" if is_release(kind) else "add executors"
 
 
 class ExecutorTable(Availability):
@@ -55,6 +69,7 @@ class ExecutorTable(Availability):
         """How long a pin counts although a status does not list it."""
         self._executor_timeout_s = config.scheduler.executor_timeout_s
         self.cached_keys = CachedKeys()
+        self.to_add = ToAdd()
         self.lost_at: dict[str, float] = {}
         """When functions have lost their last pin, because the process of an original executor has ended."""
         self.retired: frozenset[tuple[Address, str]] = frozenset()
@@ -63,6 +78,13 @@ class ExecutorTable(Availability):
         self._replaced: dict[Address, int] = {}
         """The last process of each restarted executor that has ended."""
         self._checked_at = math.inf
+
+    def may_come(self, kind: str, now: float) -> bool:
+        """Return whether an executor of this kind may still come.
+
+        That is so if executors start by themselves, or if one has reported lately: it usually restarts.
+        """
+        return not self.to_add[kind] or now - self.reported_at.get(kind, -math.inf) < NO_EXECUTOR_S
 
     # --- statuses ---
 
@@ -106,8 +128,8 @@ class ExecutorTable(Availability):
             executor.takes_runs = status.takes_runs
             if self._places_calls:
                 executor.is_ours = status.takes_runs
-            (self.ours.add if status.takes_runs else self.ours.discard)(address)
-            (self.originals.discard if status.takes_runs else self.originals.add)(address)
+            (self.native.add if status.takes_runs else self.native.discard)(address)
+            (self.cloudburst.discard if status.takes_runs else self.cloudburst.add)(address)
             changed = True
         if executor.suspected and not executor.full:
             self._set_suspected(executor, False)
@@ -313,7 +335,7 @@ class ExecutorTable(Availability):
 
     def _add(self, address: Address, now: float) -> Executor:
         executor = self.executors[address] = Executor(*address, last_seen=now)
-        self.originals.add(address)
+        self.cloudburst.add(address)
         self._departed.pop(address, None)
         return executor
 
@@ -322,8 +344,8 @@ class ExecutorTable(Availability):
         executor = self.executors.pop(address, None)
         if executor is None:
             return
-        self.ours.discard(address)
-        self.originals.discard(address)
+        self.native.discard(address)
+        self.cloudburst.discard(address)
         for calls in self._recent_calls:
             calls.pop(executor, None)
         self._backing_off.pop(executor, None)

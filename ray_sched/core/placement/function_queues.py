@@ -15,13 +15,13 @@ executors are busy.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Target
 from ray_sched.core.calls.queue import LOW_PRIORITY_TURN, FunctionKey, FunctionQueue, WaitingCalls
-from ray_sched.core.catalog.function_settings import Traits, traits_of
+from ray_sched.core.catalog.function_settings import traits_of
 from ray_sched.core.catalog.known_functions import KnownFunctions
 from ray_sched.core.placement.choice import Choice
 from ray_sched.core.placement.executor import Address, Executor
@@ -56,7 +56,6 @@ class FunctionQueues:
         waiting: WaitingCalls,
         executors: ExecutorTable,
         choice: Choice,
-        traits: Mapping[str, Traits],
         bytes_of: Callable[[Call], int],
         is_short: Callable[[Call, str], bool],
         preferred: Callable[[Call], Address | None],
@@ -74,7 +73,6 @@ class FunctionQueues:
         self._preferred = preferred
         self._request_of = request_of
         self._unrefused = unrefused
-        self._traits = traits
         self._size_in_dags = config.executor.batch_size
         self._max_bytes = min(MAX_BATCH_BYTES, config.scheduler.max_message_bytes // 2)
         self._passed = 0
@@ -99,7 +97,7 @@ class FunctionQueues:
         return target.is_step and self._keeps_state(target.name)
 
     def _keeps_state(self, function: str) -> bool:
-        return traits_of(function, self._traits).keeps_state
+        return traits_of(function, self.known.traits).keeps_state
 
     def holders(self, queue: FunctionQueue) -> list[Executor]:
         """Return our executors on which the function of a queue is pinned."""
@@ -118,7 +116,7 @@ class FunctionQueues:
             key = FunctionKey(header.name, kind, is_pinned, is_batching, is_alone, limit_ms, consistency)
         return self._waiting.by_function.get(key) or FunctionQueue(key)
 
-    def queue_for_originals(self, function: str, kind: str) -> FunctionQueue:
+    def queue_for_cloudburst(self, function: str, kind: str) -> FunctionQueue:
         """Return the queue of a function that our executors cannot load."""
         key = FunctionKey(function, kind, is_for_originals=True)
         return self._waiting.by_function.get(key) or FunctionQueue(key)
@@ -171,21 +169,23 @@ class FunctionQueues:
         return [
             each
             for each in self._candidates(queue)
-            if each.has_room
-            or (each in table.deep_room and (each.takes_any or queue.deepest >= each.least_depth))
+            if each.has_capacity
+            or (each in table.limited_capacity and (each.takes_any or queue.deepest >= each.least_depth))
         ]
 
     def _candidates(self, queue: FunctionQueue) -> list[Executor]:
         if queue.key.is_pinned:
             return self.holders(queue)
         kind, table = queue.kind, self._executors
-        if not table.deep_room:
-            return table.room[kind].available.items
+        if not table.limited_capacity:
+            return table.with_capacity[kind].available.items
         may_reserve = queue.deepest > 0 or self._is_short(queue.first(), kind)
         deep = [
-            each for each in table.deep_room if each.kind == kind and (may_reserve or not each.is_reserved)
+            each
+            for each in table.limited_capacity
+            if each.kind == kind and (may_reserve or not each.is_reserved)
         ]
-        return table.room[kind].available.items + deep
+        return table.with_capacity[kind].available.items + deep
 
     def _choose(self, queue: FunctionQueue, able: list[Executor]) -> Executor | None:
         if len(able) <= 1:

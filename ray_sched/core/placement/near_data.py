@@ -48,7 +48,7 @@ class NearData:
 
     def nearest(self, call: Call, kind: str) -> Executor | None:
         """Return the executor with room that has most of a call's large inputs; None if none has any."""
-        by_ip = self._table.room[kind].by_ip
+        by_ip = self._table.with_capacity[kind].by_ip
         ips = (ip for ip, _ in self._bytes_by_machine(call).most_common() if ip in by_ip)
         return next((min(by_ip[ip], key=_left_us) for ip in ips), None)
 
@@ -58,12 +58,12 @@ class NearData:
         for (kind, ip), queue in [*near.items()]:
             if queue.deepest < 0:
                 del near[kind, ip]
-            elif (there := self._table.room[kind].by_ip.get(ip)) is None:
+            elif (there := self._table.with_capacity[kind].by_ip.get(ip)) is None:
                 busy.append((ip, queue))
             elif self._has_turn(call := queue.first(), executor := min(there, key=_left_us)):
                 return queue, call, executor
         for ip, queue in busy:
-            if room := self._table.room[queue.kind].available.items:
+            if room := self._table.with_capacity[queue.kind].available.items:
                 call = queue.first()
                 sizes = self._bytes_by_machine(call)
                 executor = max(room, key=lambda each: (sizes[each.ip], -each.left_us))

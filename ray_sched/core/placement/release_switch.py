@@ -39,7 +39,7 @@ def forget_ended(waiting: WaitingCalls, executors: Availability, known: KnownFun
     ]
     ended = [kind for kind in unused if not any(key[2] == kind for key in waiting.number)]
     for kind in ended:
-        for by_kind in (waiting.lanes, executors.reporting, executors.room, executors.free):
+        for by_kind in (waiting.lanes, executors.reporting, executors.with_capacity, executors.free):
             by_kind.pop(kind, None)
         executors.reported_at.pop(kind, None)
     return ended

@@ -48,7 +48,7 @@ class Reserve:
         elif client not in self._heavy:
             self._light, self._light_at = client, now
         if self._heavy and self.executor is None and self._is_needed(now):
-            with_room = self._table.room[self._kind].available.items
+            with_room = self._table.with_capacity[self._kind].available.items
             if with_room:
                 self.executor = max(with_room, key=lambda each: (each.client == self._light, each.sent_at))
                 self._table.set_reserved(self.executor, True)
@@ -63,15 +63,15 @@ class Reserve:
         if not self.is_light(client, run_us):
             return None
         self.note(client, run_us, now)
-        return self.executor if self.has_room else None
+        return self.executor if self.has_capacity else None
 
     def admits(self, client: CallerId, run_us: int) -> bool:
         return self.is_light(client, run_us) or (self._holders is not None and client not in self._holders)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         executor = self.executor
-        return executor is not None and executor in self._table.deep_room and not executor.least_depth
+        return executor is not None and executor in self._table.limited_capacity and not executor.least_depth
 
     def age(self, now: float) -> None:
         """Update which clients are heavy, and end a reservation that is not needed.
@@ -88,7 +88,7 @@ class Reserve:
         if is_taken or not reserved.reports or reserved.overloaded or not self._is_needed(now):
             self._table.set_reserved(reserved, False)
             self.executor = None
-        elif all(e is reserved or (not e.has_room and now - e.sent_at >= STUCK_S) for e in executors):
+        elif all(e is reserved or (not e.has_capacity and now - e.sent_at >= STUCK_S) for e in executors):
             self._holders = {each.client for each in executors if each is not reserved}
 
     def _is_needed(self, now: float) -> bool:

@@ -39,13 +39,6 @@ Needed = Mapping[str, int]
 """Numbers of executors by kind, without the kinds of which none is needed."""
 
 
-class ToAdd(dict[str, str]):
-    """By kind: what the user has to do for further executors. Empty if they start by themselves."""
-
-    def __missing__(self, kind: str) -> str:
-        return "" if is_release(kind) else "add executors"
-
-
 def needed_by_calls(
     waiting: WaitingCalls, table: Availability, plans: Mapping[str, Plan], now: float
 ) -> Needed:

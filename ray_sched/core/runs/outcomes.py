@@ -207,7 +207,7 @@ class Outcomes:
 
     def _on_receipt(self, scheduler: IngressSession, run: pb.Run) -> None:
         scheduler.reports.confirm(run.receipt.received)
-        scheduler.has_to_repeat |= scheduler.reports.has_to_repeat(run.receipt)
+        scheduler.has_to_repeat |= scheduler.reports.begin_repeat(run.receipt)
         self.has_news |= scheduler.has_to_repeat
         for block in scheduler.blocks.copy():
             block.cancelled.update(range(block.next_number, min(run.oldest, block.numbers.stop)))

@@ -141,10 +141,10 @@ class GivenValues:
             given.in_program and not given.links and call.header.is_kept for call, given in self.of.items()
         )
 
-    def may_be_readable(self, whole: Call, call: Call, now: float) -> bool:
-        """Return whether large arguments may have moved since a run that could not read them was sent.
+    def note_miss(self, whole: Call, call: Call, now: float) -> bool:
+        """Note that a run could not read its large arguments. Return whether they may have moved since.
 
-        `call` is `whole`, or a step of it.
+        `call` is `whole`, or a step of it. Only its first miss can be explained by a move.
         """
         self.follow_table(now)
         if (given := self.of.get(whole)) is None:

@@ -431,8 +431,8 @@ class Blobs:
             elif name.removesuffix(COPY).partition("-")[2] not in running:
                 self.to_remove[ip].append(name)
 
-    def may_leave(self, session: ExecutorSession, needed: Iterable[Call], now: float) -> bool:
-        """Return whether an idle executor may leave. If it may, mark it as leaving.
+    def try_retire(self, session: ExecutorSession, needed: Iterable[Call], now: float) -> bool:
+        """Mark an idle executor as leaving, or prepare that and return False.
 
         The last executor of a machine stays while only this machine has a result of the `needed` calls. It
         also stays until the store has the machine's other blobs. This method starts to copy them.

@@ -120,7 +120,7 @@ class Callers:
             stream.recipient = confirmation.caller, confirmation.reply_to
         if confirmation.stream == stream.id:
             self._let_go(stream.sent.confirm(confirmation.receipt.received), now)
-            if stream.sent.has_to_repeat(confirmation.receipt):
+            if stream.sent.begin_repeat(confirmation.receipt):
                 address, stream.sent_at = stream.recipient[1], now
                 self._effects.to_callers += [
                     (address, (ANSWERS, body)) for body, _ in stream.sent.unconfirmed

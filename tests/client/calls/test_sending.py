@@ -17,7 +17,7 @@ from ray_sched.client.client import Client
 from ray_sched.client.future import Future
 from ray_sched.client.request_builders import Continuation
 from ray_sched.client.transport.connection import Connection
-from ray_sched.core.dispatch.dispatcher import NEEDS_VALUES
+from ray_sched.core.lifecycle.validation import NEEDS_VALUES
 from ray_sched.errors import (
     BadMessageError,
     ExecutionError,

@@ -24,7 +24,7 @@ def test_whatever_is_lost_each_message_arrives_once_and_in_order(losses: list[bo
         send([number])
         if not next(is_lost, False):
             sender.confirm(receiver.received)
-            if sender.has_to_repeat(pb.Receipt(received=receiver.received, seen=receiver.seen)):
+            if sender.begin_repeat(pb.Receipt(received=receiver.received, seen=receiver.seen)):
                 send(sender.unconfirmed)
     assert arrived == [*range(1, 70)]
     assert not sender.unconfirmed
@@ -34,7 +34,7 @@ def test_one_gap_causes_one_repetition() -> None:
     sender = Outgoing[int]()
     for number in (1, 2, 3):
         sender.add(number)
-    assert [sender.has_to_repeat(pb.Receipt(received=0, seen=seen)) for seen in (0, 2, 3)] == [
+    assert [sender.begin_repeat(pb.Receipt(received=0, seen=seen)) for seen in (0, 2, 3)] == [
         False,
         True,
         False,

@@ -58,7 +58,7 @@ def test_the_calls_of_a_silent_executor_fail_however_old_they_are(group: Group) 
     assert not group.answers and {*group.effects.probes} == {A}
     group.later(1.0)
     assert SILENT in group.error("1")
-    assert not group.table.room["cpu"]
+    assert not group.table.with_capacity["cpu"]
 
 
 def test_the_late_result_of_an_executor_that_comes_back_disturbs_nothing(group: Group) -> None:

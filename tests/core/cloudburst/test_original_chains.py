@@ -16,7 +16,7 @@ from tests.world.messages import CHAIN, PEER, value
 
 def with_chain(stateless: str = "abc") -> Group:
     group = Group()
-    group.dispatcher.traits.update(dict.fromkeys("abc", ORIGINAL_FUNCTION))
+    group.owner.known.traits.update(dict.fromkeys("abc", ORIGINAL_FUNCTION))
     group.join(0, "a", "b", "c")
     group.report(0, stateless=dict.fromkeys(stateless, 0))
     return group
@@ -41,7 +41,7 @@ def test_calls_with_a_chosen_store_key_keep_their_order() -> None:
 def test_new_code_runs_on_its_pin_until_it_is_known_to_keep_no_state(has_loaded_it: bool) -> None:
     group = with_chain()
     group.handler.on_registered("b")
-    group.report(0, stateless={"a": 0, "b": group.dispatcher.codes["b"] if has_loaded_it else 0, "c": 0})
+    group.report(0, stateless={"a": 0, "b": group.owner.known.codes["b"] if has_loaded_it else 0, "c": 0})
     assert call(group).header.is_step != has_loaded_it
 
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_CLASS, OUR_FUNCTION
-from ray_sched.core.dispatch.dispatcher import NO_EXECUTOR_S
 from ray_sched.core.placement.executor import Status
+from ray_sched.core.placement.executor_table import NO_EXECUTOR_S
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import BadMessageError, NoSuchDagError
 from ray_sched.reference import CloudburstReference
@@ -29,7 +29,7 @@ PROMISES = {
 
 def busy_and_mixed() -> Group:
     group = Group(1)
-    group.dispatcher.traits.update(f=ORIGINAL_FUNCTION, ours=OUR_FUNCTION)
+    group.owner.known.traits.update(f=ORIGINAL_FUNCTION, ours=OUR_FUNCTION)
     group.original(5)
     assert group.call(id="long")
     return group
@@ -89,14 +89,14 @@ def test_original_executors_alone_refuse_what_they_cannot_keep(name: str, reason
 
 def test_a_dag_of_our_functions_runs_on_ours_wherever_it_is_pinned() -> None:
     group = Group(1)
-    group.dispatcher.traits.update(dict.fromkeys("abc", OUR_FUNCTION))
+    group.owner.known.traits.update(dict.fromkeys("abc", OUR_FUNCTION))
     group.original(5, "a", "b", "c")
     assert group.tids(group.call(CHAIN, time_limit_ms=500)) == [0]
 
 
 def test_a_dag_with_state_on_an_original_executor_runs_there_or_is_refused() -> None:
     group = Group()
-    group.dispatcher.traits.update(a=OUR_FUNCTION, b=ORIGINAL_FUNCTION, c=OUR_FUNCTION)
+    group.owner.known.traits.update(a=OUR_FUNCTION, b=ORIGINAL_FUNCTION, c=OUR_FUNCTION)
     group.join(0, "a", "c")
     group.original(5, "b")
     with pytest.raises(BadMessageError, match="is pinned on an original executor"):
@@ -117,7 +117,7 @@ def test_the_client_learns_that_its_unnamed_dag_has_lost_its_pins() -> None:
 
 def with_counter(traits: Any = ORIGINAL_FUNCTION) -> Group:
     group = Group(3, dag("count", "counter"), dag("two", "a->counter"))
-    group.dispatcher.traits["counter"] = traits
+    group.owner.known.traits["counter"] = traits
     group.join(7, "counter")
     return group
 
@@ -170,7 +170,7 @@ def test_its_calls_wait_for_a_new_pin_and_fail_if_none_comes() -> None:
 
 def mixed_chain() -> Group:
     group = Group()
-    group.dispatcher.traits.update(dict.fromkeys("abc", ORIGINAL_FUNCTION))
+    group.owner.known.traits.update(dict.fromkeys("abc", ORIGINAL_FUNCTION))
     group.join(0, "a")
     group.original(5, "b", "c")
     return group
@@ -219,7 +219,7 @@ def cannot_load(group: Group, run: RunRequest) -> list[RunRequest]:
 
 def with_old_function() -> Group:
     group = Group(1)
-    group.dispatcher.traits["old"] = ORIGINAL_FUNCTION
+    group.owner.known.traits["old"] = ORIGINAL_FUNCTION
     group.original(5)
     [run] = group.call("old", "first", **OF_ORIGINAL_CLIENT)
     assert cannot_load(group, run) == [] and len(group.effects.to_originals) == 1

@@ -166,7 +166,7 @@ def test_items_count_one_by_one_for_a_limit_a_lock_and_a_batch() -> None:
     assert len(send(group, 10, limit="two")) == 2
     assert len(send(Group(3), 10, lock="one")) == 1
     group = Group(1)
-    group.dispatcher.functions.known.learn({"f": FunctionSettings(batch_size=4)}, {})
+    group.owner.known.learn({"f": FunctionSettings(batch_size=4)}, {})
     assert len(send(group, 10, 100_000)[0].batch) == 4 and len(group.calls) == 10
 
 

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from ray_sched.core.catalog.dag_plans import plan_of
-from ray_sched.core.dispatch.dispatcher import NO_EXECUTOR_S, Dispatcher
+from ray_sched.core.dispatch.selection import ExecutorSelector
+from ray_sched.core.placement.executor_table import NO_EXECUTOR_S
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -112,7 +113,7 @@ def test_a_dag_without_a_gpu_executor_for_one_function_occupies_no_other_executo
 
 def test_such_a_dag_begins_if_gpu_executors_start_by_themselves() -> None:
     group = Group(1, dag("both", "a->g", gpu="g"))
-    group.dispatcher.to_add["gpu"] = ""
+    group.table.to_add["gpu"] = ""
     assert group.finish(*group.call("both")) == []
     assert functions(group.join(7, kind="gpu")) == ["g"]
 
@@ -171,7 +172,7 @@ def test_a_function_stays_on_its_executor_if_others_are_no_nearer_to_the_data() 
 def test_calls_name_the_latest_version_of_the_code() -> None:
     group = Group(1)
     for code in 7, 8:
-        group.dispatcher.codes["a"] = code
+        group.owner.known.codes["a"] = code
         group.dispatcher.routes.clear()
         for name, codes in ("a", (code,)), (CHAIN, (code, 0, 0)):
             (run,) = group.call(name)
@@ -305,6 +306,6 @@ def test_a_call_that_skips_the_queue_goes_where_it_would_have_gone(seed, monkeyp
         return sent
 
     without_queue = sent_in_a_random_run()
-    monkeypatch.setattr(Dispatcher, "_has_room_at_once", lambda *_: False)
+    monkeypatch.setattr(ExecutorSelector, "can_skip_queue", lambda *_: False)
     assert sent_in_a_random_run() == without_queue
     assert sum(len(each) for each, _ in without_queue) > 15

@@ -276,7 +276,7 @@ def delayed(group: Graphs) -> None:
 
 
 def without_executors(group: Graphs) -> None:
-    group.dispatcher.to_add["gpu"] = ""
+    group.table.to_add["gpu"] = ""
     group.each("infer", group.loads(), kind="gpu")
 
 

@@ -199,7 +199,7 @@ def test_jobs_wait_for_executors_after_a_start(head: Head) -> None:
     head.submit("d", name=DIAMOND)
     del head.nodes[0]
     head.lose_power()
-    head.owner.dispatcher.to_add["cpu"] = "no further one can start"
+    head.handler.table.to_add["cpu"] = "no further one can start"
     for _ in range(10):
         head.later(40)
     head.nodes[0] = Node(("10.0.0.1", 0))

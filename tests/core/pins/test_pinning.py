@@ -63,7 +63,7 @@ class Cluster:
         answers, and sends its status."""
         if pin:
             return self.pinning.on_answer(success, answer_name(pin.address, pin.function), self.now)
-        pin_in_flight, *_ = self.pinning._await_statuses()
+        pin_in_flight, *_ = self.pinning._pins_awaiting_status()
         executor = self.table.executors[pin_in_flight.address]
         functions = executor.functions | ({pin_in_flight.function} if success else set())
         effects = self.pinning.on_answer(success, "", self.now)
@@ -364,7 +364,7 @@ def test_our_executors_have_room_for_a_function_once_for_each_dag() -> None:
 def test_a_new_dag_waits_for_executors_that_may_come_and_takes_none_before_all_fit() -> None:
     c = Cluster(A)
     c.pinning.on_actor(A)
-    c.pinning.to_add["cpu"] = ""
+    c.table.to_add["cpu"] = ""
     assert c.create("dag", "f", "g") == [] == c.later(5.0)
     assert c.pinning.needed() == {"cpu": 2} and not c.pinning.holders()
     c.pinning.on_actor(B)
@@ -377,7 +377,7 @@ def test_a_new_dag_waits_for_executors_that_may_come_and_takes_none_before_all_f
 
 def test_executors_with_functions_of_another_scheduler_do_not_count_as_room() -> None:
     c = Cluster(A)
-    c.pinning.to_add["cpu"] = ""
+    c.table.to_add["cpu"] = ""
     c.status(B, "of another scheduler")
     assert c.pinning.needed() == {}
     c.create("dag", "f", "g")
@@ -386,7 +386,7 @@ def test_executors_with_functions_of_another_scheduler_do_not_count_as_room() ->
 
 def test_a_new_dag_does_not_wait_if_an_executor_rejects_its_function_or_does_not_answer() -> None:
     c = Cluster(A)
-    c.pinning.to_add["cpu"] = ""
+    c.table.to_add["cpu"] = ""
     for end in (lambda: c.answer(False), lambda: c.later(TIMEOUT_S)):
         c.create("dag", "f")
         assert finished(end()).reason
@@ -405,7 +405,7 @@ def test_an_executor_that_loads_one_function_after_the_other_has_time_for_each()
 
 def test_where_executors_hold_any_number_of_functions_only_new_dags_need_one() -> None:
     c = Cluster(local=True, capacity=0)
-    c.pinning.to_add["cpu"] = ""
+    c.table.to_add["cpu"] = ""
     assert c.create("dag", "f", "g") == [] and c.pinning.needed() == {"cpu": 1}
     first, second = c.status(A)
     assert isinstance(first, SendPin) and isinstance(second, SendPin)

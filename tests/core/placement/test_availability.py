@@ -133,7 +133,7 @@ def reporting(*addresses: Address) -> ExecutorTable:
 
 def with_room(t: ExecutorTable) -> set[Address]:
     check_table(t)
-    return {e.address for e in t.room["cpu"]}
+    return {e.address for e in t.with_capacity["cpu"]}
 
 
 def test_an_executor_has_room_when_it_is_idle_and_not_during_a_long_run() -> None:
@@ -171,9 +171,9 @@ def test_while_a_function_waits_for_a_nested_call_there_is_only_room_for_nested_
     t = reporting()
     load(t, 1.0, least_depth=1)
     assert with_room(t) == set()
-    assert [e.address for e in t.deep_room] == [A]
+    assert [e.address for e in t.limited_capacity] == [A]
     load(t, 1.0)
-    assert with_room(t) == {A} and not t.deep_room
+    assert with_room(t) == {A} and not t.limited_capacity
 
 
 def test_the_first_run_on_a_new_executor_does_not_make_a_function_long() -> None:
@@ -215,7 +215,7 @@ def test_the_round_trip_falls_at_once_and_rises_slowly() -> None:
 def test_a_distant_executor_has_room_for_the_runs_of_a_round_trip() -> None:
     t = reporting()
     round_trip_us = measure(t, 0.002)
-    assert t.room_us(t.executors[A]) == ROOM_US + round_trip_us
+    assert t.capacity_us(t.executors[A]) == ROOM_US + round_trip_us
 
 
 @pytest.mark.parametrize(

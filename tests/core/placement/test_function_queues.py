@@ -17,7 +17,7 @@ from tests.world.messages import CHAIN, functions, given, header, ids
 
 def group_with(executors: int = 1, **settings: FunctionSettings) -> Group:
     group = Group(executors)
-    group.dispatcher.functions.known.learn(settings or {"f": FunctionSettings(4)}, {})
+    group.owner.known.learn(settings or {"f": FunctionSettings(4)}, {})
     return group
 
 

@@ -69,7 +69,7 @@ def test_it_takes_none_from_a_machine_that_will_soon_have_run_all(waiting: int, 
     group, busy = busy_with_a_result()
     for number in range(waiting):
         group.needs(str(number), "a", name="step")
-    group.dispatcher._executors.set_run_time("step", 100_000)
+    group.table.set_run_time("step", 100_000)
     group.later(2)
     assert ids(group.finish(busy)) == ["0"]
     assert len(group.join(1, ip=ip(1))) == moved

@@ -13,7 +13,7 @@ from tests.world.messages import CHAIN, functions, header, ids
 
 
 def serve(group: Group, **kinds: str) -> None:
-    group.dispatcher.functions.known.learn({}, kinds)
+    group.owner.known.learn({}, kinds)
     group.dispatcher.routes.clear()
 
 
@@ -94,7 +94,7 @@ PROGRAM = "0123456789abcdef"
 
 
 def set_up(group: Group, versions: dict[str, FunctionVersions] | None, *public: str) -> None:
-    group.dispatcher.functions.known.learn(dict.fromkeys(public, FunctionSettings(replicas=1)), {}, versions)
+    group.owner.known.learn(dict.fromkeys(public, FunctionSettings(replicas=1)), {}, versions)
     group.dispatcher.routes.clear()
 
 

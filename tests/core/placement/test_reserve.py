@@ -27,7 +27,7 @@ def long_calls(group):
 
 def wait(group, seconds):
     group.now += seconds
-    assert not [*group.dispatcher.take_expired(group.now)]
+    group.dispatcher.tick(group.now)
     return functions(group.flush())
 
 

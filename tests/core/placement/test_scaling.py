@@ -23,7 +23,7 @@ def scheduler(**run_us: int) -> Group:
     found = Group(0, dag("fork", "a->b->d", "a->c->d", gpu="c"))
     for name, microseconds in run_us.items():
         found.table.set_run_time(name, microseconds)
-    found.dispatcher.to_add.update(cpu="", gpu="")
+    found.table.to_add.update(cpu="", gpu="")
     return found
 
 
@@ -88,7 +88,7 @@ class Fleet:
 
     def __init__(self, room: float = math.inf, idle_timeout_s: float = IDLE_S) -> None:
         self.scaling = Scaling("cpu", idle_timeout_s)
-        self.room = room
+        self.with_capacity = room
         self.now = 100.0
         self.executors: dict[str, Placed] = {}
         self.started = 0
@@ -105,7 +105,7 @@ class Fleet:
                 self.started += 1
             placed = Counter(each.node for each in self.executors.values() if each.node)
             for name, executor in self.executors.items():
-                if not executor.node and placed.total() < self.room:
+                if not executor.node and placed.total() < self.with_capacity:
                     node = next(node for node in map(str, range(1, 100_000)) if placed[node] < 2)
                     placed[node] += 1
                     self.executors[name] = executor._replace(node=node, idle_s=0.1)

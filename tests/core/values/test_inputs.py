@@ -83,7 +83,7 @@ def test_a_dag_call_waits_for_its_inputs(name: str) -> None:
 
 def test_an_input_at_an_original_executor_is_read_from_the_store() -> None:
     group = Pipelines(0)
-    group.dispatcher.to_add.clear()
+    group.table.to_add.clear()
     group.original(5)
     group.needs("a")
     group.needs("b", "a")

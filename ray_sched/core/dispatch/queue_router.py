@@ -1,0 +1,146 @@
+"""Decides which queue a call waits in, and how a DAG call runs.
+
+`core/cloudburst/original_executors.py` says which calls may go to Cloudburst executors. For functions with
+batches or state see `core/placement/function_queues.py`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ray_sched.config import Config
+from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.notices import Notices, ToPause
+from ray_sched.core.calls.queue import CallQueue, WaitingCalls
+from ray_sched.core.catalog.dag_plans import Plan
+from ray_sched.core.catalog.registry import arguments_of
+from ray_sched.core.cloudburst.handover import Handover, given_to_functions
+from ray_sched.core.cloudburst.original_executors import CloudburstExecutors
+from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.dispatch.routes import Route, Routes
+from ray_sched.core.dispatch.shortage import NO_PIN, Shortage
+from ray_sched.core.placement.executor_table import NO_EXECUTOR_S, ExecutorTable
+from ray_sched.errors import InvalidArgumentError, NoResourcesError
+from ray_sched.wire import kinds
+
+PIN_PAUSE_S: Final = 0.25
+"""Time after which a DAG call looks again where its functions are pinned."""
+
+
+class QueueRouter:
+    def __init__(
+        self,
+        config: Config,
+        executors: ExecutorTable,
+        waiting: WaitingCalls,
+        routes: Routes,
+        cloudburst: CloudburstExecutors,
+        shortage: Shortage,
+        handover: Handover,
+        dag_runs: DagRuns,
+        notices: Notices,
+    ) -> None:
+        self.routes = routes
+        self.cloudburst = cloudburst
+        self._configured_kinds = tuple(config.kinds)
+        self._executors = executors
+        self._waiting = waiting
+        self._shortage = shortage
+        self._handover = handover
+        self._dag_runs = dag_runs
+        self._notices = notices
+
+    def has_capacity(self, header: Header, now: float) -> bool:
+        """Return whether a new call would not have to wait."""
+        if header.is_dag and header.name not in self.routes.plans:
+            return True  # it is refused
+        route = self.routes[header.target]
+        if route.plan is not None and not self.cloudburst.runs_on_native(route.plan, now):
+            return True  # it is handed over at once
+        pools = self._executors.with_capacity[route.kind], self._executors.free[route.kind]
+        is_first = all(queue.deepest < 0 for queue in self._waiting.lanes[route.kind])
+        is_first &= not any(key.function == header.name for key in self._waiting.by_function)
+        return is_first and any(pool.available.items for pool in pools)
+
+    # --- functions ---
+
+    def route_function(self, call: Call, route: Route, now: float, *, is_new: bool) -> CallQueue:
+        """Return the queue for the call of a function. Raises RaySchedError to refuse the call."""
+        header = call.header
+        kind = route.kind
+        if kind not in self._configured_kinds:  # a release, which may depend on the client
+            kind = self.routes.queues.known.release_of_call(
+                header.name, header.kind, call.id, self._configured_kinds
+            )
+        queue: CallQueue
+        if not route.is_usual:
+            queue = self.routes.queues.queue_for(call, kind)
+        elif self.cloudburst.unloadable and self._is_unloadable(call, route):
+            queue = self.routes.queues.queue_for_cloudburst(header.name, kind)
+        elif header.is_step or (self._executors.cloudburst and not self.cloudburst.may_run(call, kind, now)):
+            queue = self._waiting.lanes[kind].native
+        else:  # without Cloudburst executors, all clients take turns in one queue
+            queue = self._waiting.lanes[kind].any
+        if is_new and not header.depth and not self._executors.with_capacity[kind].available.items:
+            self._shortage.check_may_wait(queue, header.name, now)
+        return queue
+
+    def _is_unloadable(self, call: Call, route: Route) -> bool:
+        is_same_code = self.cloudburst.unloadable.get(call.header.name) == route.codes
+        return is_same_code and self.cloudburst.may_stand_in(call, route.kind)
+
+    def leave_to_cloudburst(self, call: Call) -> bool:
+        """Note that native executors cannot load a call's function. Return False if no others can run it."""
+        if call.header.is_dag:
+            return False
+        route = self.routes[call.header.target]
+        if not route.is_usual or not self.cloudburst.may_stand_in(call, route.kind):
+            return False
+        self.cloudburst.unloadable[call.header.name] = route.codes
+        return True
+
+    # --- DAGs ---
+
+    def route_dag(
+        self, call: Call, route: Route, now: float, *, is_new: bool, again: bool
+    ) -> CallQueue | None:
+        """Start a DAG call in the first of these ways that applies. Raises RaySchedError to refuse it.
+
+        1. Hand it over to the Cloudburst executors that hold its functions.
+        2. Pause it while a function has no usable pin, because the pin decides between the other ways.
+        3. Return a queue, if one native executor can run the whole chain. The other ways return None.
+        4. Begin its steps.
+        """
+        plan = route.plan
+        assert plan is not None
+        if is_new and call.header.reply_to:  # Cloudburst itself ignores arguments for unknown functions
+            _check_functions(plan, call.arguments)
+        is_for_cloudburst = not route.has_settings and self.cloudburst.should_get_dag(call, plan, again, now)
+        if is_for_cloudburst and self._handover.send_dag(plan, call, now):
+            return None
+        restarting = (
+            self.cloudburst.in_restart(plan) if is_for_cloudburst or not self._executors.native else ""
+        )
+        if name := restarting or self.cloudburst.without_native_pin(plan):
+            if now - call.came_at >= NO_EXECUTOR_S:
+                why = "its executor has ended, and no other one has taken it" if restarting else NO_PIN
+                raise NoResourcesError(f"no executor can run {name!r} of DAG {plan.name!r}: {why}")
+            self._notices.append(ToPause(call, now + PIN_PAUSE_S))
+            return None
+        # Pinned functions take their calls in order, so the latest call's result stays at a chosen store key.
+        if route.is_usual and not (route.has_cloudburst_functions and call.header.to.key):
+            return self._waiting.lanes[route.kind].native
+        for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
+            if not self._executors.reporting[kind] and not self._executors.may_come(kind, now):
+                raise NoResourcesError(f"no {kinds.noun(kind)} is known: {self._executors.to_add[kind]}")
+        self._dag_runs.begin(call, plan, now)
+        return None
+
+
+def _check_functions(plan: Plan, arguments: bytes) -> None:
+    for name in given_to_functions(arguments):
+        if name not in plan.names:
+            hint = f"give arguments for {', '.join(plan.names)}"
+            if arguments_of(plan.name) in plan.names:
+                hint = "it was written as a Python function, so give its arguments as a list"
+            raise InvalidArgumentError(f"DAG {plan.name!r} has no function {name!r}: {hint}")
