@@ -37,6 +37,7 @@ class Journal(JournalInMemory):
         self.appended = 0
         self.kills: dict[int, bool] = {}
         """The records at which the Ingress is killed, and whether each is written before."""
+        self.killed_at: list[int] = []
         self._world = world
         self._replica = Replica()
 
@@ -57,6 +58,8 @@ class Journal(JournalInMemory):
         world = self._world
         self.appended += 1
         is_written = self.kills.get(self.appended)
+        if is_written is not None:
+            self.killed_at.append(self.appended)
         if is_written is False:
             raise Killed
         super().append(records)

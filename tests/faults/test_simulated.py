@@ -1,6 +1,7 @@
 """In simulated time, the guarantees of calls hold for all options and faults (see `simulated.py`).
 
-`make faults SEED=7 SEEDS=100` tries a hundred seeds, from 7 on. A seed always gives the same run.
+`make faults SEED=7 SEEDS=100` tries a hundred seeds, from 7 on. A seed always gives the same run, but
+only until the code changes. So a bug that a seed finds gets a transcript in `tests/core/test_rare_orders.py`.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from ray_sched.core.values.callers import Callers
 from ray_sched.core.values.results import Results
 from ray_sched.ingress.call_requests import CallRequests
 from ray_sched.ingress.job_handler import JobHandler
-from tests.faults.simulated import simulate
+from tests.faults.simulated import CALLS, simulate
 from tests.faults.simulated_table import ALL_EVENTS
 from tests.faults.simulated_world import Features
 
@@ -150,53 +151,12 @@ def test_the_guarantees_hold_with_linked_files() -> None:
 def test_the_ingress_may_be_killed_before_and_after_each_record_of_its_journal(
     seed: int, features: Features
 ) -> None:
-    for record in range(1, simulate(seed, None, features).ingress.journal.appended + 1):
+    appended = simulate(seed, None, features).ingress.journal.appended
+    assert appended > CALLS
+    for record in range(1, appended + 1):
         for is_written in False, True:
-            simulate(seed, (record, is_written), features)
-
-
-@pytest.mark.parametrize("seed", [177, 241, 961, 979, 997, 1227, 1393, 4043, 6319, 7487, 8442, 8475, 8711])
-def test_seeds_that_have_found_rare_bugs(seed: int) -> None:
-    simulate(seed, features=Features())
-
-
-@pytest.mark.parametrize("seed", [30221, 32342])
-def test_no_call_waits_for_the_arguments_of_a_dead_program(seed: int) -> None:
-    simulate(seed)
-
-
-@pytest.mark.parametrize("seed", [30840, 31380])
-def test_a_busy_machine_keeps_its_results_through_a_restart_of_the_ingress(seed: int) -> None:
-    simulate(seed, features=Features.of(seed)._replace(has_fold=True, is_durable=False))
-
-
-def test_a_late_refusal_does_not_count_for_a_call_that_was_sent_again() -> None:
-    simulate(133743)
-
-
-RARE_ORDERS = {
-    "a retried job has no caller": 404878,
-    "two restarts follow an unwritten start of a rate": 423702,
-    "new arguments are lost with the Ingress": 454752,
-    "a program that was taken for dead sends a call twice": 471283,
-    "a refusal comes after the client's time-out": 476304,
-    "the head fails while the error of a cancelled job waits for the store": 478345,
-    "a machine comes back with an order to store a result": 478572,
-    "a call is sent again after the call that it joined was cancelled": 480032,
-    "a job with a lock has a long pause before its first attempt": 480745,
-    "an executor is told to leave before its first status arrives": 510552,
-    "the head fails between two jobs of a lock": 550793,
-    "the Ingress dies just after it has restored the starts of a rate": 571798,
-    "a new Ingress hears an executor's old process after its successor": 574330,
-    "a new job needs a stand-in whose large result is freed": 578956,
-    "an idle program with held files was taken for dead": 602216,
-    "a step of a job with a lock outlasts the job and a restart": 650441,
-}
-
-
-@pytest.mark.parametrize("seed", RARE_ORDERS.values(), ids=RARE_ORDERS)
-def test_the_guarantees_hold_for_rare_orders_of_events(seed: int) -> None:
-    assert simulate(seed).ingress.rules.ended
+            simulation = simulate(seed, (record, is_written), features)
+            assert record in simulation.ingress.journal.killed_at
 
 
 def test_a_seed_always_gives_the_same_run() -> None:

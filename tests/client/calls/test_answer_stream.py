@@ -60,6 +60,16 @@ def test_a_gap_is_reported_once_and_nothing_overtakes_it(played: Played) -> None
     assert [*map(played.takes, (1, 2, 3, 4, 4))] == [False, True, True, True, False]
 
 
+def test_a_client_notices_that_the_scheduler_counts_it_as_dead(played: Played) -> None:
+    """It then gets no answers, so it has to find out by itself which of its files are free."""
+    noticed = []
+    stream = AnswerStream(played, "me", [], list, pytest.fail, on_no_stream=lambda: noticed.append(True))
+    for id, count in (7, 0), (7, 0), (0, 1):
+        stream.confirm()
+        played.reply(id)
+        assert len(noticed) == count
+
+
 def test_answers_for_an_earlier_client_at_this_address_are_ignored(played: Played) -> None:
     assert not played.takes(1, caller="other")
     assert (played.new_streams, played.confirmed) == (0, [])

@@ -17,6 +17,7 @@ from ray_sched.client.client import Client
 from ray_sched.client.future import Future
 from ray_sched.client.request_builders import Continuation
 from ray_sched.client.transport.connection import Connection
+from ray_sched.core.lifecycle.attempts import IS_FINAL
 from ray_sched.core.lifecycle.validation import NEEDS_VALUES
 from ray_sched.errors import (
     BadMessageError,
@@ -79,6 +80,17 @@ def test_retries_are_left_to_the_ingress_unless_an_original_executor_has_stored_
     with pytest.raises(ExecutionError, match="second"):
         future.get(WAIT_S)
     assert len(ids) == 2
+
+
+def test_a_stored_error_is_not_retried_if_the_ingress_has_used_the_retries(
+    ingress: FakeIngress, kvs: KvsClient
+) -> None:
+    future = ingress.client.function(abs).options(retries=1)(1)
+    call = ingress.next_call()
+    kvs.put_bytes(call.id, failure("boom") + IS_FINAL)
+    ingress.send_result(call, WATCH + call.id.encode())
+    with pytest.raises(ExecutionError, match="boom"):
+        future.get(WAIT_S)
 
 
 @pytest.fixture
