@@ -151,12 +151,13 @@ def test_the_guarantees_hold_with_linked_files() -> None:
 def test_the_ingress_may_be_killed_before_and_after_each_record_of_its_journal(
     seed: int, features: Features
 ) -> None:
-    appended = simulate(seed, None, features).ingress.journal.appended
-    assert appended > CALLS
-    for record in range(1, appended + 1):
-        for is_written in False, True:
-            simulation = simulate(seed, (record, is_written), features)
-            assert record in simulation.ingress.journal.killed_at
+    numbers = range(1, simulate(seed, None, features).ingress.journal.appended + 1)
+    for is_written in False, True:
+        killed = [
+            r for r in numbers if r in simulate(seed, (r, is_written), features).ingress.journal.killed_at
+        ]
+        # The last records follow the end of all calls, when the simulation has no more faults.
+        assert killed == [*numbers[: len(killed)]] and len(killed) > CALLS
 
 
 def test_a_seed_always_gives_the_same_run() -> None:
