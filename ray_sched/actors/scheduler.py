@@ -92,7 +92,6 @@ class SchedulerActor:
         self._gossip = ActorClient(config.group_name, names.GOSSIP)
         self._catalog.versions.on_changed = self._announce
         self._apps = Apps(config, self._kvs, self._catalog, self._functions)
-        self._ingress = ActorClient(config.group_name, names.INGRESS)
         self._handle: HandleMethods | None = None
         self._requests = Threads("scheduler", _THREADS)
         self._worker = Worker("scheduler-clean-up", waiting=1)

@@ -15,20 +15,19 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import chain
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.jobs.failure_jobs import failure_job
 from ray_sched.core.jobs.rows import Commit, Row, ScheduleRow
 from ray_sched.core.placement.limits import LimitSettings, Start
+from ray_sched.core.slices import in_slices
 from ray_sched.core.values.idempotency_keys import REMEMBERED_S
 from ray_sched.errors import KvsError
 from ray_sched.kvs import history_table
 from ray_sched.kvs.shared_file import SUFFIXES, SharedConnection
 from ray_sched.kvs.store_file import PAGE_BYTES, RESERVE_BYTES, open_shared, sync_folder
 from ray_sched.wire import jobs_pb2
-
-T = TypeVar("T")
 
 _DUE: Final = "max(due_at, accepted_at)"
 _COUNT: Final = "UPDATE job_counts SET jobs = jobs {} 1 WHERE state = {}.state;"
@@ -185,7 +184,7 @@ class JobFile:
         return [*map(Row._make, self._read(f"SELECT {_COLUMNS} FROM jobs {condition}", *parameters))]
 
     def by_ids(self, ids: Sequence[str]) -> list[Row]:
-        chunks = _chunks(ids, IDS_AT_ONCE)
+        chunks = in_slices(ids, IDS_AT_ONCE)
         return [row for some in chunks for row in self._rows(f"WHERE id IN {_marks(len(some))}", *some)]
 
     def by_key(self, key: str, scope: str | None) -> Row | None:
@@ -317,7 +316,7 @@ class JobFile:
         """Keep the uses of these programs, and those of rows. Delete all others after `USES_KEPT_S`."""
         with self._transaction() as writer:
             users = {program for (program,) in writer.execute("SELECT DISTINCT program FROM uses")}
-            for some in _chunks([*users & programs], IDS_AT_ONCE):
+            for some in in_slices([*users & programs], IDS_AT_ONCE):
                 writer.execute(
                     f"UPDATE uses SET unix_s = ? WHERE program IN {_marks(len(some))}", [unix_s, *some]
                 )
@@ -389,7 +388,7 @@ class JobFile:
         """Return the numbers of these rows. Unlike ids, they need no parameters in a statement."""
         numbers: list[int] = []
         with self._as_kvs_error():
-            for some in _chunks(ids, IDS_AT_ONCE):
+            for some in in_slices(ids, IDS_AT_ONCE):
                 found = self._lister.execute(f"SELECT number FROM jobs WHERE id IN {_marks(len(some))}", some)
                 numbers += [number for (number,) in found]
         return numbers
@@ -415,15 +414,11 @@ def _write_rows(writer: sqlite3.Connection, changes: Commit) -> None:
         writer.execute("UPDATE jobs SET is_job = 1 WHERE id = ?", (id,))
     failed = f"SELECT {_COLUMNS} FROM jobs WHERE id = ? AND +state = 'failed'"
     failing = [id for id in changes.after_failures if not writer.execute(failed, (id,)).fetchall()]
-    for rows in _chunks(changes.rows, ROWS_AT_ONCE):
+    for rows in in_slices(changes.rows, ROWS_AT_ONCE):
         writer.execute(_upsert(len(rows)), [*chain.from_iterable(rows)])
     for id in failing:
         [fields] = writer.execute(failed, (id,))  # with the times that only the earlier row had
         writer.execute(_upsert(1), failure_job(Row._make(fields), changes.after_failures[id]))
-
-
-def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
-    return (items[start : start + size] for start in range(0, len(items), size))
 
 
 def _marks(count: int) -> str:

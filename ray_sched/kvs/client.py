@@ -108,7 +108,6 @@ class KvsClient:
         self._timeout_s = timeout_s
         self._timestamps = Timestamps()
         self._context = new_context()
-        self._keys = keys
         self._authenticator = (
             Authenticator(self._context) if relay else Authenticator(self._context, keys, users)
         )

@@ -72,7 +72,6 @@ SCHEDULER: Final = (
     Port(CONTINUATION, "continuation", False, FROM_EXECUTORS),
 )
 REQUEST_PORTS: Final = tuple(port.number for port in SCHEDULER if port.has_replies)
-CALL_PORTS: Final = (FUNCTION_CALL, DAG_CALL)
 PUSH_PORTS: Final = tuple(port.number for port in SCHEDULER if not port.has_replies)
 
 # The management node.
