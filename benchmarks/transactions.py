@@ -72,43 +72,7 @@ connection.cursor().execute('''
     DELETE FROM procrastinate_jobs;
 ''')
 """
-PROGRAM: Final = """
-import os, queue, statistics, sys, threading, time, django
-django.setup()
-from django.db import connection, transaction
-from work.tasks import enqueue
-
-pipe, starts = os.path.abspath(f"pipe-{os.getpid()}"), queue.SimpleQueue()
-os.mkfifo(pipe)
-lines = open(os.open(pipe, os.O_RDWR))
-threading.Thread(target=lambda: [starts.put(float(line)) for line in lines], daemon=True).start()
-connection.cursor().execute("CREATE TABLE IF NOT EXISTS orders (number integer)")
-
-def commit(tasks):
-    with transaction.atomic():
-        connection.cursor().execute("INSERT INTO orders VALUES (1)")
-        for _ in range(tasks):
-            enqueue(pipe=pipe)
-        return time.monotonic()
-
-def latency():
-    times = []
-    for _ in range(100):
-        began = commit(1)
-        times.append(starts.get(timeout=120) - began)
-        time.sleep(0.02)  # the workers are idle again
-    return statistics.median(times)
-
-def all_started(transactions, tasks):
-    began = time.monotonic()
-    for _ in range(transactions):
-        commit(tasks)
-    return max(starts.get(timeout=120) for _ in range(transactions * tasks)) - began
-
-rows = {"latency": latency, "apart": lambda: all_started(3000, 1), "together": lambda: all_started(1, 3000)}
-for line in sys.stdin:
-    print(rows[line.strip()]() * 1e3, flush=True)
-"""
+PROGRAM: Final = Path(__file__).with_name("transactions_program.py").read_text()
 
 
 @contextlib.contextmanager

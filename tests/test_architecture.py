@@ -141,3 +141,29 @@ def test_the_tests_build_the_scheduler_in_one_place() -> None:
     tests, built = Path(__file__).parent, re.compile(r"\bCall(Owner|Handler)\(")
     builders = [file for file in tests.rglob("*.py") if built.search(file.read_text())]
     assert builders == [tests / "world/ingress.py"]
+
+
+def long_programs(source: str) -> list[int]:
+    """Return the line numbers of strings that hold more than 20 lines of Python. Docstrings do not count."""
+    nodes = [*ast.walk(ast.parse(source))]
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    statement = re.compile(r"^ *(import \w|from \S+ import |def \w|class \w|assert )", re.MULTILINE)
+    found = set()
+    for node in nodes:
+        parts = node.values if isinstance(node, ast.JoinedStr) else [node]
+        texts = [part.value for part in parts if isinstance(part, ast.Constant)]
+        text = "".join(each for each in texts if isinstance(each, str))
+        if node not in docstrings and len(text.strip().splitlines()) > 20 and statement.search(text):
+            found.add(node.lineno)
+    return sorted(found)
+
+
+def test_long_programs_are_files_and_not_strings() -> None:
+    """Ruff does not check the code in a string."""
+    code = "import os\n" * 11
+    source = f"short = {code!r}\nlong = {code * 2!r}\njoined = f{code + '{x}' + code!r}"
+    assert long_programs(source) == [2, 3]
+    project = Path(__file__).parents[1]
+    files = [file for folder in ("tests", "benchmarks") for file in (project / folder).rglob("*.py")]
+    found = [f"{file}:{line}" for file in files for line in long_programs(file.read_text())]
+    assert not found, "move these programs into files, in a folder `scripts` beside the test"

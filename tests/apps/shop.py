@@ -21,6 +21,7 @@ import pytest
 from tests.commands import PATIENCE_S, RAY_SCHED, Up, run
 from tests.programs.conftest import Program
 
+SCRIPTS = Path(__file__).with_name("scripts")
 TOKEN = "token"
 ROOM = 3
 """Executors that the group may have for apps."""
@@ -63,35 +64,7 @@ from shop.models import Order, Receipt
 def write_receipt(instance, **rest):
     Receipt.objects.create(name=instance.name)
 """,
-    "shop/tasks.py": """
-import os
-from pathlib import Path
-from django.apps import apps
-from django.conf import settings
-import ray_sched
-from shop.models import Order, Receipt
-
-weights = {}
-
-def load():
-    weights["factor"] = int(Path("weights.txt").read_text())
-
-@ray_sched.function
-def order(name):
-    return Order.objects.create(name=name, vat=settings.VAT).vat
-
-@ray_sched.function
-def receipts(prefix):
-    return sorted(Receipt.objects.filter(name__startswith=prefix).values_list("name", flat=True))
-
-@ray_sched.function
-def state():
-    return {"vat": settings.VAT, "pid": os.getpid(), "apps": sorted(apps.app_configs)}
-
-@ray_sched.function(setup=load, batch_size=8)
-def predict(numbers: list[int]) -> list[int]:
-    return [number * weights["factor"] for number in numbers]
-""",
+    "shop/tasks.py": (SCRIPTS / "shop_tasks.py").read_text(),
     "weights.txt": "2",
     "urls.py": """
 from django.http import HttpResponse

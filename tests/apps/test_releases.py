@@ -19,54 +19,14 @@ import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.client.options import OF_FUNCTIONS, Options
 from ray_sched.core.catalog.releases import KEPT
-from tests.apps.shop import ROOM, Project, RunningGroup
+from tests.apps.shop import ROOM, SCRIPTS, Project, RunningGroup
 from tests.commands import runs
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 ACTORS = "Executor", "Ingress", "Scheduler", "Policy", "Kvs"
-TASKS = """
-import logging, os, pathlib, time
-import ray_sched
-
-leaked = []
-
-@ray_sched.function
-def version(*ignored):
-    return os.environ["VERSION"]
-
-@ray_sched.function
-def double(x: "int") -> int:
-    return x * 2
-
-@ray_sched.function
-def job(name):
-    with open("jobs.txt", "a") as file:
-        file.write(name + "\\n")
-
-@ray_sched.function
-def wait_for(file):
-    pathlib.Path("started").touch()
-    while not os.path.exists(file):
-        time.sleep(0.02)
-    return os.environ["VERSION"], os.getpid()
-
-@ray_sched.function
-def leak(size):
-    leaked.append(b"x" * size)
-    return os.getpid()
-
-@ray_sched.function
-def log_level():
-    return logging.root.level
-
-logging.basicConfig(level=logging.INFO)
-
-@ray_sched.function
-async def nested():
-    return await version()
-"""
+TASKS = (SCRIPTS / "releases/work.py").read_text()
 
 
 @pytest.fixture
@@ -166,29 +126,7 @@ print(type(work.version().exception()).__name__)
     assert project.run("old.py") == "FunctionNotFoundError\n"
 
 
-OLD_WORKER = """
-import pathlib, ray_sched, flaky, work
-client = ray_sched.connect()
-
-def attempts(function):
-    pathlib.Path("attempts.txt").write_text("")
-    function().exception()
-    return len(pathlib.Path("attempts.txt").read_text())
-
-dag = client.dag(lambda: work.version(), name="early")
-print(attempts(flaky.fail), type(dag().exception()).__name__)
-pathlib.Path("flaky.py").write_text(pathlib.Path("flaky.py").read_text().replace("retries=2", "retries=1"))
-client.deploy("work", "flaky", env={"VERSION": "1"})
-print(dag().result(), client.function(work.version)().result())
-by_name = client.function("flaky.fail")
-print(*map(attempts, [flaky.fail, flaky.fail.enqueue, by_name, by_name.options(retries=0)]))
-print(attempts(flaky.fail.options(retries=2)))
-try:
-    client.function(work.version, name="copy")
-except ray_sched.BadMessageError as error:
-    print(error)
-client.delete_dag("early")
-"""
+OLD_WORKER = (SCRIPTS / "releases/old_worker.py").read_text()
 FLAKY = """
 import ray_sched
 

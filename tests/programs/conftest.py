@@ -14,6 +14,7 @@ import pytest
 from tests.commands import PATIENCE_S, Up, run
 
 HOST = "127.0.8.2"
+SCRIPTS = Path(__file__).with_name("scripts")
 
 
 @pytest.fixture(scope="package")
@@ -42,6 +43,13 @@ class Program:
             path = self.folder / name
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(content)
+
+    def copy(self, source: Path) -> None:
+        """Copy a script as `main.py`, or all Python files of a folder under their own names."""
+        if source.is_dir():
+            self.write({str(file.relative_to(source)): file.read_text() for file in source.rglob("*.py")})
+        else:
+            self.write({"main.py": source.read_text()})
 
     def start(
         self,

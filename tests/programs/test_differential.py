@@ -16,98 +16,12 @@ import pytest
 from hypothesis import Phase, given, note, settings
 from hypothesis import strategies as st
 
-from tests.programs.conftest import Program
+from tests.programs.conftest import SCRIPTS, Program
 
 pytestmark = pytest.mark.slow
 
-TOOLS = """
-import functools
-import numpy
-
-class Box:
-    def __init__(self, items):
-        self.items = items
-
-def make(kind, size, first):
-    items = [float(first)] + [0.5] * (size - 1)
-    if kind in ("text", "bytes"):
-        return str(first) * size if kind == "text" else b"%d" % first * size
-    return {"list": list, "array": numpy.array, "box": Box, "dict": lambda items: {"w": items}}[kind](items)
-
-def inner(value):
-    while isinstance(value, (dict, Box, tuple)):
-        value = value["w"] if type(value) is dict else value[0] if type(value) is tuple else value.items
-    return value
-
-def change(value):
-    if not isinstance(inner(value), (str, bytes)):
-        inner(value)[0] += 1
-
-def show(value):
-    return [type(value).__name__, len(inner(value)), str(inner(value)[0])]
-
-def noting(function):
-    @functools.wraps(function)
-    def wrapper(*args, **keywords):
-        return [function(*args, **keywords), len(args), [*keywords]]
-    return wrapper
-
-state = make("list", 1, 0)
-
-def read():
-    return state
-
-class Config:
-    state = make("list", 1, 0)
-"""
-MAIN = """
-import functools
-import tools
-from tools import Box, change, make, show
-
-class Own:
-    pass
-
-def enclosing():
-    def read():
-        return held
-    def write(value):
-        nonlocal held
-        held = value
-    held = None
-    return read, write
-
-read_cell, write_cell = enclosing()
-box = Box(None)
-
-def default(value=None):
-    return value
-
-def work(a, b):
-    change(a)
-    return [show({read}), show(a), show(b)]
-
-class Worker:
-    def __init__(self, own):
-        self.own = own
-
-    def __call__(self, a, b):
-        change(self.own)
-        return [work(a, b), show(self.own)]
-
-    @classmethod
-    def of_class(cls, a, b):
-        return work(a, b)
-
-def with_own(own, a, b):
-    return Worker(own)(a, b)
-
-@functools.cache
-def cached():
-    return show({read})
-
-calls = []
-"""
+TOOLS = (SCRIPTS / "differential/tools.py").read_text()
+MAIN = (SCRIPTS / "differential/main.py").read_text()
 PLACES = [
     ("state", "state = {}"),
     ("tools.state", "tools.state = {}"),
@@ -169,7 +83,7 @@ def programs(draw: st.DrawFn) -> str:
         count = draw(st.sampled_from([1, 2, 18] if way != "joblib" else [2]))
         lines.append(f"calls.append(pool.call({way!r}, {function}, {arguments}, {count}))")
         lines += draw(st.lists(changes, max_size=2))
-    return MAIN.format(read=read) + "\n".join(lines) + "\n"
+    return MAIN.replace("show(state)", f"show({read})") + "\n".join(lines) + "\n"
 
 
 def test_calls_give_what_they_give_in_a_copy_of_the_program(program: Program, group: str) -> None:

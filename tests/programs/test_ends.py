@@ -15,7 +15,7 @@ import ray_sched
 from ray_sched.cli import group_status
 from ray_sched.cluster.group import Group
 from ray_sched.config import Config
-from tests.programs.conftest import Program
+from tests.programs.conftest import SCRIPTS, Program
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -23,52 +23,9 @@ pytestmark = pytest.mark.slow
 ENDS_S = 150.0
 """The calls of a dead program end after half a minute. The rest is for busy machines."""
 
-PROGRAM = """
-import os, signal, sys, time, types
-import ray_sched
-
-client = ray_sched.connect()
-
-@client.function
-def forever():
-    while True:
-        time.sleep(0.01)
-
-@client.function
-def calls_another():
-    return forever().result()
-
-@client.dag
-def graph():
-    return forever()
-
-def start(**options):
-    functions = [each.options(**options) for each in (graph, calls_another, forever)]
-    calls = [functions[min(number, 2)]() for number in range(60)]
-    print(calls[-1].id[:16], flush=True)
-
-def wait():
-    while True:
-        signal.pause()
-
-"""
-DIES = {
-    "waits": "shared = client.share(1); os.symlink(shared.key, 'key'); start(); wait()",
-    "has_forked": "start(); os.fork(); wait()",
-    "is_a_notebook": """
-start()
-kernel = types.SimpleNamespace(initialized=lambda: True)  # what a process of ipykernel has
-sys.modules["ipykernel.kernelapp"] = types.SimpleNamespace(IPKernelApp=kernel)
-""",
-}
+DIES = "waits", "has_forked", "is_a_notebook"
 """Programs whose calls end with them. Those that wait are killed."""
-LIVES_ON = {
-    "sleeps": "start(); wait()",
-    "closes_its_client": "start(); client.close(); wait()",
-    "ends": "start()",
-    "has_detached_calls": "start(detached=True); wait()",
-    "has_calls_with_keys": "start(key=os.getcwd()); wait()",
-}
+LIVES_ON = "sleeps", "closes_its_client", "ends", "has_detached_calls", "has_calls_with_keys"
 """Programs whose calls go on. All but the first one are killed if they wait."""
 
 
@@ -90,11 +47,11 @@ class Started(NamedTuple):
 
 
 @contextmanager
-def started(program: Program, group: Group, codes: dict[str, str]) -> Iterator[dict[str, Started]]:
-    """Start programs that print their ids. At the end, kill them, and cancel their calls."""
+def started(program: Program, group: Group, cases: dict[str, str]) -> Iterator[dict[str, Started]]:
+    """Start `ends.py` under each name, with its case. At the end, kill them and cancel their calls."""
     running: dict[str, Started] = {}
-    program.write({f"{name}.py": PROGRAM + code for name, code in codes.items()})
-    processes = {name: program.start(f"{name}.py") for name in codes}
+    program.write({f"{name}.py": (SCRIPTS / "ends.py").read_text() for name in cases})
+    processes = {name: program.start(f"{name}.py", case) for name, case in cases.items()}
     try:
         for name, process in processes.items():
             assert process.stdout is not None
@@ -114,7 +71,7 @@ def started(program: Program, group: Group, codes: dict[str, str]) -> Iterator[d
 
 
 def test_the_calls_of_a_program_end_if_it_dies(program: Program, attached: Group) -> None:
-    with started(program, attached, DIES | LIVES_ON) as running:
+    with started(program, attached, {name: name for name in DIES + LIVES_ON}) as running:
         eventually(lambda: programs(attached) == {each.id for each in running.values()}, "all are shown")
         for name, (_, process) in running.items():
             process.send_signal(signal.SIGSTOP if name == "sleeps" else signal.SIGKILL)
@@ -128,7 +85,7 @@ def test_the_calls_of_a_program_end_if_it_dies(program: Program, attached: Group
 
 def test_a_restarted_scheduler_finds_out_which_programs_have_died(program: Program, attached: Group) -> None:
     names = ("dies_before", "dies_meanwhile", "sleeps")
-    with started(program, attached, dict.fromkeys(names, "start(); wait()")) as running:
+    with started(program, attached, dict.fromkeys(names, "sleeps")) as running:
         running["dies_before"].process.kill()
         before = attached.status()["ingress"]["pid"]
         psutil.Process(before).kill()

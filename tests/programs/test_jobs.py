@@ -11,72 +11,11 @@ from click.testing import CliRunner
 import ray_sched
 from ray_sched.cli.main import main
 from tests.commands import PATIENCE_S
-from tests.programs.conftest import Program
+from tests.programs.conftest import SCRIPTS, Program
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.cluster
 
-KINDS = """
-import threading
-import ray_sched
-
-lock = threading.Lock()
-
-@ray_sched.function(retries=1)
-def even(n):
-    with lock:
-        pass
-    return n == 0 or odd.enqueue(n - 1).result()
-
-@ray_sched.function
-def odd(n):
-    return n != 0 and even(n - 1).result()
-
-@ray_sched.function
-async def power(base, *, exponent=2):
-    return base**exponent
-
-@ray_sched.function
-def words(text):
-    yield from text.split()
-
-@ray_sched.function
-def lazily():
-    from kinds_late import late
-    return late.enqueue().result()
-"""
-KINDS_MAIN = """
-import multiprocessing
-import ray_sched
-import installed_tasks
-import kinds
-
-@ray_sched.function
-def factorial(n):
-    return 1 if n < 2 else n * factorial(n - 1).result()
-
-def in_child(n):
-    return kinds.power.enqueue(n).result()
-
-assert kinds.even.enqueue(3).result() is False
-assert kinds.power.enqueue(2, exponent=5).result() == 32
-assert [*kinds.words.stream("a b")] == kinds.words.enqueue("a b").result() == ["a", "b"]
-assert kinds.lazily().result() == "late"
-assert factorial.enqueue(3).result() == 6
-assert installed_tasks.locked.enqueue().result() is False
-with multiprocessing.get_context("fork").Pool(1) as pool:
-    assert pool.map(in_child, [3]) == [9]
-with ray_sched.connect() as client:
-    assert [*client.map(kinds.power, [1, 2])] == [1, 4]
-    fourth = client.dag(lambda x: kinds.power(kinds.power(x)))
-    assert fourth.enqueue(2).result() == 16
-    assert kinds.power.enqueue(kinds.power.enqueue(2)).result() == 16
-    large = client.function(bytes).enqueue(3_000_000)
-    assert client.function(len).enqueue(large).result() == len(large.result()) == 3_000_000
-    names = {job.function for job in client.jobs(state="done")}
-    assert {"kinds.even", "kinds.odd", "kinds_late.late", "__main__.factorial"} <= names, names
-    assert "kinds_late.late" in client.list() and not client.list("__main__.factorial")
-"""
 INSTALLED = """
 import threading
 import ray_sched
@@ -91,8 +30,8 @@ def locked():
 
 def test_all_kinds_of_functions_are_called_and_enqueued(program: Program) -> None:
     late = "import ray_sched\n@ray_sched.function\ndef late():\n    return 'late'\n"
-    files = {"kinds.py": KINDS, "kinds_late.py": late, "site-packages/installed_tasks.py": INSTALLED}
-    program.write({**files, "main.py": KINDS_MAIN})
+    program.copy(SCRIPTS / "jobs")
+    program.write({"kinds_late.py": late, "site-packages/installed_tasks.py": INSTALLED})
     program.run(PYTHONPATH=str(program.folder / "site-packages"))
 
 

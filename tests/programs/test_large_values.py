@@ -6,63 +6,12 @@ import sys
 import pytest
 
 import ray_sched
+from tests.programs.conftest import SCRIPTS
 from tests.waiting import eventually
 
 ELSEWHERE = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /dev/shm && exec "$@"', "sh"]
-PROGRAM = """
-import sys, time
-import numpy as np
-import ray_sched
-from ray_sched.blobs.transfers import BlobServer
-from ray_sched.client.calls.shutdown import ClientShutdown
-
-
-def checked_leave(self, leave=ClientShutdown.leave, **options):
-    if sent:  # without this thread of pyzmq, the memory of a transfer is freed while it is sent
-        assert sys.modules["zmq.utils.garbage"].gc.is_alive()
-    leave(self, **options)
-
-
-ClientShutdown.leave = checked_leave
-sent, serve = [], BlobServer._serve
-BlobServer._serve = lambda *args: (b" get " in args[2] and sent.append(args)) or serve(*args)
-client, array = ray_sched.connect(sys.argv[1]), np.random.default_rng().random(1_000_000)
-futures = [client.submit(lambda values, x: values.__iadd__(x), array, x) for x in range(6)]
-assert all((future.result() == array + x).all() and future.large for x, future in enumerate(futures))
-print(len(sent))
-
-
-def note(values, key, x):
-    time.sleep(0.3)
-    ray_sched.library().set(key).add(x)
-
-
-for x in range(6):  # some run when the program ends, and some wait
-    client.submit(note, array + x, sys.argv[2], x)
-"""
-
-SERIES = """
-import glob, sys
-import numpy as np
-import ray_sched
-from ray_sched.blobs.transfers import BlobServer
-
-sent, serve = [], BlobServer._serve
-BlobServer._serve = lambda *args: (b" get " in args[2] and sent.append(args)) or serve(*args)
-client, random = ray_sched.connect(sys.argv[1]), np.random.default_rng().random
-total = client.function(lambda values: values.sum())
-files = client.function(lambda: {*glob.glob("/dev/shm/*/cache-*-" + host + "/*constants*")})
-host, kept = sys.argv[1], random(200_000)
-before = files().result()
-for value in (1, 2, 1, 2):  # their samples are the same
-    kept[1] = value
-    assert total(kept).result() == kept.sum()
-print(len(sent))
-for size in (300_000, 100_000, 400_000, 200_000, 100_000, 300_000):
-    new = random(size)
-    assert total(new).result() == new.sum() and total(kept[:-2]).result() == kept[:-2].sum()
-print(len(sent), len(files().result() - before))
-"""
+PROGRAM = (SCRIPTS / "large_values/one_array.py").read_text()
+SERIES = (SCRIPTS / "large_values/series.py").read_text()
 
 
 @pytest.mark.cluster

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.programs.conftest import Program
+from tests.programs.conftest import SCRIPTS, Program
 
 pytestmark = pytest.mark.slow
 
@@ -95,65 +95,11 @@ print(client.submit(task).result(timeout=100))
 
 
 def test_executor_restarts_while_a_process_of_the_last_function_runs(program: Program) -> None:
-    program.write({
-        "main.py": CONNECT + """
-def task(started):
-    import multiprocessing
-    process = multiprocessing.Process(target=time.sleep, args=(600,))
-    process.start()
-    with open(started, "w") as file:
-        file.write(str(process.pid))
-    os._exit(1)
-
-def place():
-    time.sleep(0.2)
-    return os.getpid()
-
-try:
-    client.submit(task, os.path.abspath("started")).result(timeout=100)
-except ray_sched.ExecutorDiedError:
-    print("died")
-while len({*client.map(lambda _: place(), range(9))}) < 3:  # until all three executors work
-    pass
-print("restarted")
-command = f"/proc/{open('started').read()}/cmdline"  # empty if the process has ended
-while os.path.exists(command) and open(command).read():
-    time.sleep(0.1)
-print("ended")
-"""
-    })  # fmt: skip
+    program.copy(SCRIPTS / "processes/restart.py")
     assert program.run() == "died\nrestarted\nended\n"
 
 
 def test_signals(program: Program) -> None:
     """Functions do not run in the main thread, but their processes do, and get signals as usual."""
-    program.write({
-        "main.py": CONNECT + """
-import signal
-
-def with_alarm():
-    signal.signal(signal.SIGALRM, lambda number, frame: caught.append(number))
-    caught = []
-    signal.setitimer(signal.ITIMER_REAL, 0.01)
-    signal.pause()
-    return caught == [signal.SIGALRM]
-
-def in_process():
-    from concurrent.futures import ProcessPoolExecutor
-    with ProcessPoolExecutor(1) as pool:
-        return pool.submit(with_alarm).result()
-
-def interrupted():
-    import subprocess
-    process = subprocess.Popen(["sleep", "600"])
-    process.send_signal(signal.SIGINT)
-    return process.wait() == -signal.SIGINT
-
-try:
-    client.submit(with_alarm).result(timeout=100)
-except ValueError as error:
-    print("main thread" in str(error))
-print(client.submit(in_process).result(timeout=100), client.submit(interrupted).result(timeout=100))
-"""
-    })  # fmt: skip
+    program.copy(SCRIPTS / "processes/signals.py")
     assert program.run() == "True\nTrue True\n"

@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 import ray_sched
-from tests.programs.conftest import Program
+from tests.programs.conftest import SCRIPTS, Program
 
-SCRIPTS = Path(__file__).with_name("scripts")
 SEED = int(os.environ.get("SEED", "1"))
 
 

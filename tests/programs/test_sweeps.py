@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.programs.conftest import Program
+from tests.programs.conftest import SCRIPTS, Program
 
 CONNECT = "import os, random, time\nimport ray_sched\nclient = ray_sched.connect()\n"
 
@@ -81,39 +81,7 @@ print({x: type(result).__name__ for x, result in enumerate(results) if result !=
 
 def test_random_numbers(program: Program) -> None:
     """Only generators that are sent along give the same numbers again, and there is a warning."""
-    program.write({
-        "main.py": CONNECT + """
-import sys, warnings
-from random import randrange
-import numpy as np
-from numpy.random import rand
-
-def own(x):
-    time.sleep(0.005)
-    return randrange(10**9), random.random(), rand(), np.random.rand(), random.Random(x).random()
-
-def pooled(x):
-    import multiprocessing
-    with multiprocessing.Pool(2) as pool:
-        return pool.map(one, range(2), chunksize=1)
-
-def one(x):
-    time.sleep(0.01)
-    return np.random.rand()
-
-generators = random.Random(0), np.random.default_rng(0), np.random.RandomState(0)
-
-def sent(x):
-    return generators[x].random()
-
-with warnings.catch_warnings():
-    warnings.simplefilter("error")
-    for numbers in zip(*client.map(own, range(30))):
-        print(len(set(numbers)))
-    print(len({number for numbers in client.map(pooled, range(10)) for number in numbers}))
-print(len([*client.map(sent, range(3))]))
-"""
-    })  # fmt: skip
+    program.copy(SCRIPTS / "sweeps/random_numbers.py")
     with program.start() as process:
         output, errors = process.communicate()
     assert output == "30\n" * 5 + "20\n3\n"
@@ -153,28 +121,5 @@ print(client.submit(there_and_back).result(timeout=100))
 
 
 def test_dag_of_many_steps(program: Program) -> None:
-    program.write({
-        "main.py": CONNECT + """
-@client.function
-def append(numbers, number):
-    numbers.append(number)
-    return numbers
-
-@client.function
-def lengths(*all_numbers):
-    return [len(numbers) for numbers in all_numbers]
-
-@client.dag
-def chain(numbers):
-    for number in range(500):
-        numbers = append(numbers, number)
-    return numbers
-
-@client.dag
-def wide(numbers):
-    return lengths(*(append(append(numbers, 0), number) for number in range(20)), numbers)
-
-print(chain([]).result(timeout=200) == [*range(500)], wide([1]).result(timeout=200) == [3] * 20 + [1])
-"""
-    })  # fmt: skip
+    program.copy(SCRIPTS / "sweeps/many_steps.py")
     assert program.run() == "True True\n"

@@ -18,33 +18,7 @@ from ray_sched.executor.run.invocation import call, call_batch
 from ray_sched.wire.apps_pb2 import DeployedFunction, ReleaseSettings
 from ray_sched.wire.calls_pb2 import CallOptions
 
-TASKS = """
-import contextlib, functools
-import ray_sched
-
-notes = []
-
-@contextlib.contextmanager
-def noting(name):
-    notes.append(f"{name}(")
-    yield
-    notes.append(")")
-
-of_app = functools.partial(noting, "app")
-
-@ray_sched.function(around=functools.partial(noting, "own"))
-def inner():
-    notes.append("inner")
-
-@ray_sched.function
-def outer():
-    inner.function()
-
-@ray_sched.function(batch_size=8, setup=lambda: notes.append("setup"))
-def double(numbers):
-    notes.append("batch")
-    return [2 * number for number in numbers]
-"""
+TASKS = (Path(__file__).with_name("scripts") / "released.py").read_text()
 Load = Callable[..., tuple[dict[str, Any], ReleaseLoad]]
 
 

@@ -1,0 +1,61 @@
+"""Drives an `OutboxSender` with a fake group, and prints the rows that it deletes at the exit."""
+
+import atexit
+import itertools
+import threading
+import time
+
+import django
+from django.conf import settings
+
+settings.configure(INSTALLED_APPS=["django_tasks"])
+django.setup()
+from ray_sched.django import sender
+
+sends, deleted, is_open = [], [], threading.Event()
+atexit.register(lambda: print(deleted[-1]))  # it runs after the sender's hook
+
+
+def send(jobs):
+    sends.append([*jobs])
+    is_open.wait()
+    return [*jobs]
+
+
+def commit(*jobs):
+    own.add(jobs)
+    own.after_commit(waits=False)
+
+
+def until(holds):
+    deadline = time.monotonic() + 60
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+sender.WAIT_S, sender.DELETE_S, sender.LAST_DELETE_S = 60, 60, 0.05
+own = sender.OutboxSender(send, deleted.append)
+is_open.set()
+commit("first")
+until(lambda: deleted == [["first"]])
+
+is_open.clear()  # commits do not wait for the group, and share its next write
+commit("alone")
+until(lambda: len(sends) == 2)
+commit("a")
+commit("b")
+is_open.set()
+own.wait()
+assert sends[1:] == [["alone"], ["a", "b"]]
+until(lambda: [*itertools.chain(*deleted[1:])] == ["alone", "a", "b"] and threading.active_count() == 1)
+
+is_open.clear()  # nobody waits for a silent group twice, and its rows are left to the sweeps
+sender.WAIT_S, sender.LAST_DELETE_S = 0.05, 60
+commit("slow")
+own.wait()
+commit("left")
+sender.WAIT_S = 60
+is_open.set()
+until(lambda: own._sent)
+commit("last")
