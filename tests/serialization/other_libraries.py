@@ -3,6 +3,7 @@
 Its argument is the host of a running group. It runs beside `prices.py`, a module of its project.
 """
 
+import contextlib
 import gc
 import importlib
 import logging
@@ -59,8 +60,11 @@ def check(step):
     assert not changed, f"{step} changed {sorted(changed)}"
 
 
-for library in [*LIBRARIES, "typing_extensions"]:  # the import of the latter patches `typing`
+for library in LIBRARIES:
     importlib.import_module(library)
+for dependency in ("typing_extensions", "opentelemetry.trace"):  # they patch typing and importlib themselves
+    with contextlib.suppress(ImportError):
+        importlib.import_module(dependency)
 assert sys.modules["concurrent.futures"].ThreadPoolExecutor  # it is loaded on demand
 BEFORE = snapshot()
 

@@ -30,7 +30,7 @@ def test_using_a_client_changes_no_other_library(tmp_path):
     (tmp_path / "prices.py").write_text(PRICES)
     program = Path(__file__).with_name("other_libraries.py")
     with group_with_executor(HOST, tmp_path):
-        environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+        environment = os.environ | {"PYTHONPATH": f"{tmp_path}:{Path(pickling.__file__).parents[1]}"}
         subprocess.run([sys.executable, program, HOST], env=environment, check=True)
 
 
