@@ -140,7 +140,7 @@ class GossipActor:
             self._scheduler.notify("catch_up_soon")
         if not (peer.is_member or sender.is_joined):
             self._say_once(
-                "this group has a peer that has not joined it: each keeps its own jobs, idempotency keys, "
+                "this group has a peer that has not joined it: each has its own jobs, idempotency keys, "
                 "locks, limits, schedules and apps; start one with --join to share them"
             )
         return not (peer.is_member or sender.is_joined or self._config.join)  # members have their own pins
@@ -215,7 +215,7 @@ class GossipActor:
                 timeout_s = self._config.constants.answer_timeout_s
                 self._in_cluster[group] = client.get("addresses", timeout_s=timeout_s)
             except RaySchedError as error:
-                log.info("group=%s did not give its address: %s", group, error)
+                log.info("group=%s did not return its address: %s", group, error)
         return [host for host, store in self._in_cluster.values() if store == self._config.kvs_host]
 
     def _send_updates(self, out: Channels) -> None:
@@ -284,4 +284,4 @@ def _ask_management(context: zmq.Context[zmq.Socket[bytes]], address: str) -> li
             socket.send(b"")
             return list(parse(shared_pb2.StringSet, socket.recv()).keys)
         except zmq.ZMQError as error:
-            raise RaySchedError(f"{address} did not answer within {MGMT_TIMEOUT_S:g} s ({error})") from error
+            raise RaySchedError(f"{address} did not respond within {MGMT_TIMEOUT_S:g} s ({error})") from error

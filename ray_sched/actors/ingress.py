@@ -129,7 +129,7 @@ class IngressActor:
         """Wait until the executors and DAGs are known. Raises TimedOutError."""
         if not self._loop.calls.startup.serving.wait(self._config.start_timeout_s):
             raise TimedOutError(
-                "the ingress did not hear from the Scheduler and the Policy within start_timeout_s = "
+                "the ingress got no response from the Scheduler and the Policy within start_timeout_s = "
                 f"{self._config.start_timeout_s:g} s"
             )
         host, first = ports.endpoint(self._config.address, ports.CONNECT)
@@ -211,4 +211,4 @@ class IngressActor:
         try:
             return done.result(LOOP_TIMEOUT_S)
         except FutureTimeoutError:
-            raise TimedOutError(f"the ingress loop did not answer within {LOOP_TIMEOUT_S:g} s") from None
+            raise TimedOutError(f"the ingress loop did not respond within {LOOP_TIMEOUT_S:g} s") from None

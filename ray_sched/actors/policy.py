@@ -267,8 +267,10 @@ class PolicyActor:
                 if name in (dag, function)
             ]
             now += [
-                f"executor {e.name} {'is free' if e.free else 'is not free'}, "
-                f"{'overloaded' if e.overloaded else 'not overloaded'}, got {e.recent} calls lately"
+                (
+                    f"executor {e.name} {'is free' if e.free else 'is not free'}, "
+                    f"{'overloaded' if e.overloaded else 'not overloaded'}, {e.recent} recent calls"
+                )
                 for e in self._table.executors.values()
                 if e.name == name
             ]
@@ -459,7 +461,7 @@ class PolicyActor:
         try:
             found = self._ingress.get("statuses", timeout_s=self._config.constants.answer_timeout_s)
         except RaySchedError as error:
-            log.info("the ingress did not send its executors, and is asked again: %s", error)
+            log.info("the ingress did not send its executors; retrying: %s", error)
             return
         self._lacks_executors = False
         with self._lock:
@@ -476,7 +478,7 @@ class PolicyActor:
     def _on_cached_keys(self, future: Future[Any]) -> None:
         error = future.exception()
         if error is not None:
-            log.warning("the cached keys stay as they were: %s", error)
+            log.warning("cannot refresh the cached keys: %s", error)
             return
         changed: dict[str, list[str]] = {}
         with self._lock:
@@ -484,7 +486,7 @@ class PolicyActor:
                 try:
                     keys = parse(shared_pb2.StringSet, lattice.value).keys if lattice is not None else ()
                 except (RaySchedError, AttributeError) as wrong:
-                    log.warning("key=%s holds no set of cached keys: %s", key, wrong)
+                    log.warning("key=%s has no valid set of cached keys: %s", key, wrong)
                     continue
                 ip = key.removeprefix(CACHED_KEYS)
                 if self._table.cached_keys.set(ip, keys):

@@ -222,7 +222,7 @@ class SchedulerActor:
                 self._await_members()
             return Reply(releases.SerializeToString())
         else:
-            raise BadMessageError(f"port {port} takes no requests")
+            raise BadMessageError(f"port {port} does not accept requests")
         return OK
 
     def _await_members(self) -> None:

@@ -50,13 +50,13 @@ WAITING, RUNNING, HANDED_OVER = "waiting", "running", "handed over"
 _ENDS: Final[dict[int, str]] = {pb.Outcome.DONE: "done", pb.Outcome.CANCELLED: "cancelled"}
 _BEGINS: Final = (events.SEND, events.HAND_OVER, events.EXPAND)
 _EVENTS: Final = {
-    events.RETURN: "it waits again",
-    events.EXPAND: "its functions become calls of their own",
+    events.RETURN: "it is requeued",
+    events.EXPAND: "its functions run as separate calls",
     events.CANCEL: "its executor is asked to stop it",
     events.STREAM: "its first item is sent",
     events.GIVE_UP: "it gets an error, unless its executor has stored a result",
     events.STORE: "its result is stored",
-    events.REMAKE: "its result is lost, and is made again",
+    events.REMAKE: "its result is lost, and is recomputed",
 }
 
 
@@ -380,8 +380,8 @@ def _current(owner: CallOwner, call: Call, now: float) -> str:
 def _why_in_state(owner: CallOwner, call: Call, now: float) -> str:
     match call.state:
         case Queued():
-            waited = f"it has waited for an executor with room for {now - call.came_at:.3f} s"
-            return f"{waited}; {owner.dispatcher.waiting.count} calls wait in all"
+            waited = f"it has waited for an executor with capacity for {now - call.came_at:.3f} s"
+            return f"{waited}; {owner.dispatcher.waiting.count} calls are queued in total"
         case Sent():
             return f"{_executors_of(call)[0]} has had it for {now - (call.sent_at() or now):.3f} s"
         case Paused(until):
@@ -400,7 +400,7 @@ def _why_paused(owner: CallOwner, call: Call, until: float, now: float) -> str:
     if call.failures:
         return f"attempt {call.failures + 1} of {call.header.retries + 1} begins in {left_s:.1f} s"
     if owner.mode.is_draining:
-        return "the group stops"
+        return "the group is stopping"
     due = datetime.fromtimestamp(until + owner.sessions.unix_offset_s, timezone.utc)
     return f"it is due in {left_s:.1f} s, at {due:%Y-%m-%d %H:%M:%S} UTC"
 
@@ -430,7 +430,7 @@ def _lines(owner: CallOwner, call: Call, policy: str, executors: ExecutorTable) 
         at, event, state = each.at, each.event, each.state
         if event in (events.SEND, events.HAND_OVER):
             if at > since:
-                yield at, f"it waited for {at - since:.3f} s until an executor had room"
+                yield at, f"it waited for {at - since:.3f} s until an executor had capacity"
             yield from _picks(each, _functions_of(owner, call), policy, executors)
         elif event == events.RETRY and isinstance(state, Paused):
             attempts += 1
@@ -449,7 +449,7 @@ def _picks(
     picks = itertools.cycle(zip(sent.state.executors, sent.state.candidates, strict=True))
     for function, (address, sizes) in zip(functions, picks, strict=False):
         candidates = "{} available and {} overloaded candidates".format(*sizes)
-        gone = "" if address in executors.executors else ", which is gone by now,"
+        gone = "" if address in executors.executors else ", which has since been removed,"
         yield sent.at, f"{function}: policy {policy} picked {address[0]}:{address[1]}{gone} of {candidates}"
 
 

@@ -162,7 +162,7 @@ class CallRequests:
     def _header_of(self, batch: pb.Batch, ids: list[str], size: int, now: float) -> Header:
         """Check a batch, and return its header. `size` is that of the request. Raises BadMessageError."""
         if not 0 < len(ids) == len({"", *ids}) - 1 == len(batch.arguments):
-            raise BadMessageError("a batch needs an id of its own and arguments for each call")
+            raise BadMessageError("a batch needs a unique id and arguments for each call")
         if batch.inputs and len(batch.inputs) != len(ids):
             raise BadMessageError("a batch needs inputs for each call, or for none")
         if size > self._max_name_bytes:
@@ -257,7 +257,7 @@ class CallRequests:
             return
         for given in filter(None, [given_in(header, each) for each in arguments]):
             if not all(map(self._jobs.file.has_value, given.keys)):
-                raise KvsError("the store has lost the large arguments of this job: make it again")
+                raise KvsError("the store has lost the large arguments of this job: enqueue it again")
 
     def _reply_after_commit(
         self, peer: Peer, refusals: Refusals, kept: _Kept, error: RaySchedError | None, now: float
@@ -460,11 +460,11 @@ class CallRequests:
         if not header.is_checked:
             fields = header.fields
             if not header.name and not header.is_dag:
-                raise BadMessageError("a call has to name its function")
+                raise BadMessageError("the function name of a call must not be empty")
             if header.is_step or (header.is_continued and not header.is_dag):
-                raise BadMessageError("a call of a function has neither a step nor a continuation")
+                raise BadMessageError("a function call cannot have a step or a continuation")
             if header.is_of_map and header.is_kept:
-                raise BadMessageError("a job, or a call with an idempotency key, has no chunk_size")
+                raise BadMessageError("a job, or a call with an idempotency key, cannot have a chunk_size")
             if len(header.raw) > self._max_name_bytes:  # no text is longer than its message
                 check_texts(fields, self._max_name_bytes)
             check_options(fields.options)

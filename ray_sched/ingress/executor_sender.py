@@ -192,7 +192,7 @@ class ExecutorSender:
 
     def _drop_all(self, address: Address, kind: str, messages: Iterable[bytes]) -> None:
         for message in messages:
-            self._drop("send", f"executor {address[0]}:{address[1]} takes no more messages")
+            self._drop("send", f"the send queue to executor {address[0]}:{address[1]} is full")
             self._reports.append(SendReport(SendOutcome.DROPPED, address, kind, message))
 
     def _retry(self, now: float) -> None:
@@ -256,7 +256,7 @@ class ExecutorSender:
             self._drop("push", error)
             return True
         if not sent:
-            self._drop("push", f"{address} takes no more messages")
+            self._drop("push", f"the send queue to {address} is full")
         return sent
 
     def has_local_channel(self, address: Address) -> bool:

@@ -111,7 +111,7 @@ class ExecutorUpdates:
     def _on_state(self, address: Address, message: internal_pb2.ThreadStatus, size: int, now: float) -> None:
         kind, is_ours = kinds.of_status(message), bool(message.session)
         if not is_ours and size > self._config.constants.max_control_bytes:
-            raise BadMessageError(f"a status of {size} bytes")
+            raise BadMessageError(f"a status of {size} bytes is too large")
         if is_ours and self._owner.sessions.is_outdated(address, message):
             return
         # Only a shared executor names its store. It is not used while either store is unknown.
@@ -137,13 +137,13 @@ class ExecutorUpdates:
     def _warn_not_shared(self, address: Address, store: internal_pb2.StoreName) -> None:
         unused = "The executor {}:{} is not used".format(*address)
         if self._config.join:
-            self._warnings.add("A joined group has only executors of its own", unused)
+            self._warnings.add("A joined group cannot use shared executors", unused)
         elif store.identity and self.store.identity:
             self._counts["statuses_of_other_stores"] += 1
             self._warnings.add(
                 "Groups with different stores cannot share executors",
-                f"{unused}, because its store is {store.address[:100]}. Give both groups the same --kvs, or "
-                "use --join in place of executor.scheduler_ips.",
+                f"{unused}, because its store is {store.address[:100]}. Start both groups with the same "
+                "--kvs, or use --join in place of executor.scheduler_ips.",
             )
 
     # --- the processes of original executors ---
@@ -222,11 +222,11 @@ class ExecutorUpdates:
         if (ip, tid) not in self._table.executors:
             check_executor_address(ip, tid)
             if (known := len(self._table.executors)) >= self._config.constants.max_executors:
-                raise NoResourcesError(f"{known} executors are known, which is the limit")
+                raise NoResourcesError(f"the limit of {known} executors is reached")
         if message.kind and message.kind not in self._config.kinds and not kinds.is_release(message.kind):
             raise BadMessageError(kinds.unknown(message.kind, self._config.kinds))
         if len(listed) > MAX_FUNCTIONS:
-            raise BadMessageError(f"a status that names {len(listed)} functions")
+            raise BadMessageError(f"a status lists too many functions: {len(listed)}")
         functions = tuple(listed)
         if message_bytes > self._max_name_bytes:  # functions whose names are too long cannot be called
             functions = tuple(name for name in functions if not is_too_long(name, self._max_name_bytes))
@@ -270,7 +270,7 @@ class ExecutorUpdates:
         For the calls of our executors see `core/calls/sessions.py`.
         """
         for address in self._table.remove_silent(now, self._config.constants.heartbeat_s):
-            log.warning("executor=%s:%d is silent and counts as gone", *address)
+            log.warning("executor=%s:%d missed its heartbeats and is removed", *address)
             self._silent[address] = now
             self._send_unpins(address, now)
             self._events.add(ExecutorTimedOut(address, now))
@@ -302,7 +302,8 @@ class ExecutorUpdates:
             if outcome is SendOutcome.FULL:
                 self._counts["full"] += 1
                 self._counts.warn(
-                    "an executor gets no calls for now", "{}:{} takes no more messages".format(*address)
+                    "an executor is temporarily excluded from scheduling",
+                    "the send queue to {}:{} is full".format(*address),
                 )
 
     def _on_unsent(self, kind: str, message: bytes) -> None:
@@ -316,7 +317,7 @@ class ExecutorUpdates:
             to = Destination.of_error(cb.DagSchedule.FromString(message))
         else:
             return
-        reason = "its executor took no more messages; it may have run"
+        reason = "the send queue to its executor was full; it may have run"
         self._owner.effects.fallbacks.append((to, failure(reason, cb.NO_RESOURCES)))
 
     # --- from other actors ---

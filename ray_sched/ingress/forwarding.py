@@ -108,10 +108,10 @@ class RequestForwarding:
         kind, size = self._kinds[port], len(body)
         if not kind.has_room(size):
             raise NoResourcesError(
-                f"the scheduler has {kind.unanswered} unanswered requests of this kind: try again"
+                f"the scheduler has {kind.unanswered} pending requests of this type: try again"
             )
         request = Forwarded(peer, now + self._timeout_s, self._ids.next())
-        self._note(request.id, now, "a request came to port {}, and was handed to the Scheduler", port)
+        self._note(request.id, now, "a request arrived on port {}, and was forwarded to the Scheduler", port)
         self._counts["forwarded"] += 1
         self._waiting[request.id] = request
         kind.unanswered += 1
@@ -127,7 +127,7 @@ class RequestForwarding:
         """Refuse the requests that have waited too long."""
         for request in [request for request in self._waiting.values() if now >= request.deadline]:
             del self._waiting[request.id]
-            reason = f"the scheduler did not answer within {self._timeout_s:g} s: try again"
+            reason = f"the scheduler did not respond within {self._timeout_s:g} s: try again"
             self._reply(request, refusal(NoResourcesError(reason)), now)
 
     def close(self) -> None:
@@ -189,7 +189,7 @@ class ReportForwarding:
             self._mailbox.put(lambda now: self._answer(peer, reply))
 
         if self._unanswered >= MAX_REPORTS or not self._worker.ask(self._stats, "report", (body,), answered):
-            raise NoResourcesError("the group has too many unanswered requests for reports: try again")
+            raise NoResourcesError("the group has too many pending requests for reports: try again")
         self._unanswered += 1
 
     def _answer(self, peer: Peer, reply: Reply) -> None:
@@ -226,7 +226,7 @@ class EventForwarding:
     def drop_oldest(self) -> None:
         """Drop the oldest events if too many wait."""
         if len(self._events) > MAX_EVENTS:
-            self._drop("events", f"the policy does not answer, {len(self._events)} events wait")
+            self._drop("events", f"the policy is not responding, {len(self._events)} events are queued")
             del self._events[: len(self._events) - MAX_EVENTS]
 
     def flush_if_due(self, now: float) -> None:

@@ -324,7 +324,7 @@ class CallHandler:
         has_stepped = self._clock.follow(time.time() - time.monotonic(), now)
         self.owner.sessions.unix_offset_s = self._clock.offset_s
         if has_stepped and self.startup.is_restored:
-            log.warning("the clock was set: schedules and jobs follow it now")
+            log.warning("the system clock has changed: schedules and jobs use the new time")
             self.jobs.on_clock_step(now)
 
     def tick(self, now: float) -> None:
@@ -346,7 +346,9 @@ class CallHandler:
         for program in self.programs.dead(now):
             self.owner.results.depart(program, now)
             if not self.programs.has_said_goodbye(program):
-                log.info("the calls of a program that has died are cancelled", extra=fields(program=program))
+                log.info(
+                    "a client process has died, so its calls are cancelled", extra=fields(program=program)
+                )
                 self.work.start(self._end_program(program), now)
         for call in self.owner.given.take_abandoned(self.programs.is_running, now):
             self.owner.stop_awaiting_arguments(call, now)
@@ -506,7 +508,7 @@ class CallHandler:
                     yield len(record[1])
             earlier_files.take_over(self._files.earlier, owner, now)
         except Exception:  # otherwise each further process would fail here, too
-            log.exception("the journal of calls is damaged: calls after that point are lost")
+            log.exception("the call journal is corrupt: calls after that point are lost")
         yield from self._ledger.reconcile(now)
         starts = self._ledger.restore_limits()
         if self._files.start_paused.exists():

@@ -169,10 +169,10 @@ class JobFile:
         except (sqlite3.Error, OSError, OverflowError) as error:
             if "disk is full" in str(error):
                 raise self._full() from error
-            raise KvsError(f"jobs cannot be kept in {self.path}: {error}") from error
+            raise KvsError(f"jobs cannot be persisted in {self.path}: {error}") from error
 
     def _full(self) -> KvsError:
-        return KvsError(f"the disk of {self.path} is full: make room there, and try again")
+        return KvsError(f"the disk of {self.path} is full: free some space, and try again")
 
     # --- for the loop ---
 

@@ -315,7 +315,7 @@ class JobHandler:
         request = parse(pb.ListJobs, body)
         if request.state not in ("", *rows.STATES):
             raise InvalidArgumentError(
-                f"{request.state!r} is no state of a job: give {', '.join(rows.STATES)}"
+                f"state must be one of {', '.join(rows.STATES)}, got {request.state!r}"
             )
 
         def page(unix_s: float) -> pb.JobPage:
@@ -427,7 +427,7 @@ class JobHandler:
         if not name or not (message.is_known or self._can_pause(name)):
             return cb.GenericResponse(success=False).SerializeToString()
         if name not in paused and len(paused) >= MAX_LIMITS:
-            raise BadMessageError(f"{MAX_LIMITS} pauses exist: resume some")
+            raise BadMessageError(f"the limit of {MAX_LIMITS} pauses is reached: resume some")
         self.ledger.set_paused(name, is_paused=True)
         self._work.start(self._owner.apply_pauses(now), now, lambda _: self._await_recalls(peer))
         return None
@@ -450,7 +450,7 @@ class JobHandler:
     def on_uses(self, body: bytes, peer: Peer, now: float) -> None:
         uses = parse(pb.Uses, body)
         if not is_program(uses.program):
-            raise BadMessageError(f"{uses.program[:100]!r} is not the id of a program")
+            raise BadMessageError(f"{uses.program[:100]!r} is not a valid client id")
         check_names(self._max_name_bytes, *uses.keys)
         for key in uses.keys:
             self.ledger.use(detached(uses.program), key, now)
@@ -487,8 +487,8 @@ def _error_of(result: Future[Any]) -> RaySchedError | None:
     error = result.exception()
     if error is None or isinstance(error, RaySchedError):
         return error
-    log.error("work on the file of jobs has failed", exc_info=error)  # a bug
-    return KvsError(f"the file of jobs cannot be used: {error!r}")
+    log.error("an operation on the job database failed", exc_info=error)  # a bug
+    return KvsError(f"the job database cannot be used: {error!r}")
 
 
 def _with_note(row: rows.Row) -> pb.Job:

@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 SHRINK_BYTES: Final = 64 * SMALL_BYTES
 """A larger journal is written anew when its table is empty."""
-AT_RISK: Final = "open calls are lost if the scheduler ends now"
+AT_RISK: Final = "pending calls will be lost if the scheduler exits now"
 
 
 class JournalWriter:

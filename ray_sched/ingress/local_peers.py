@@ -35,7 +35,7 @@ class LocalPeers:
         try:
             listener = LocalListener(address, max_bytes)
         except OSError as error:
-            log.warning("programs on this machine reach %s over TCP, which is slower: %s", address, error)
+            log.warning("clients on this machine reach %s over TCP, which is slower: %s", address, error)
             return
         self._listeners.append(listener)
         self._handlers[listener] = partial(self._accept, serve)

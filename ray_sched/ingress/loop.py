@@ -87,7 +87,7 @@ POLL_S: Final = 0.02
 """Time that the loop waits for messages while something is due. Otherwise it waits for a heartbeat."""
 LAST_WRITES_S: Final = 1.0
 SMALL: Final = frozenset(port.number for port in ports.SCHEDULER if port.is_small)
-PORT_HOLDERS: Final = "another scheduler on this address, ours or a legacy one,"
+PORT_HOLDERS: Final = "another ray_sched or Cloudburst scheduler on this address"
 
 
 class IngressLoop:
@@ -376,7 +376,7 @@ class IngressLoop:
                     next_flush = now + self._config.constants.flush_period_s
             self._write_last()
         except BaseException:
-            log.exception("the ingress loop ended")
+            log.exception("the ingress loop exited")
             if not self._stopping.is_set():
                 self._on_failure()
         finally:
@@ -430,7 +430,7 @@ class IngressLoop:
             words = parse_text("program", body).removeprefix(PROGRAM.decode()).split(" ", 2)
             if len(words) < 3:
                 raise BadMessageError(
-                    "a program needs an id, an address and a name, with spaces between them"
+                    "a client announcement needs an id, an address and a name, separated by spaces"
                 )
             id, address, name = words
             self.calls.on_program(id, address, name, self._connections.latest, now)

@@ -25,7 +25,7 @@ OF_PRIMARY: Final = (
 
 def refuse(primary: str, *request: object) -> NoReturn:
     raise NotPrimaryError(
-        f"only the primary, {primary}, has jobs, idempotency keys, locks, limits, schedules and apps: "
+        f"only the primary, {primary}, handles jobs, idempotency keys, locks, limits, schedules and apps: "
         "connect to it, or upgrade this client"
     )
 

@@ -134,7 +134,7 @@ def request_handler(
         peer = socket, frames[:end], wants_reason
         try:
             if parts != 1 + wants_reason:
-                raise BadMessageError(f"a request of {parts} parts: send one")
+                raise BadMessageError(f"a request must have 1 frame, got {parts}")
             if len(body := frames[end]) > max_bytes:
                 raise limit.exceeded(len(body))
             reply = (handlers[frames[-1]] if wants_reason else handle)(body, peer, now)
@@ -191,7 +191,7 @@ def push_handler(
     def on_message(socket: Any, frames: list[bytes], now: float) -> None:
         try:
             if len(frames) != 1:
-                raise BadMessageError(f"a message of {len(frames)} parts: send one")
+                raise BadMessageError(f"a message must have 1 frame, got {len(frames)}")
             if len(frames[0]) > max_bytes:
                 raise limit.exceeded(len(frames[0]))
             handle(frames[0], now)
@@ -236,7 +236,7 @@ def reply_to(peer: Peer, reply: AnyReply, drop: Drop) -> None:
         parts, last = [*parts, last], reason.encode()
     if isinstance(socket, LocalChannel):
         if not socket.send([*parts[1:], last]):
-            drop("reply", "the client has gone, or reads no replies")
+            drop("reply", "the client has disconnected, or is not reading replies")
         return
     try:
         for part in parts:

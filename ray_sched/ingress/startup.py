@@ -100,7 +100,7 @@ class Startup:
             try:
                 self._restorer.open_files()
             except KvsError as error:
-                self._counts.warn("the scheduler waits for its jobs", error)
+                self._counts.warn("the scheduler cannot open the job database yet", error)
                 return
             self.phase = RESTORING
             self._work.start(self._restorer.restore(now), now, self._on_restored)
@@ -155,7 +155,7 @@ class Startup:
     def refuse_expired(self, now: float) -> None:
         """Refuse the requests that have waited too long for other actors, which may never answer."""
         while self.phase in (STARTING, BEHIND) and self.deferred and now >= self.deferred[0].deadline:
-            error = NoResourcesError("the scheduler has just started: try again")
+            error = NoResourcesError("the scheduler is still starting: try again")
             self._answer(self.deferred.popleft().peer, refusal(error))
 
     def _handle_deferred(self) -> Work[None]:

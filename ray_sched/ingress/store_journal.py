@@ -55,7 +55,7 @@ class StoreJournal(Journal):
             return records
         own = self._path_for(self._jobs.stamps[0])
         if records:
-            log.warning("the calls in %s are those of another store, and do not go on here", self.path)
+            log.warning("the calls in %s belong to another store, and are not resumed", self.path)
             if stamps and stamps[-1].start:
                 self.path.replace(self._path_for(stamps[-1]))
                 self._open_again()

@@ -51,11 +51,13 @@ def runtime_folder(configured: str = "") -> Path:
         raise ConfigError(f"executor.runtime_dir: cannot use {folder}: {error}") from error
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
         raise ConfigError(
-            f"executor.runtime_dir: {folder} is not a folder of this user; remove it, or choose another one"
+            f"executor.runtime_dir: {folder} is not a folder owned by this user; remove it, or choose "
+            "another one"
         )
     if found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise ConfigError(
-            f"executor.runtime_dir: others may write to {folder}; use chmod go-w, or choose another one"
+            f"executor.runtime_dir: {folder} is writable by other users; use chmod go-w, or choose another "
+            "one"
         )
     keep_from_ageing(folder)
     return folder

@@ -351,7 +351,7 @@ class KvsClient:
 
     def _submit(self, steps: Steps[T]) -> Future[T]:
         if os.getpid() != self._pid:  # this process has neither the thread nor a usable lock
-            raise KvsError("a key-value client does not outlive a fork: connect in the new process")
+            raise KvsError("a key-value client cannot be used after a fork: connect in the new process")
         task = Task(steps, Future())
         with self._lock:
             if self._closed:
@@ -391,7 +391,7 @@ class KvsClient:
                         readiness.check(socket)
                 self._carry_out(self._exchange.tick(time.monotonic()))
         except Exception:
-            logger.exception("The key-value client failed, and so does everything that it was doing.")
+            logger.exception("The key-value client failed, and so do all its pending requests.")
         finally:
             with self._lock:
                 self._closed = True
@@ -423,7 +423,7 @@ class KvsClient:
         try:
             self._carry_out(handle(answer, time.monotonic()))
         except Exception:  # a bug costs this answer, and the operation is retried
-            logger.exception("The key-value client could not handle an answer.")
+            logger.exception("The key-value client could not handle a response.")
 
     def _carry_out(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -441,13 +441,15 @@ class KvsClient:
             send = self._servers.send if self._relay is None else self._relay.send_to_store
             sent = send(effect.address, effect.message)
         except BadMessageError as error:
-            self._warnings.add("The routing tier named a bad address", error)
+            self._warnings.add("The routing tier returned an invalid address", error)
             return
         if not sent:  # the try times out, and the next one sends again
-            self._warnings.add("The key-value client could not send", f"{effect.address} takes no more")
+            self._warnings.add(
+                "The key-value client could not send", f"the send queue to {effect.address} is full"
+            )
 
     def _fail_all(self) -> None:
-        error = KvsError("the key-value client was closed before the answer came")
+        error = KvsError("the key-value client was closed before the response arrived")
         for task in self._submitted:
             if task.future.set_running_or_notify_cancel():
                 task.future.set_exception(error)

@@ -308,7 +308,7 @@ class Exchange:
             if result.error not in RETRIED_ERRORS:
                 self._add_result(operation, result)
             elif is_current and server:
-                reason = f"{server} answered {anna.AnnaError.Name(result.error)} for {result.key!r}"
+                reason = f"{server} returned {anna.AnnaError.Name(result.error)} for {result.key!r}"
                 self._refuse(operation, result.key, reason)
         # After a late answer, the next try goes on, or begins after a pause.
         return self._settle(operation, now) if is_current or not operation.pending else []
@@ -394,8 +394,10 @@ class Exchange:
         elif error == anna.LATTICE and is_too_long(key, MAX_STORE_KEY_BYTES):
             operation.errors.append(too_long(f"the key {key[:30]!r}...", key, MAX_STORE_KEY_BYTES))
         elif error == anna.LATTICE:
-            held = f"the key {key!r} does not take a {type_name(sent.lattice_type)} lattice, because it holds"
-            advice = "an original Anna deletes only values from `put`" if sent.remove else "delete it first"
+            held = (
+                f"the key {key!r} does not accept a {type_name(sent.lattice_type)} lattice, because it holds"
+            )
+            advice = "Anna deletes only values from `put`" if sent.remove else "delete it first"
             operation.errors.append(
                 LatticeMismatchError(f"{held} another type: {advice}, or use another key")
             )
@@ -409,14 +411,14 @@ class Exchange:
         elif error == anna.DISK_FULL:
             operation.errors.append(
                 KvsError(
-                    f"the disk is full, so the key-value store did not store {key!r}: delete keys, or make "
-                    "room on the disk"
+                    f"the disk is full, so the key-value store did not store {key!r}: delete keys, or free "
+                    "disk space"
                 )
             )
         elif error == anna.NO_TRANSFER:
             operation.errors.append(NoTransferError(f"the transfer of {key!r} was interrupted"))
         elif error != anna.KEY_DNE or operation.type != anna.GET:
-            operation.errors.append(KvsError(f"the key-value store answered error {error} for {key!r}"))
+            operation.errors.append(KvsError(f"the key-value store returned error {error} for {key!r}"))
 
     def _no_server(self, operation: Operation, key: str) -> None:
         operation.unlocated.discard(key)
@@ -453,8 +455,8 @@ class Exchange:
             return KvsError(f"the key-value store could not serve {keys} in {tries}: {operation.refusal}")
         what = anna.RequestType.Name(operation.type)
         return TimedOutError(
-            f"no answer from the key-value store at {', '.join(silent)} to a {what} of {keys} "
-            f"in {tries} of {self._timeout_s:g} s; is it running, and is its address right?"
+            f"no response from the key-value store at {', '.join(silent)} to a {what} of {keys} in {tries} "
+            f"of {self._timeout_s:g} s; is it running, and is its address right?"
         )
 
     def _finish(self, operation: Operation) -> list[Effect]:

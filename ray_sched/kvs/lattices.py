@@ -243,7 +243,7 @@ def parse_lattice(lattice_type: int, payload: bytes) -> Lattice:
     """Return the lattice in a `KeyTuple`. Raises BadMessageError for an unknown type or a bad payload."""
     parser = _PARSERS.get(lattice_type)
     if parser is None:
-        raise BadMessageError(f"there is no lattice type {type_name(lattice_type)}")
+        raise BadMessageError(f"unknown lattice type {type_name(lattice_type)}")
     return parser(payload)
 
 

@@ -98,7 +98,7 @@ class KvsServer:
         Raises PortTakenError, ConfigError, KvsError, and what opening the store raises.
         """
         if self._thread is not None:
-            raise KvsError("the key-value server was started already")
+            raise KvsError("the key-value server is already started")
         context = new_context()
         connections = make_room(context)
         self._authenticator = Authenticator(context, self._keys, self._users)
@@ -167,7 +167,7 @@ class KvsServer:
                     self._turn(readiness, storage)
                 except Exception:  # a bug costs one batch, not the service
                     self._counts["failed_batches"] += 1
-                    logger.exception("The key-value server on %s gave up a batch of requests.", self.ip)
+                    logger.exception("The key-value server on %s aborted a batch of requests.", self.ip)
                     readiness.check_all()
         finally:
             readiness.close()
@@ -215,7 +215,7 @@ class KvsServer:
             if request is None:
                 continue
             if request.type not in (anna.GET, anna.PUT):
-                self._drop(f"there is no request type {request.type}")
+                self._drop(f"unknown request type {request.type}")
                 continue
             self._counts["requests"] += 1
             self._counts["gets" if request.type == anna.GET else "puts"] += len(request.tuples)
@@ -384,18 +384,20 @@ class KvsServer:
 
     def _drop(self, reason: str) -> None:
         self._counts["bad_messages"] += 1
-        self._warnings.add("The key-value server dropped a bad message", reason)
+        self._warnings.add("The key-value server dropped a malformed message", reason)
 
     def _send(self, address: str, answer: Message) -> None:
         try:
             sent = self._clients.send(address, answer.SerializeToString())
         except BadMessageError as error:
             self._counts["bad_addresses"] += 1
-            self._warnings.add("The key-value server cannot answer", error)
+            self._warnings.add("The key-value server cannot respond", error)
             return
         if not sent:
             self._counts["dropped_answers"] += 1
-            self._warnings.add("The key-value server dropped an answer", f"{address} takes no more")
+            self._warnings.add(
+                "The key-value server dropped a response", f"the send queue to {address} is full"
+            )
 
 
 def _receive(socket: zmq.Socket[bytes], readiness: Readiness) -> list[bytes]:

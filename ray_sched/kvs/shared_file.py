@@ -297,6 +297,6 @@ def _is_whole(path: str, timeout_s: float, *, without_log: bool) -> bool:
 def _foreign_log_error(path: str) -> KvsError:
     return KvsError(
         f"{path}-wal does not belong to {path}: it has the last writes of a killed group whose file was "
-        "replaced or removed. Put that file back; or go back to a backup with: ray-sched restore BACKUP "
-        f"--kvs-path {path}; or move the -wal away to go on without these writes"
+        "replaced or removed. Put that file back; or restore a backup with: ray-sched restore BACKUP "
+        f"--kvs-path {path}; or move the -wal away to continue without these writes"
     )

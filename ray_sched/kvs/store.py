@@ -138,7 +138,7 @@ class Store:
             elif number in unused:
                 value.load(row, LargeLWW(lattice.timestamp, unused.pop(number)))
             else:
-                logger.warning("%s is damaged: it lacks the bytes of the key %r.", self.path, key[:100])
+                logger.warning("%s is corrupt: the value of the key %r is missing.", self.path, key[:100])
                 value.load(row, lattice)
             if _needs_parts(lattice):
                 self._unmoved.append(key)
@@ -204,7 +204,7 @@ class Store:
         value = self._values.get(key)
         if value is None and is_too_long(key, MAX_STORE_KEY_BYTES):
             self._discard_unless(None, lattice)
-            raise InvalidArgumentError(f"a new key may have {MAX_STORE_KEY_BYTES} bytes at most")
+            raise InvalidArgumentError(f"a new key must be at most {MAX_STORE_KEY_BYTES} bytes long")
         if value is None or value.kind.type == lattice.type:
             return value
         if replaces and lattice.type == anna.SET and value.kind.type == anna.LWW:
@@ -344,7 +344,7 @@ class Store:
         Raises KvsError, and DiskFullError if the disk has no room.
         """
         if self._batch is not None:
-            raise KvsError("a batch of writes is open already")
+            raise KvsError("a batch of writes is already open")
         self._batch = Batch(large=self.large.unwritten)
         try:
             yield

@@ -140,7 +140,7 @@ def snapshot(path: str, timeout_s: float = 5.0) -> Iterator[sqlite3.Connection]:
 
 def _connect(path: str, timeout_s: float, synchronous: str) -> SharedConnection:
     if os.path.isdir(path):
-        raise KvsError(f"the store cannot open {path}: it is a folder; name a file (kvs.path)")
+        raise KvsError(f"the store cannot open {path}: it is a folder; set kvs.path to a file")
     with _as_kvs_error(path), ExitStack() as on_failure:
         if _is_disk_full(path) and not is_open(path):  # SQLite needs room for its log even to read
             _free_reserve(path)
@@ -167,7 +167,7 @@ def _as_kvs_error(path: str) -> Iterator[None]:
     except OSError as error:
         raise KvsError(f"the store cannot open {path}: {error.strerror}; {_advice(path)}") from error
     except sqlite3.OperationalError as error:
-        reason = "another process holds it" if "locked" in str(error) else error
+        reason = "another process has locked it" if "locked" in str(error) else error
         raise KvsError(f"the store cannot use {path}: {reason}; {_advice(path)}") from error
     except (sqlite3.Error, BadMessageError, LatticeMismatchError, TypeError) as error:
         raise _unusable(path, str(error)) from error
@@ -176,8 +176,8 @@ def _as_kvs_error(path: str) -> Iterator[None]:
 def _advice(path: str) -> str:
     """Return what to do about a file that does not open. SQLite may call a full disk an "I/O error"."""
     if _is_disk_full(path):
-        return "its disk is full: make room there, and try again"
-    return "name another file (kvs.path)"
+        return "its disk is full: free some space, and try again"
+    return "set kvs.path to another file"
 
 
 def _is_disk_full(path: str) -> bool:
@@ -189,8 +189,8 @@ def _is_disk_full(path: str) -> bool:
 
 def _unusable(path: str, reason: str) -> KvsError:
     return KvsError(
-        f"{path} is not a store of ray-sched, or is broken ({reason}); "
-        "move it away to start empty, bring back a copy of it, or name another file (kvs.path)"
+        f"{path} is not a store of ray-sched, or is corrupt ({reason}); move it away to start empty, "
+        "restore a backup, or set kvs.path to another file"
     )
 
 
@@ -202,7 +202,9 @@ def _format(path: str, connection: sqlite3.Connection) -> int:
     if application_id != APPLICATION_ID and (application_id or tables):
         raise _unusable(path, "it is another program's SQLite database")
     if version > len(FORMATS):
-        raise KvsError(f"{path} was written by a newer version of ray-sched (format {version}); use that one")
+        raise KvsError(
+            f"{path} was written by a newer version of ray-sched (format {version}); upgrade to open it"
+        )
     return version if tables else 0
 
 

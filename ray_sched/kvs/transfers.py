@@ -50,7 +50,7 @@ class Uploads:
     def add(self, id: str, key: str, part: int, content: bytes) -> None:
         """Take a part. Raises StoreFullError, BadMessageError."""
         if part >= MAX_PARTS:
-            raise BadMessageError(f"a value may have {MAX_PARTS} parts at most")
+            raise BadMessageError(f"a value must have at most {MAX_PARTS} parts")
         large = self._store.large
         self._store.check_room(key, large.counted(self._bytes + len(content)))
         upload = self._uploads.get(id) or _Upload(large.new_number())

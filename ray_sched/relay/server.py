@@ -247,9 +247,11 @@ class Relay:
             self._readiness.check(socket)  # sending may consume the signal of a new message
             _send(socket, parts)
         elif not self._is_store(destination.decode()):
-            raise BadMessageError(f"{destination[:300]!r} is no server of the key-value store")
+            raise BadMessageError(f"{destination[:300]!r} is not a server of the key-value store")
         elif not self._out.send(destination.decode(), *parts):
-            self._warnings.add("The relay dropped a message", f"{destination.decode()} takes no more")
+            self._warnings.add(
+                "The relay dropped a message", f"the send queue to {destination.decode()} is full"
+            )
 
     def _is_store(self, address: str) -> bool:
         """Return whether an address belongs to the store. Anna and the primary may have any IP address."""
@@ -263,7 +265,7 @@ class Relay:
 
     def _connect(self, client: _Client, host: str, port: int) -> Socket:
         if port not in ports.REQUEST_PORTS:
-            raise BadMessageError(f"port {port} takes no requests")
+            raise BadMessageError(f"port {port} does not accept requests")
         socket = client.requests[port] = self._context.socket(zmq.DEALER)
         socket.linger = 0
         socket.sndhwm = socket.rcvhwm = HIGH_WATER_MARK

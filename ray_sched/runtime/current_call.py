@@ -61,7 +61,7 @@ class CurrentCall:
             InvalidArgumentError: `done` or `total` is not a finite number, or `text` is not a string.
         """
         if not isinstance(text, str):
-            raise InvalidArgumentError(f"progress: give the text as a str, not as a {type(text).__name__}")
+            raise InvalidArgumentError(f"progress: text must be a str, got {type(text).__name__}")
         work = cb.WorkDone(
             done=_number("done", done),
             total=None if total is None else _number("total", total),
@@ -76,7 +76,7 @@ class CurrentCall:
 
 def _number(name: str, value: SupportsFloat) -> float:
     if not hasattr(value, "__float__") or not math.isfinite(value):
-        raise InvalidArgumentError(f"progress: {name} = {value!r} is not allowed: give a finite number")
+        raise InvalidArgumentError(f"progress: {name} must be a finite number, got {value!r}")
     return float(value)
 
 

@@ -193,6 +193,6 @@ def parts_of(error: BaseException) -> tuple[str, bytes, str]:
 def shared_value_gone() -> KeyMissingError:
     """Return the error for a shared value that the store does not have."""
     return KeyMissingError(
-        "a value from client.share is gone, because its program has ended or the group was started anew: "
-        "share it again, or keep it with client.put"
+        "a value from client.share has expired, because its client process exited or the group was "
+        "restarted: share it again, or store it with client.put"
     )

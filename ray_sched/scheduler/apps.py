@@ -89,7 +89,7 @@ class Apps:
             try:
                 self._table = ReleaseTable(self._kvs.get_bytes(self._key))
             except (BadMessageError, LatticeMismatchError) as error:
-                log.error("key=%s holds no releases: deploy the apps again (%s)", self._key, error)
+                log.error("key=%s has no valid releases: deploy the apps again (%s)", self._key, error)
             self._publish()
 
     def follow_primary(self) -> None:
@@ -108,7 +108,7 @@ class Apps:
     def carry_out(self, request: AppRequest) -> AppReleases:
         """Carry out a request, and return the releases of its app, or of all apps. Raises RaySchedError."""
         if not self._catalog.is_loaded.is_set():
-            raise NoResourcesError("the scheduler still waits for the key-value store: try again")
+            raise NoResourcesError("the scheduler is still waiting for the key-value store: try again")
         if request.action == AppRequest.OFFER:
             return self._offer(request.id)
         if request.action in (AppRequest.DEPLOY, AppRequest.ROLLBACK):
@@ -118,7 +118,7 @@ class Apps:
         elif request.action == AppRequest.REMOVE:
             self._remove(request.name)
         elif request.action != AppRequest.LIST:
-            raise BadMessageError("this group does not know that request for apps: upgrade it")
+            raise BadMessageError("this group does not support that app request: upgrade it")
         return AppReleases(releases=self.shown(request.name))
 
     def _offer(self, id: str) -> AppReleases:
@@ -190,10 +190,12 @@ class Apps:
     def _note(self, release: AppRelease, supply: ReleaseSupply) -> str:
         left = self._left_to_lender.get(kind_of(release))
         if left is None:
-            return "it waits for room in the cluster" if supply.lacks_room else ""
+            return "it is waiting for cluster capacity" if supply.lacks_room else ""
         if left:
-            return "the cluster is full, so it takes the place of one executor of the old release"
-        return "the cluster is full, so it takes the place of the old release's only executor; calls wait"
+            return "the cluster is full, so it replaces one executor of the old release"
+        return (
+            "the cluster is full, so it replaces the old release's only executor; calls are queued meanwhile"
+        )
 
     # --- the thread ---
 
@@ -205,7 +207,7 @@ class Apps:
                 self._remove_unused_files()
                 self.follow_primary()
             except RaySchedError as error:
-                self._warnings.add("the releases of apps are checked again", error)
+                self._warnings.add("checking the releases of apps failed, and is retried", error)
             is_starting = self._table.in_state(STARTING) or self._setups.is_loading(self._supply)
             self._changed.wait(STARTING_PERIOD_S if is_starting else self._config.constants.heartbeat_s)
 
@@ -279,9 +281,7 @@ class Apps:
         elif supply.error:
             table.fail(release, supply.error)
         elif time.monotonic() >= deadline:
-            reason = (
-                "the cluster has no room for it" if supply.lacks_room else "give it more with --timeout-s"
-            )
+            reason = "the cluster has no capacity for it" if supply.lacks_room else "raise --timeout-s"
             table.fail(release, f"its executor was not ready within {timeout_s:g} s: {reason}")
         elif supply.lacks_room and (lender := table.serving(release.app)) is not None:
             executors = self._supply.get(kind_of(lender), ReleaseSupply()).ready
@@ -324,4 +324,4 @@ def _check_request(id: str) -> None:
     if not re.fullmatch("[0-9a-f]{32}", id):
         raise BadMessageError("a request for a release needs an id of 32 hex digits")
     if local_mode.is_on():
-        raise BadMessageError("an app needs processes of its own, which Ray's local mode does not have")
+        raise BadMessageError("apps need separate processes, which Ray's local mode does not support")

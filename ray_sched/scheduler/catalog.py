@@ -68,7 +68,7 @@ class Catalog:
     def wait_until_loaded(self) -> None:
         """Wait for `is_loaded`. Raises NoResourcesError."""
         if not self.is_loaded.wait(self._timeout_s):
-            raise NoResourcesError("the scheduler still waits for the key-value store: try again")
+            raise NoResourcesError("the scheduler is still waiting for the key-value store: try again")
 
     def note(self, name: str, what: str, *facts: object) -> None:
         """Add an entry to the history of a function or a DAG."""
@@ -109,7 +109,7 @@ class Catalog:
     def _on_sent(self, sent: Future[Any]) -> None:
         if not sent.done() or sent.exception() is not None:
             self.is_behind = True
-            log.warning("the ingress did not take an update")
+            log.warning("an update could not be sent to the ingress")
 
     # --- look up ---
 

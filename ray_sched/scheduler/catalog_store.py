@@ -102,9 +102,9 @@ class CatalogStore:
     def check_function_name(self, name: str) -> None:
         """Raise InvalidArgumentError if no function can be stored under this name."""
         if not name:
-            raise InvalidArgumentError("a function needs a name")
+            raise InvalidArgumentError("the function name must not be empty")
         if FUNCTIONS + name == FUNCTION_INDEX:
-            raise InvalidArgumentError(f"{name!r} is the name of the index: choose another name")
+            raise InvalidArgumentError(f"{name!r} is reserved for the function index: choose another name")
 
     def store_function(
         self, function: cb.Function, record: FunctionRecord, had_signature: bool = False
@@ -166,7 +166,7 @@ class CatalogStore:
                 if stored is not None:
                     records[name] = parse(kind, _bytes_in(stored))
             except BadMessageError as error:
-                log.warning("key=%s holds no record: %s", prefix + name, error)
+                log.warning("key=%s has no valid record: %s", prefix + name, error)
         return records
 
     def _read_all(self, prefix: str, names: Sequence[str]) -> Iterator[tuple[str, Lattice | None]]:
@@ -178,7 +178,7 @@ class CatalogStore:
         try:
             return kinds_in(self._kvs.get_bytes(KINDS))
         except (BadMessageError, LatticeMismatchError) as error:
-            log.error("key=%s holds no kinds of functions: register them again (%s)", KINDS, error)
+            log.error("key=%s has no valid function kinds: register them again (%s)", KINDS, error)
             return {}
 
     def set_kind(self, function: str, kind: str) -> None:
@@ -191,7 +191,7 @@ class CatalogStore:
         try:
             return from_stored(self._kvs.get_bytes(SETTINGS))
         except (BadMessageError, LatticeMismatchError) as error:
-            log.error("key=%s holds no settings of functions: register them again (%s)", SETTINGS, error)
+            log.error("key=%s has no valid function settings: register them again (%s)", SETTINGS, error)
             return {}
 
     def set_settings(self, function: str, settings: FunctionSettings) -> None:
@@ -241,7 +241,7 @@ class CatalogStore:
         index = self._kvs.get(FUNCTION_INDEX)
         self._functions_count = count
         if index is not None and not isinstance(index, SetLattice):
-            log.warning("key=%s holds no set of functions: %s", FUNCTION_INDEX, _lattice_type(index))
+            log.warning("key=%s has no valid set of functions: %s", FUNCTION_INDEX, _lattice_type(index))
         keys = index.values if isinstance(index, SetLattice) else ()
         longest = len(FUNCTIONS) + self._max_name_bytes
         names = (key.decode(errors="replace") for key in keys if len(key) <= longest)
@@ -307,7 +307,7 @@ class CatalogStore:
                 if dag.name != name:
                     raise BadMessageError(f"the DAG in it is named {dag.name!r}")
             except RaySchedError as error:
-                log.warning("key=%s holds no DAG: %s", name, error)
+                log.warning("key=%s has no valid DAG: %s", name, error)
                 continue
             dags[name] = dag
         return dags
@@ -334,7 +334,7 @@ class CatalogStore:
             stored = self._kvs.get_bytes(key) or self._kvs.get_bytes(DRAINING + self._group)  # up to 0.4
             dags = [parse(cb.Dag, value.body) for value in parse(cb.Arguments, stored or b"").values]
         except (BadMessageError, LatticeMismatchError) as error:
-            log.error("key=%s holds no DAGs: %s", key, error)
+            log.error("key=%s has no valid DAGs: %s", key, error)
             return []
         draining = []
         for dag in dags:
@@ -366,7 +366,7 @@ class CatalogStore:
         try:
             entries = parse(shared_pb2.StringSet, _bytes_in(lattice)).keys
         except BadMessageError as error:
-            log.error("key=%s is no index of DAGs: create them again (%s)", key, error)
+            log.error("key=%s has no valid DAG index: create them again (%s)", key, error)
             return
         for entry in entries:
             number, _, name = entry.partition(" ")

@@ -89,7 +89,7 @@ class CatalogSync:
         if identity == updates.store_id:
             return
         if updates.store_id:
-            log.warning("the key-value store has lost its content: programs have to register functions again")
+            log.warning("the key-value store has lost its data: clients must register their functions again")
             self._versions.forget()
             self._dags.store_again()
         updates.store_id = identity

@@ -171,7 +171,7 @@ class DagCatalog:
             raise NoResourcesError(f"DAG {dag.name!r} was not created, try again: {error}") from error
         self._pin_time.observe(time.monotonic() - began)
         if result.waits_for_room:  # clients repeat such a request
-            raise QueueFullError(f"DAG {dag.name!r} waits until executors have started, or are free")
+            raise QueueFullError(f"DAG {dag.name!r} is waiting for executors to start or become free")
         if result.reason:
             raise NoResourcesError(f"DAG {dag.name!r} was not created: {result.reason}")
         return result.pins
@@ -349,7 +349,7 @@ class DagCatalog:
             for name in self._abandoned():
                 self._unpin(name)
         except RaySchedError as error:
-            log.warning("cannot release the pins of programs that have ended: %s", error)
+            log.warning("cannot release the pins of client processes that have exited: %s", error)
 
     def _abandoned(self) -> list[str]:
         with self._lock:
@@ -378,7 +378,7 @@ class DagCatalog:
         finally:
             with self._lock:
                 self._registry.abort(name)
-        self._catalog.note(name, "DAG {} has no pins any more, because its programs have ended")
+        self._catalog.note(name, "DAG {} is unpinned, because its client processes have exited")
 
     def _expire_dags(self) -> None:
         now = time.monotonic()

@@ -94,7 +94,7 @@ class DrainingDags:
                 arguments = name, known.id.when_deleted, REQUEST.get(), requests
                 self._policy.get("retire_dag", *arguments, timeout_s=self._timeout_s)
         except RaySchedError as error:  # `reconcile` repeats it
-            log.warning("dag=%s is deleted, but not completely yet: %s", name, error)
+            log.warning("dag=%s is deleted, but its cleanup is incomplete: %s", name, error)
         self._drains[known.id] = _Drain()
 
     def forget(self, id: DagId) -> None:
@@ -111,7 +111,7 @@ class DrainingDags:
                     "release_dag", id.when_deleted, REQUEST.get(), unused, timeout_s=self._timeout_s
                 )
         except RaySchedError as error:  # `reconcile` repeats it
-            log.warning("dag=%s is deleted, but not completely yet: %s", id.name, error)
+            log.warning("dag=%s is deleted, but its cleanup is incomplete: %s", id.name, error)
 
     def _set_update(self) -> None:
         draining = self._registry.draining
@@ -124,7 +124,7 @@ class DrainingDags:
                 try:
                     step()
                 except RaySchedError as error:
-                    log.warning("DAGs are deleted, but not completely yet: %s", error)
+                    log.warning("the cleanup of deleted DAGs is incomplete: %s", error)
 
     def store_again(self) -> None:
         """Let the next `advance` write the draining DAGs to a store that has lost them."""

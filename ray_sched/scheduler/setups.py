@@ -78,7 +78,7 @@ class Setups:
             try:
                 self._table = NamelessReleases(self._kvs.get_bytes(self._key))
             except (BadMessageError, LatticeMismatchError) as error:
-                log.error("key=%s holds no releases, so they are made anew (%s)", self._key, error)
+                log.error("key=%s has no valid releases, so they are recreated (%s)", self._key, error)
             self._publish(self._table.versions)
 
     @contextmanager
@@ -154,7 +154,9 @@ class Setups:
             if not supply.error and now - wait.since <= most_s:
                 raise QueueFullError(f"the DAG waits until function {title!r} is loaded")
             reason = supply.error or f"it was not ready within executor.load_timeout_s, {most_s:g} s"
-            raise NoResourcesError(f"the old DAG stays, because function {title!r} did not load: {reason}")
+            raise NoResourcesError(
+                f"the old DAG stays active, because function {title!r} did not load: {reason}"
+            )
 
     # --- executors ---
 

@@ -60,10 +60,9 @@ def heading(scenarios: Sequence[Scenario]) -> str:
     groups, trace = span(lambda s: s.schedulers), scenarios[0].trace
     load = f"the calls of {trace}" if trace else f"{span(lambda s: s.rate)} calls/s"
     return (
-        f"{span(lambda s: s.executors)} executors on {span(lambda s: s.nodes)} nodes, "
-        f"{groups} scheduler group{'' if groups == '1' else 's'}, {load}, "
-        f"{span(lambda s: s.duration_s)} s of which the first {span(lambda s: s.warm_up_s)} s do not count; "
-        f"seed {span(lambda s: s.seed)}"
+        f"{span(lambda s: s.executors)} executors on {span(lambda s: s.nodes)} nodes, {groups} scheduler "
+        f"group{'' if groups == '1' else 's'}, {load}, {span(lambda s: s.duration_s)} s including "
+        f"{span(lambda s: s.warm_up_s)} s of warm-up; seed {span(lambda s: s.seed)}"
     )
 
 

@@ -48,7 +48,7 @@ def read_trace(path: str, dags: int) -> tuple[TraceRow, ...]:
     except (OSError, ValueError, csv.Error) as error:
         raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or error}") from None
     if not rows:
-        raise ConfigError(f"{path}: there are no calls below the names of the columns")
+        raise ConfigError(f"{path}: there are no calls below the header row")
     return tuple(rows)
 
 
@@ -84,7 +84,7 @@ def _columns(lines: Iterable[str]) -> tuple[int, str, list[str]]:
                     names.pop()
                 return number, separator, names
     raise ConfigError(
-        f"no line names the columns: time_s (the time of a call in seconds), and optionally "
+        "the header row is missing: expected time_s (the time of a call in seconds), and optionally "
         f"{', '.join(COLUMNS[1:])}"
     )
 

@@ -44,8 +44,8 @@ def _recorded(scenario: Scenario) -> Iterable[TraceRow]:
         rows = [row._replace(time_s=row.time_s - first_s) for row in rows]
     if not any(scenario.warm_up_s <= row.time_s < scenario.duration_s for row in rows):
         raise ConfigError(
-            f"{scenario.trace}: no call comes between warm_up_s, {scenario.warm_up_s:g}, and duration_s, "
-            f"{scenario.duration_s:g}; only those count"
+            f"{scenario.trace}: no call arrives between warm_up_s, {scenario.warm_up_s:g}, and duration_s, "
+            f"{scenario.duration_s:g}; only those are measured"
         )
     return rows
 

@@ -151,7 +151,7 @@ class Authenticator:
                 busy = {monitor for monitor in busy if self._advance(monitor)}
         except Exception:
             if not self._is_closed:
-                log.exception("connections can no longer be checked, so new ones are not admitted")
+                log.exception("connections can no longer be checked, so new ones are refused")
 
     def _take_requests(self) -> Iterator[_Monitor]:
         """Reply to the waiting requests, or pass them to their monitors. Yield these monitors."""

@@ -248,7 +248,7 @@ def original_error(text: str, response: bytes) -> errors.RefusedError | None:
 def check_name(what: str, name: Any, kind: type[errors.RaySchedError] = errors.InvalidArgumentError) -> str:
     """Return the name if it is valid: a string that is not empty. `what` says in errors whose name it is."""
     if not isinstance(name, str) or not name:
-        raise kind(f"{what} needs a name that is a string and not empty, not {name!r}")
+        raise kind(f"{what} needs a name that is a non-empty string, got {name!r}")
     try:
         name.encode()
     except UnicodeEncodeError as error:

@@ -93,13 +93,13 @@ class Keys:
             own = [file.stem for file in Path(folder).iterdir() if file.suffix == ".key_secret"]
         except OSError as error:
             raise ConfigError(
-                f"{folder}: cannot read this folder of keys ({error.strerror}): check the path, and "
-                "that this Unix user owns the folder"
+                f"{folder}: cannot read this key folder ({error.strerror}): check the path, and that this "
+                "Unix user owns the folder"
             ) from None
         if len(own) != 1:
             raise ConfigError(
-                f"{folder}: a client's folder of keys has one file *.key_secret, not {len(own)}: "
-                "make one with: ray-sched keys new NAME"
+                f"{folder}: a client's key folder must contain exactly one *.key_secret file, found "
+                f"{len(own)}: create one with: ray-sched keys new NAME"
             )
         return cls._read(folder, own[0])
 
@@ -162,7 +162,9 @@ class AdmittedKeys:
             return True
         if admits in (CLIENTS, FROM_ALL) and key in self._read_clients():
             return True
-        log.warning("a connection was refused: its access key %s is not admitted to %s", key.decode(), admits)
+        log.warning(
+            "a connection was refused: its access key %s is not authorized for %s", key.decode(), admits
+        )
         return False
 
     def _admits_functions(self, admits: str) -> bool:
@@ -180,7 +182,7 @@ class AdmittedKeys:
                 self._clients = found - {self._keys.executor} if is_flat else found
                 self._read_at = changed_at
         except (OSError, ValueError) as error:
-            log.warning("the clients' access keys could not be read again: %s", error)
+            log.warning("the clients' access keys could not be reloaded: %s", error)
         return self._clients
 
 
@@ -199,8 +201,8 @@ def _read_certificate(file: Path, *, secret: bool = False) -> tuple[bytes, bytes
         public, own = zmq.auth.load_certificate(file)
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"{file} holds no access key: {error}; make keys with: ray-sched keys new NAME"
+            f"{file} contains no access key: {error}; create keys with: ray-sched keys new NAME"
         ) from None
     if secret and own is None:
-        raise ConfigError(f"{file} holds no secret access key; make one with: ray-sched keys new NAME")
+        raise ConfigError(f"{file} contains no secret access key; create one with: ray-sched keys new NAME")
     return public, own or b""

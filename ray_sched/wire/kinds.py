@@ -81,6 +81,6 @@ def noun(kind: str) -> str:
 def unknown(kind: str, known: Iterable[str]) -> str:
     """Return why a kind is refused."""
     return (
-        f"there is no kind of executor {kind[:100]!r}: use one of {', '.join(known)}, or add it to "
-        "executor.kinds in the group's settings"
+        f"unknown executor kind {kind[:100]!r}: use one of {', '.join(known)}, or add it to executor.kinds "
+        "in the group's settings"
     )

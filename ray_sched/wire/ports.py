@@ -174,7 +174,7 @@ def check_executor_address(ip: str, tid: int) -> None:
     except ValueError:
         raise BadMessageError(f"{ip[:100]!r} is not an IP address") from None
     if not 0 <= tid < MAX_THREADS:
-        raise BadMessageError(f"thread {tid} of {ip}: the highest number is {MAX_THREADS - 1}")
+        raise BadMessageError(f"thread {tid} of {ip}: the highest thread id is {MAX_THREADS - 1}")
 
 
 def endpoint(host: str, port: int) -> tuple[str, int]:

@@ -79,7 +79,7 @@ class Message(NamedTuple):
         except struct.error:
             at = -1
         if at != len(raw):
-            raise BadMessageError(f"{len(raw)} bytes are no message of a session")
+            raise BadMessageError(f"{len(raw)} bytes are not a valid session message")
         return cls(number, received, parts)
 
 

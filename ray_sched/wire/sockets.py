@@ -173,7 +173,7 @@ def check_response_address(address: str) -> None:
             ipaddress.ip_address(parts[1].strip("[]"))
             return
     raise InvalidArgumentError(
-        f"results cannot be sent to {address[:300]!r}: give an address like tcp://127.0.0.1:6460 or "
+        f"results cannot be sent to {address[:300]!r}: use an address like tcp://127.0.0.1:6460 or "
         "tcp://[::1]:6460, with an IP address and not a host name"
     )
 
@@ -389,7 +389,9 @@ def bind(
     except zmq.ZMQError as error:
         socket.close(0)
         if error.errno == errno.EADDRINUSE:
-            raise PortTakenError(f"port {port} of {ip} is taken; {holders} could hold it") from error
+            raise PortTakenError(
+                f"port {port} of {ip} is already in use; {holders} may be using it"
+            ) from error
         raise ConfigError(
             f"cannot listen on port {port} of {ip!r}: {error}; is it an address of this machine?"
         ) from error

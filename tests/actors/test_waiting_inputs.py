@@ -107,7 +107,7 @@ def test_enqueue_does_not_wait_for_an_input(client: Client, gate: Gate, key: str
 def test_other_arguments_beside_a_future_are_refused_at_once(client: Client, gate: Gate, keyed: Any) -> None:
     first = gate(client, 1)
     keyed(client)(first, "a")
-    with pytest.raises(RefusedError, match="had other arguments"):
+    with pytest.raises(RefusedError, match="had different arguments"):
         keyed(client)(first, "b").result(WAIT_S)
     assert not first.done()
 
@@ -121,7 +121,7 @@ def test_inputs_are_compared_by_their_values(client: Client, gate: Gate, keyed: 
     first, same, different = call(1), call(1), call(2)
     gate.open()
     assert first.result(WAIT_S) == same.result(WAIT_S) == call(1).result(WAIT_S)
-    with pytest.raises(RefusedError, match="had other arguments"):
+    with pytest.raises(RefusedError, match="had different arguments"):
         different.result(WAIT_S)
 
 
@@ -131,7 +131,7 @@ def test_a_future_equals_its_value(client: Client, keyed: Any, is_future_first: 
         return keyed(client)(client.submit(abs, number) if as_future else number).result(WAIT_S)
 
     assert call(3, is_future_first) == call(3, not is_future_first)
-    with pytest.raises(RefusedError, match="had other arguments"):
+    with pytest.raises(RefusedError, match="had different arguments"):
         call(4, not is_future_first)
 
 
@@ -141,7 +141,7 @@ def test_the_future_of_a_repeated_job_compares_the_inputs(client: Client, gate: 
     assert not (first.done() or same.done() or different.done())
     gate.open()
     assert first.result(WAIT_S) == same.result(WAIT_S)
-    with pytest.raises(RefusedError, match="had other arguments"):
+    with pytest.raises(RefusedError, match="had different arguments"):
         different.result(WAIT_S)
 
 
@@ -160,7 +160,7 @@ def test_the_arguments_of_a_dag_are_compared_in_order(
         return keyed(*given).result(WAIT_S)
 
     assert call(1, 2) == call(1, 2)
-    with pytest.raises(RefusedError, match="had other arguments"):
+    with pytest.raises(RefusedError, match="had different arguments"):
         call(2, 1)
 
 
@@ -237,7 +237,7 @@ def test_the_group_compares_the_arguments_of_an_input_that_has_joined_another(
     client.close()
     gate.open()
     assert other.future(same.id).result(WAIT_S) == 1
-    with pytest.raises(RefusedError, match="had other arguments"):
+    with pytest.raises(RefusedError, match="had different arguments"):
         other.future(different.id).result(WAIT_S)
 
 
@@ -261,7 +261,7 @@ def test_a_job_with_a_future_joins_a_call_with_plain_values_at_once(
     assert not (same.done() or different.done())
     gate.open()
     assert same.result(WAIT_S) == result
-    with pytest.raises(RefusedError, match="had other arguments"):
+    with pytest.raises(RefusedError, match="had different arguments"):
         different.result(WAIT_S)
 
 
@@ -292,5 +292,5 @@ def test_a_key_compares_the_arguments_before_a_continuation(client: Client) -> N
         )
 
     assert call(1) == call(1) == 11
-    with pytest.raises(RefusedError, match="had other arguments"):
+    with pytest.raises(RefusedError, match="had different arguments"):
         call(10)

@@ -111,7 +111,7 @@ def test_in_a_full_cluster_the_new_release_takes_the_place_of_an_old_executor(
     deploy(client, 1, executors=(ROOM, ROOM))
     eventually(lambda: client.apps()[-1].executors == ROOM, "the release has all the room")
     deploy(client, 2, executors=(1, 1))
-    assert "takes the place of one executor" in caplog.text
+    assert "replaces one executor" in caplog.text
     assert client.function("work.version")().result() == "2"
 
 

@@ -243,8 +243,8 @@ def count(_: Any) -> Iterator[int]:
 
 
 MISTAKES: list[tuple[str, type[Exception], Callable[[Client], Any]]] = [
-    ("not empty", InvalidArgumentError, lambda c: c.register(len, "")),
-    ("not 5", InvalidArgumentError, lambda c: c.register(len, 5)),
+    ("non-empty", InvalidArgumentError, lambda c: c.register(len, "")),
+    ("got 5", InvalidArgumentError, lambda c: c.register(len, 5)),
     ("UTF-8", InvalidArgumentError, lambda c: c.register(len, "\ud800")),
     ("type int is not callable", InvalidArgumentError, lambda c: c.register(5, "f")),
     ("`run` method", InvalidArgumentError, lambda c: c.register((int, 5), "f")),
@@ -260,15 +260,15 @@ MISTAKES: list[tuple[str, type[Exception], Callable[[Client], Any]]] = [
     ("consistency .* got 'odd'", InvalidArgumentError, lambda c: c.register(len, "f", consistency="odd")),
     ("non-empty list", InvalidDagError, lambda c: c.register_dag("d", "functions")),
     ("non-empty list", InvalidDagError, lambda c: c.register_dag("d", [])),
-    ("not empty", InvalidDagError, lambda c: c.register_dag("", ["f"])),
-    ("not None", InvalidDagError, lambda c: c.register_dag("d", [None])),
+    ("non-empty", InvalidDagError, lambda c: c.register_dag("", ["f"])),
+    ("got None", InvalidDagError, lambda c: c.register_dag("d", [None])),
     ("twice", InvalidDagError, lambda c: c.register_dag("d", ["f", "f"])),
     ("refers to 'g'", InvalidDagError, lambda c: c.register_dag("d", ["f"], [("f", "g")])),
     ("must be a pair", InvalidDagError, lambda c: c.register_dag("d", ["f"], ["ff"])),
     ("'g' is in `colocated`", InvalidDagError, lambda c: c.register_dag("d", ["f"], colocated=["g"])),
     ("requires multiexec", InvalidDagError, lambda c: c.register_dag("d", [NOT_MULTIEXEC])),
     ("result of 'f' cannot be pickled", InvalidDagError, lambda c: c.register_dag("d", [UNPICKLABLE_RESULT])),
-    ("not None", InvalidArgumentError, lambda c: c.call_dag(None)),
+    ("got None", InvalidArgumentError, lambda c: c.call_dag(None)),
     ("function 'f': give arguments as a list", InvalidArgumentError, lambda c: c.call_dag("d", {"f": 1})),
     (
         "argument 2 cannot be pickled",
@@ -276,11 +276,11 @@ MISTAKES: list[tuple[str, type[Exception], Callable[[Client], Any]]] = [
         lambda c: c.call_dag("d", {"f": [1, UNPICKLABLE]}),
     ),
     ("consistency .* got 'odd'", InvalidArgumentError, lambda c: c.call_dag("d", consistency="odd")),
-    ("not empty", InvalidArgumentError, lambda c: c.call_dag("d", continuation=Continuation("", {}))),
+    ("non-empty", InvalidArgumentError, lambda c: c.call_dag("d", continuation=Continuation("", {}))),
     ("Continuation.*got 'next'", InvalidArgumentError, lambda c: c.call_dag("d", continuation="next")),
-    ("not empty", InvalidArgumentError, lambda c: c.delete_dag("")),
+    ("non-empty", InvalidArgumentError, lambda c: c.delete_dag("")),
     ("type int is not callable", InvalidArgumentError, lambda c: c.function(3)),
-    ("not empty", InvalidArgumentError, lambda c: c.get("")),
+    ("non-empty", InvalidArgumentError, lambda c: c.get("")),
     ("cannot be pickled", InvalidArgumentError, lambda c: c.put("key", UNPICKLABLE)),
 ]
 

@@ -63,7 +63,7 @@ class Ingress(StandIn):
         """One call ends each time, and the first answer is an error."""
         self.running = max(0, self.running - 1)
         if self.running == 2:
-            raise TimedOutError("the ingress loop did not answer")
+            raise TimedOutError("the ingress loop did not respond")
         return self.running
 
     def ready(self) -> dict[str, Any]:

@@ -36,7 +36,7 @@ config, owns_process = pickle.load(sys.stdin.buffer)
 ExecutorServer(config, 0, owns_process=owns_process).start()
 threading.Event().wait()
 """
-ENDED = ("ERROR: the executor ended while it ran this call", cb.EXECUTION_ERROR)
+ENDED = ("ERROR: the executor exited while running this call", cb.EXECUTION_ERROR)
 
 
 class Hanging:

@@ -134,7 +134,7 @@ def test_a_call_from_a_program_without_python_gets_json(bench: Bench) -> None:
 def test_a_thread_id_that_is_taken_is_named(bench: Bench) -> None:
     bench.start(0)
     second = ExecutorServer(bench.config, 0)
-    with pytest.raises(PortTakenError, match=f"40.0 of {bench.ip} is taken"):
+    with pytest.raises(PortTakenError, match=f"40.0 of {bench.ip} is already in use"):
         second.start()
 
 
@@ -363,7 +363,7 @@ def test_a_function_of_an_original_client_unites_sets(bench: Bench) -> None:
     for key in ("theirs", "ours"):
         assert bench.result(bench.call("add", key, 1, 2)) == [0, 1, 2]
     text, _ = failure(bench.result(bench.call("put", "new", 3)))
-    assert "'new' does not take a LWW lattice, because it holds another type" in text
+    assert "'new' does not accept a LWW lattice, because it holds another type" in text
 
 
 @both_ways

@@ -299,7 +299,7 @@ class Rules:
     def _check_failure(self, work: Work, end: Change) -> None:
         error = end.error
         is_loss = error in (ENDED, SILENT, CRASHED, INTERRUPTED) or (
-            len(work.invalid) == 2 and "counts" in error
+            len(work.invalid) == 2 and "no valid result" in error
         )
         if error == INTERRUPTED:
             self._world.seen["a job is interrupted by the head's failure"] += 1

@@ -179,9 +179,9 @@ class Future:
         elif isinstance(error, TimedOutError):  # the call or its arguments were not accepted in time
             self.work.may_be_cancelled |= self.work.has_files
             has_cause = not self.call.is_accepted or self.work.has_files
-        elif "original executors do not report" in str(error):  # only they have reported since a start
+        elif "Cloudburst executors do not report" in str(error):  # only they have reported since a start
             has_cause = bool(self.work.options.limit or self.work.options.lock)
-        elif isinstance(error, RefusedError) and "original executor" in str(error):
+        elif isinstance(error, RefusedError) and "Cloudburst executor" in str(error):
             has_cause = self._program.world.has_original and not self.call.is_accepted
         elif "the store has lost the large arguments" in str(error):
             has_cause = self._program.world.was_head_lost or self._may_be_refused

@@ -110,7 +110,8 @@ def check(client: ray_sched.Client, shop: Shop) -> None:
         if job.state == "done":
             assert 1 <= runs[number] <= job.attempts, job
         else:  # its only attempt had begun, perhaps without reaching the function's first line
-            assert not number % 2 and job.attempts == 1 and " ended while " in str(job.error), job
+            assert not number % 2 and job.attempts == 1, job
+            assert " exited while " in str(job.error) or " stopped while " in str(job.error), job
     failed = [number for id, number in shop.confirmed.items() if jobs[id].state == "failed"]
     logging.getLogger(__name__).info(
         "confirmed=%d repeated=%d interrupted=%d of which never ran=%d", len(shop.confirmed),

@@ -47,7 +47,7 @@ def test_a_trace_has_each_attempt_but_not_the_text_of_an_error() -> None:
     group.end(*group.later(1.0), error="KeyError: private")
     lines = trace(group, "1")
     assert "attempt 1 has failed: ValueError" in lines and lines[-2] == "failed: KeyError"
-    assert lines[-1] == "call 1 of f is done: it is kept for an answer that a program has not confirmed"
+    assert lines[-1] == "call 1 of f is done: it is kept for a result that its client has not acknowledged"
     assert "private" not in "".join(lines)
 
 
@@ -85,7 +85,7 @@ def test_a_dag_call_is_found_by_id_key_function_dag_and_executor() -> None:
         ]
     assert trace(group, "10.0.0.1:2") == []
     group.table.remove(("10.0.0.1", 1))
-    assert "10.0.0.1:1, which is gone by now, of" in trace(group, "id-1")[2]
+    assert "10.0.0.1:1, which has since been removed, of" in trace(group, "id-1")[2]
 
 
 def test_a_refusal_names_the_function_that_found_no_executor() -> None:
@@ -93,7 +93,9 @@ def test_a_refusal_names_the_function_that_found_no_executor() -> None:
     group.original(0, "first")
     with pytest.raises(NoResourcesError):
         group.call("line")
-    assert trace(group, "line")[-1] == "refused: no executor can take 'second' of DAG 'line' now: try again"
+    assert (
+        trace(group, "line")[-1] == "refused: no executor is available for 'second' of DAG 'line': try again"
+    )
 
 
 def test_only_the_last_calls_are_remembered() -> None:

@@ -59,7 +59,7 @@ def test_there_is_a_limit_for_the_number_of_executors(tmp_path: Path) -> None:
     ingress = Ingress(tmp_path, **{"constants.max_executors": 2})
     for number in range(2):
         ingress.report(ip=f"10.0.0.{number}")
-    with pytest.raises(NoResourcesError, match="2 executors are known"):
+    with pytest.raises(NoResourcesError, match="limit of 2 executors"):
         ingress.report(ip="10.0.0.9")
     ingress.report(ip="10.0.0.0", running=False)
     ingress.report(ip="10.0.0.9")

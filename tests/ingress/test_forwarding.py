@@ -134,7 +134,7 @@ def test_each_request_gets_one_reply_and_has_an_id_under_which_its_end_is_found(
     ends = [(100.1, "answered"), (100.2, refused), (100.3, refused), (1e9, refused)]
     for id, (at, end) in zip(ids, ends, strict=True):
         assert ingress.history.about(id) == [
-            (100.0, f"a request came to port {PORT}, and was handed to the Scheduler (request {id})"),
+            (100.0, f"a request arrived on port {PORT}, and was forwarded to the Scheduler (request {id})"),
             (at, f"the request is {end} (request {id})"),
         ]
 
@@ -152,7 +152,7 @@ def test_a_registration_counts_even_if_the_scheduler_answers_too_late(ingress: I
 def test_too_many_requests_of_one_kind_are_refused_and_delay_no_other_kind(ingress: Ingress) -> None:
     for _ in range(MAX_FORWARDED):
         ingress.forward()
-    with pytest.raises(NoResourcesError, match="512 unanswered requests of this kind"):
+    with pytest.raises(NoResourcesError, match="512 pending requests of this type"):
         ingress.forward()
     ingress.forward(ports.LIST)
     ingress.requests.sweep(1000.0)

@@ -198,7 +198,7 @@ def test_an_executor_leaves_only_without_work_and_gets_none_from_then_on(ingress
 
 
 def test_a_call_without_a_name_is_refused(ingress: Ingress) -> None:
-    with pytest.raises(BadMessageError, match="has to name its function"):
+    with pytest.raises(BadMessageError, match="name of a call must not be empty"):
         ingress.request(cb.FunctionCall())
 
 

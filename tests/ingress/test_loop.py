@@ -200,7 +200,7 @@ def test_an_invalid_address_for_the_result_is_refused(ingress: Setting, address:
     call = cb.DagCall(name="d", response_address=address)
     for invalid in (call, cb.DagCall(name="d", continuation=cb.Continuation(name="d", call=call))):
         reason = ingress.reason(ports.DAG_CALL, invalid)
-        assert reason.startswith(f"results cannot be sent to {address!r}: give an address like tcp://")
+        assert reason.startswith(f"results cannot be sent to {address!r}: use an address like tcp://")
 
 
 def test_messages_above_the_size_limit_are_refused_or_dropped() -> None:
@@ -240,7 +240,9 @@ def test_a_refusal_on_a_port_without_replies_becomes_the_calls_result(
         ingress.push(port, message.SerializeToString())
         ingress.until(lambda: bool(written))
         assert [write.key for write in written] == ["k"]
-        assert ("name its function" if port == ports.CALL_QUEUE else "no DAG") in error_of(written[0].content)
+        assert ("function name of a call" if port == ports.CALL_QUEUE else "no DAG") in error_of(
+            written[0].content
+        )
 
 
 # --- starts and restarts ---

@@ -95,7 +95,7 @@ def test_calls_fail_if_no_executor_takes_the_function() -> None:
     group.port(BROKEN, GONE)
     group.call("kept", "fails")
     group.later(NO_EXECUTOR_S + 1)
-    assert "its executor has ended" in group.error("fails")
+    assert "its executor exited" in group.error("fails")
 
 
 def test_a_connection_that_comes_back_fails_no_call() -> None:

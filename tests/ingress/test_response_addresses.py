@@ -34,5 +34,5 @@ def test_results_reach_addresses_of_both_kinds(ip: str) -> None:
     ["", "127.0.0.1:6460", "tcp://host:6460", "tcp://::1:6460", "tcp://[:::]:1", "tcp://127.0.0.1:0"],
 )
 def test_addresses_that_nothing_can_reach_are_refused(address: str) -> None:
-    with pytest.raises(BadMessageError, match="give an address like"):
+    with pytest.raises(BadMessageError, match="use an address like"):
         check_response_address(address)

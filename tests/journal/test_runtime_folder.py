@@ -48,7 +48,7 @@ def test_no_journal_is_written_to_a_folder_that_others_have_made(tmp_path: Path)
     shutil.rmtree(folder)
     folder.mkdir()
     folder.chmod(0o777)
-    with pytest.raises(OSError, match="others may write"):
+    with pytest.raises(OSError, match="is writable by other users"):
         journal.rewrite()
     assert not journal.is_complete and not [*folder.iterdir()]
 
@@ -58,7 +58,7 @@ def test_a_folder_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest
     assert stat.S_IMODE(mine.stat().st_mode) == 0o700
     owner = os.getuid()
     monkeypatch.setattr(os, "getuid", lambda: owner + 1)
-    with pytest.raises(ConfigError, match="not a folder of this user"):
+    with pytest.raises(ConfigError, match="not a folder owned by this user"):
         runtime_folder(str(mine))
 
 

@@ -69,7 +69,7 @@ def test_bytes_are_last_writer_wins_values(client: KvsClient) -> None:
         assert client.get_bytes("k") == value
     client.remove("k")
     client.put("k", SetLattice(frozenset({b"a"})))
-    with pytest.raises(LatticeMismatchError, match="'k' does not take a LWW lattice"):
+    with pytest.raises(LatticeMismatchError, match="'k' does not accept a LWW lattice"):
         client.put_bytes("k", b"v")
     with pytest.raises(LatticeMismatchError, match="'k' holds a SET lattice, not LWW"):
         client.get_bytes("k")

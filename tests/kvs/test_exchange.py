@@ -198,9 +198,13 @@ def test_keys_without_servers_are_tried_again(servers: dict[str, list[str]]) -> 
 @pytest.mark.parametrize(
     ("answer", "kind", "text"),
     [
-        (anna.KeyTuple(key="k", error=anna.LATTICE), LatticeMismatchError, "'k' does not take a LWW lattice"),
+        (
+            anna.KeyTuple(key="k", error=anna.LATTICE),
+            LatticeMismatchError,
+            "'k' does not accept a LWW lattice",
+        ),
         # This is how an original Anna refuses a value of another type.
-        (anna.KeyTuple(key="k"), LatticeMismatchError, "'k' does not take a LWW lattice"),
+        (anna.KeyTuple(key="k"), LatticeMismatchError, "'k' does not accept a LWW lattice"),
         (anna.KeyTuple(key="k", error=anna.FULL), KvsError, "the key-value store is full"),
         (anna.KeyTuple(key="k", error=anna.DISK_FULL), KvsError, "the disk is full"),
         (anna.KeyTuple(key="k", error=77), KvsError, "error 77 for 'k'"),
@@ -219,7 +223,7 @@ def test_a_key_that_an_original_anna_cannot_delete() -> None:
     client.start(Operation.remove("k", LWW(1, b"")))
     client.locate({"k": [ONE]})
     client.answer(client.requests[0], anna.KeyTuple(key="k"))
-    assert "an original Anna deletes only values from `put`" in str(client.error())
+    assert "Anna deletes only values from `put`" in str(client.error())
 
 
 def test_an_original_anna_says_of_an_empty_value_that_it_does_not_exist() -> None:

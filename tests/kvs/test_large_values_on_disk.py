@@ -169,7 +169,7 @@ def test_a_part_cannot_reach_into_another_value(store: Store) -> None:
     with store.batch():
         uploads.add("t", "k", 0, b"x")
     store.put("next", LWW(1, LARGE))
-    with store.batch(), pytest.raises(BadMessageError, match="parts at most"):
+    with store.batch(), pytest.raises(BadMessageError, match=r"must have at most .* parts"):
         uploads.add("t", "k", MAX_PARTS, b"x")
     assert store.get("next") == LWW(1, LARGE)
 

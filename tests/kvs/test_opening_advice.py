@@ -14,7 +14,9 @@ from ray_sched.errors import KvsError
 from ray_sched.kvs import store_file
 
 
-@pytest.mark.parametrize(("free_bytes", "advice"), [(0, "disk is full: make room"), (10**9, "another file")])
+@pytest.mark.parametrize(
+    ("free_bytes", "advice"), [(0, "disk is full: free some space"), (10**9, "another file")]
+)
 def test_the_advice_for_a_full_disk_keeps_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int, advice: str
 ) -> None:

@@ -101,12 +101,12 @@ def test_if_one_port_is_taken_the_other_is_freed(ip: str, stack: ExitStack) -> N
     server = KvsServer(ip, Store())
     with (
         Mailbox({"taken": f"tcp://{ip}:6200"}),
-        pytest.raises(PortTakenError, match=rf"port 6200 of {ip} is taken; another scheduler group"),
+        pytest.raises(PortTakenError, match=rf"port 6200 of {ip} is already in use; another scheduler group"),
     ):
         server.start()
     server.start()
     stack.callback(server.stop)
-    with pytest.raises(KvsError, match="started already"):
+    with pytest.raises(KvsError, match="already started"):
         server.start()
 
 

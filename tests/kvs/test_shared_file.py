@@ -83,7 +83,7 @@ def test_two_write_at_once_and_leave_one_file(path: Path, start: str) -> None:
 def test_a_second_store_is_refused_under_another_name(path: Path) -> None:
     link = path.with_name("link")
     link.symlink_to(path)
-    with closing(Store(str(path))), pytest.raises(KvsError, match="another process holds it"):
+    with closing(Store(str(path))), pytest.raises(KvsError, match="another process has locked it"):
         Store(str(link), lock_timeout_s=0.01)
 
 

@@ -162,7 +162,7 @@ def test_a_write_that_fails_is_undone(tmp_path: Path) -> None:
 
 def test_only_one_process_can_open_a_file(tmp_path: Path) -> None:
     path = str(tmp_path / "store.db")
-    with closing(Store(path)), pytest.raises(KvsError, match="another process holds it"):
+    with closing(Store(path)), pytest.raises(KvsError, match="another process has locked it"):
         Store(path, lock_timeout_s=0.05)
     Store(path, lock_timeout_s=0.05).close()
 
@@ -196,7 +196,9 @@ def test_a_broken_or_foreign_file_is_refused_and_not_changed(
     fill(path)
     damage(path)
     before = path.read_bytes()
-    with pytest.raises(KvsError, match=r"store\.db is not a store of ray-sched, or is broken .*move it away"):
+    with pytest.raises(
+        KvsError, match=r"store\.db is not a store of ray-sched, or is corrupt .*move it away"
+    ):
         Store(str(path))
     assert path.read_bytes() == before
 
@@ -234,7 +236,7 @@ def test_a_long_key_from_an_earlier_version_stays_usable(
         store.put(key, LWW(2, b"new"))
         assert store.get(key) == LWW(2, b"new")
         store.remove(key)
-        with pytest.raises(BadMessageError, match="a new key may have"):
+        with pytest.raises(BadMessageError, match="a new key must be at most"):
             store.put(key, LWW(3, b"again"))
 
 

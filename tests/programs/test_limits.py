@@ -59,7 +59,7 @@ def test_a_rate_holds_for_every_window(client):
 
 def test_bad_limits_are_refused_in_words(client):
     client.limit("known", concurrency=1)
-    with pytest.raises(NoSuchLimitError, match=r"These exist:.*'known'"):
+    with pytest.raises(NoSuchLimitError, match=r"Existing limits:.*'known'"):
         client.function(abs).options(limit="unknown")(1).result()
     for settings in ({}, {"concurrency": 0}, {"concurrency": 1.5}, {"rate": "100/week"}, {"rate": 100}):
         with pytest.raises(BadMessageError, match=r"must be|requires"):

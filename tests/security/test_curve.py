@@ -150,13 +150,13 @@ def test_keys_are_added_to_an_existing_gitignore(tmp_path: Path) -> None:
 
 
 def test_bad_folders_of_keys_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"cannot read this folder of keys \(No such file"):
+    with pytest.raises(ConfigError, match=r"cannot read this key folder \(No such file"):
         Keys.of_client(tmp_path / "misspelt")
     carol = key_files.new("carol", tmp_path)
     (carol / "carol.key_secret").chmod(0o640)
     with pytest.raises(ConfigError, match="can be read by others: chmod 600"):
         Keys.of_client(carol)
-    with pytest.raises(ConfigError, match=r"one file \*\.key_secret, not 0"):
+    with pytest.raises(ConfigError, match=r"exactly one \*\.key_secret file, found 0"):
         Keys.of_client(tmp_path / "clients")
     (tmp_path / "group.key_secret").unlink()
     with pytest.raises(ConfigError, match="ray-sched keys new"):

@@ -151,17 +151,21 @@ def test_a_trace_with_unix_timestamps_begins_with_its_first_call(trace: Path) ->
 
 def test_a_trace_without_calls_that_count_is_refused(trace: Path) -> None:
     trace.write_text("time_s\n1\n100\n")
-    with pytest.raises(ConfigError, match="no call comes between warm_up_s, 10, and duration_s, 60"):
+    with pytest.raises(ConfigError, match="no call arrives between warm_up_s, 10, and duration_s, 60"):
         arrivals(Scenario(trace=str(trace)))
 
 
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("", "no line names the columns: time_s (the time of a call in seconds), and optionally dag, keys"),
-        ("time\n1\n", "no line names the columns"),
+        (
+            "",
+            "the header row is missing: expected time_s (the time of a call in seconds), "
+            "and optionally dag, keys",
+        ),
+        ("time\n1\n", "the header row is missing"),
         ("time_s,Time (s)\n1,2\n", "line 1: two columns have the name time_s"),
-        ("time_s\n", "there are no calls below the names of the columns"),
+        ("time_s\n", "there are no calls below the header row"),
         ("time_s\n1\nsoon\n", "line 3: time_s must be a number >= 0, got 'soon'"),
         ("Calls\n\ntime_s\nnan\n", "line 4: time_s must be a number >= 0, got 'nan'"),
         ("time_s,dag\n1,3\n", "line 2: dag must be an integer below --dags (3), got 3"),

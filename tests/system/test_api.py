@@ -402,7 +402,7 @@ def test_calls_with_the_same_key_run_once(client: Client, tmp_path: Path) -> Non
         futures = [remote(folder, tea), same(folder, tea), remote(folder, tea)]
         assert [future.result(WAIT_S) for future in futures] == [1, 1, 1]
     assert remote(folder, tea).result(WAIT_S) == 1
-    with pytest.raises(ray_sched.RefusedError, match="had other arguments: use another key"):
+    with pytest.raises(ray_sched.RefusedError, match="had different arguments: use another key"):
         remote(folder, "coffee").result(WAIT_S)
 
 
@@ -491,7 +491,7 @@ def test_every_program_can_call_a_dag_with_a_name(client: Client) -> None:
         assert other.call_dag("api_dag", [3, 1]).result(WAIT_S) == 9
         with pytest.raises(TypeError, match="'api_dag': missing a required argument: 'x'"):
             other.call_dag("api_dag").result(WAIT_S)
-        with pytest.raises(ray_sched.RefusedError, match="give its arguments as a list"):
+        with pytest.raises(ray_sched.RefusedError, match="pass its arguments as a list"):
             other.call_dag("api_dag", {"square": [3]}).result(WAIT_S)
     client.delete_dag("api_dag")
 

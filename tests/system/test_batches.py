@@ -24,7 +24,7 @@ def test_calls_share_messages_but_neither_errors_nor_refusals(client, monkeypatc
     futures = [(nowhere if x == 555 else inverse)(x) for x in range(1050)]
     assert sent.count(ports.FUNCTION_CALL) < 525
     assert not concurrent.futures.wait(futures, 60).not_done
-    assert "no kind of executor 'unknown'" in str(futures[555].exception())
+    assert "unknown executor kind 'unknown'" in str(futures[555].exception())
     for x, future in enumerate(futures):
         if x % 100 == 0:
             assert isinstance(future.exception(), ZeroDivisionError)

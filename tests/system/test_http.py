@@ -355,7 +355,7 @@ def test_requests_with_one_key_run_once(http: httpx.Client, tmp_path: Path) -> N
     assert post("?wait=false").json() == {"id": id}
     assert last_state(http, id)["result"] == 1
     for refused in post("", "b"), post("?wait=false", "b"):
-        assert refused.status_code == 422 and "had other arguments" in refused.json()["detail"]
+        assert refused.status_code == 422 and "had different arguments" in refused.json()["detail"]
     assert [(each.name, each.read_text()) for each in tmp_path.iterdir()] == [("a", ".")]
 
 

@@ -209,7 +209,7 @@ def test_a_function_that_ends_its_process_fails_and_its_executor_gets_its_pins_a
 ) -> None:
     client.register(lambda _: os._exit(3), "die_leave")
     client.register_dag("die_leaves", ["die_leave"])
-    with pytest.raises(ray_sched.ExecutionError, match="ended"):
+    with pytest.raises(ray_sched.ExecutionError, match="executor exited"):
         client.call_dag("die_leaves", {}).get(WAIT_S)
     client.delete_dag("die_leaves")
     eventually(lambda: succeeds(client, dag), "a call succeeds")

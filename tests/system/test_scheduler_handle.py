@@ -124,7 +124,9 @@ def test_a_named_dag_takes_options_but_is_no_function(scheduler: Any, client: Cl
 def test_refusals_name_their_reason(scheduler: Any) -> None:
     with pytest.raises(ray_sched.FunctionNotFoundError, match="'handle_unknown' failed: no such function"):
         ray.get(scheduler.call.remote("handle_unknown"))
-    with pytest.raises(ray_sched.BadMessageError, match="a store key needs a name that is a string"):
+    with pytest.raises(
+        ray_sched.BadMessageError, match="a store key needs a name that is a non-empty string"
+    ):
         ray.get(scheduler.get.remote(1))
     with pytest.raises(ray_sched.NoSuchDagError, match="handle_no_dag"):
         ray.get(scheduler.delete_dag.remote("handle_no_dag"))

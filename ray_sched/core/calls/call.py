@@ -40,17 +40,17 @@ CallerId = bytes | str
 class Holder(str, Enum):
     """Who needs a call, and so keeps it in the table. `ray-sched why` shows the values."""
 
-    CALLER = "an answer that a program has not confirmed"
+    CALLER = "a result that its client has not acknowledged"
     FUTURE = "the future of its large result"
     CALL = "a call that needs its result"
     DAG = "the DAG of which it is a step"
     KEY = "its key"
-    ROW = "its row on the disk, which is not final yet"
+    ROW = "its row, which is not persisted yet"
     JOB = "a job whose row needs its result"
     WRITE = "a write of its result to the store"
     MOVE = "a write of its large arguments to the store"
-    EXECUTOR = "an original executor"
-    TIME = "a time in which programs may ask for it"
+    EXECUTOR = "a Cloudburst executor"
+    TIME = "its retention period"
 
 
 @dataclass(slots=True)
@@ -214,12 +214,12 @@ class Header:
 
 def _promise_of(header: Header) -> str:
     if header.options.time_limit_ms:
-        return "cannot stop a call at its time limit"
+        return "cannot enforce time limits"
     if header.is_ruled:
-        return "does not report the end of a call, so the call can have neither a limit nor a lock"
+        return "does not report completion, so it supports neither limits nor locks"
     if header.is_job:
-        return "does not report the end of a call, so the call cannot be a job"
-    return "sends no stream" if header.fields.stream else ""
+        return "does not report completion, so it cannot run jobs"
+    return "cannot stream results" if header.fields.stream else ""
 
 
 _cached_header: Final = lru_cache(maxsize=1024)(Header)

@@ -39,8 +39,8 @@ NUMBERS_PER_S: Final = 10_000_000
 """Run numbers begin at the Unix time in these units, so they exceed those of earlier sessions."""
 MAX_NUMBER: Final = 2**63
 """No Ingress has used a run number this high. Counting on from it might overflow."""
-ENDED: Final = "the executor ended while it ran this call"
-SILENT: Final = "the executor that had this call does not answer any more; the call may have run"
+ENDED: Final = "the executor exited while running this call"
+SILENT: Final = "the executor of this call stopped responding; the call may have run"
 
 
 class ExecutorSession:

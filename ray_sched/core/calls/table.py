@@ -419,7 +419,7 @@ class CallTable:
             for id in ids:
                 self.drop(id)
         else:
-            raise IllegalTransitionError(f"no record has the event {event!r}")
+            raise IllegalTransitionError(f"unknown journal event {event!r}")
 
     def _restore_call(self, call: Call, fields: object) -> None:
         if (earlier := self.calls.get(call.id)) is not None:  # the call keeps its position
@@ -435,7 +435,7 @@ class CallTable:
 def _illegal(call: Call, event: str, state: State) -> IllegalTransitionError:
     if not isinstance(state, TRANSITIONS[event].after):
         return IllegalTransitionError(f"{event!r} does not lead to {state}")
-    return IllegalTransitionError(f"{event!r} cannot happen to call {call.id}, which is {call.state}")
+    return IllegalTransitionError(f"illegal event {event!r} for call {call.id} in state {call.state}")
 
 
 def _needs_arguments(call: Call, event: str) -> bool:

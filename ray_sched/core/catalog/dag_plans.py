@@ -137,7 +137,7 @@ def plan_of(dag: cb.Dag) -> Plan:
 def validate_dag(dag: cb.Dag, is_registered: Callable[[str], bool], limits: Limits = LIMITS) -> None:
     """Check a DAG. Raises InvalidDagError, or FunctionNotFoundError for functions that are not registered."""
     if not dag.name:
-        raise InvalidDagError("a DAG needs a name")
+        raise InvalidDagError("the DAG name must not be empty")
     _check_length("the name of a DAG", dag.name, limits)
     if dag.name.startswith(RESERVED):
         raise InvalidDagError(
@@ -172,9 +172,9 @@ def _problems(dag: cb.Dag, names: list[str], limits: Limits) -> Iterator[str]:
     if "" in known:
         yield "has a function without a name"
     if BEGIN in known:
-        yield f"has a function named {BEGIN!r}, which is the scheduler's own name"
+        yield f"has a function named {BEGIN!r}, which is a reserved name"
     if twice := _first_repeated(names):
-        yield f"names function {twice!r} twice: a function may stand in it once"
+        yield f"lists function {twice!r} twice: each function may appear only once"
     for name in (name for link in links for name in link if name not in known):
         yield f"links {name[:100]!r}, which is not among its functions"
     if repeated := _first_repeated(links):

@@ -66,8 +66,9 @@ def checked(function: str, batch_size: int, batch_wait_s: float, replicas: int) 
     """Return the settings that a message has. Raises InvalidArgumentError."""
     if batch_size > MAX_BATCH_SIZE or replicas > MAX_REPLICAS or not 0 <= batch_wait_s <= MAX_BATCH_WAIT_S:
         raise InvalidArgumentError(
-            f"function {function[:100]!r}: the limits are {MAX_BATCH_SIZE} for batch_size, "
-            f"{MAX_BATCH_WAIT_S} for batch_wait_s, and {MAX_REPLICAS} for replicas"
+            f"function {function[:100]!r}: batch_size must be <= {MAX_BATCH_SIZE}, batch_wait_s between 0 "
+            f"and {MAX_BATCH_WAIT_S}, and replicas <= {MAX_REPLICAS}, got {batch_size}, {batch_wait_s:g} "
+            f"and {replicas}"
         )
     return FunctionSettings(batch_size, batch_wait_s, replicas)
 

@@ -172,7 +172,7 @@ class Registry:
         A DAG of that name may exist only with `replace`. It then stays until `commit`.
         """
         if (dag.name in self._dags and not replace) or dag.name in self._creating:
-            raise DagExistsError(f"DAG {dag.name!r} exists already: delete it first, or choose another name")
+            raise DagExistsError(f"DAG {dag.name!r} already exists: delete it first, or choose another name")
         if dag.name in self._deleting:
             raise DagExistsError(f"DAG {dag.name!r} is being deleted: try again")
         self.check(dag, self.has_function)

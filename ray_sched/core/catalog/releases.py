@@ -133,35 +133,43 @@ def check_app(app: str) -> None:
 def check_settings(settings: ReleaseSettings) -> None:
     """Raise InvalidArgumentError for settings that no group allows."""
     if not settings.modules and not settings.django:
-        raise InvalidArgumentError("name the modules that have the app's functions, such as shop.tasks")
+        raise InvalidArgumentError(
+            "no modules given: name the modules that define the app's functions, such as shop.tasks"
+        )
     for module in settings.modules:
         if not _is_dotted(module):
             raise InvalidArgumentError(
-                f"{module[:100]!r} is not a module: write it as in an import, shop.tasks"
+                f"{module[:100]!r} is not a module name: use a dotted name such as shop.tasks"
             )
     if settings.django and not _is_dotted(settings.django):
         raise InvalidArgumentError(
-            f"django is {settings.django[:100]!r}: give a module, as in mysite.settings"
+            f"django must be a module name such as mysite.settings, got {settings.django[:100]!r}"
         )
     _check_function("setup", settings.setup, "django:setup")
     _check_function("around", settings.around, "django.db.transaction:atomic")
     for name, value in settings.env.items():
         if not name or "=" in name or "\0" in name + value:
             raise InvalidArgumentError(
-                "a variable needs a name without '=', and cannot contain a null character"
+                f"invalid environment variable {name[:100]!r}: the name must be non-empty without '=', and "
+                "neither name nor value may contain a null character"
             )
     if not settings.min_executors <= (settings.max_executors or MAX_REPLICAS) <= MAX_REPLICAS:
         raise InvalidArgumentError(
-            f"executors: the minimum cannot exceed the maximum, nor that {MAX_REPLICAS}"
+            f"executors must satisfy minimum <= maximum <= {MAX_REPLICAS}, got {settings.min_executors} and "
+            f"{settings.max_executors}"
         )
     if not 0 < settings.timeout_s < math.inf:
-        raise InvalidArgumentError("timeout_s must be a positive number of seconds")
+        raise InvalidArgumentError(
+            f"timeout_s must be a positive number of seconds, got {settings.timeout_s:g}"
+        )
 
 
 def _check_function(setting: str, path: str, example: str) -> None:
     module, _, function = path.partition(":")
     if path and not (_is_dotted(module) and _is_dotted(function)):
-        raise InvalidArgumentError(f"{setting} is {path[:100]!r}: give MODULE:FUNCTION, as in {example}")
+        raise InvalidArgumentError(
+            f"{setting} must be MODULE:FUNCTION, such as {example}, got {path[:100]!r}"
+        )
 
 
 def _is_dotted(name: str) -> bool:
@@ -267,7 +275,7 @@ class ReleaseTable:
         if number not in kept:
             wanted = f"release {number}" if number else "previous release"
             others = f"choose one of {', '.join(map(str, kept))}" if kept else "deploy the earlier code"
-            raise InvalidArgumentError(f"app {app!r} has no {wanted} to go back to: {others}")
+            raise InvalidArgumentError(f"app {app!r} has no {wanted} to roll back to: {others}")
         copy, earlier = self.deploy(request, now), kept[number]
         copy.settings.CopyFrom(earlier.settings)
         copy.settings.is_draft = False
@@ -288,7 +296,9 @@ class ReleaseTable:
         names = {function.name for function in functions}
         for other, function in self.functions(SERVING):
             if other.app != release.app and function.name in names:
-                self.fail(release, f"function {function.name!r} belongs to app {other.app!r}: remove that")
+                self.fail(
+                    release, f"function {function.name!r} belongs to app {other.app!r}: remove that app first"
+                )
                 return
         for earlier in self.of(release.app, SERVING):
             _move(earlier, DRAINING)

@@ -30,8 +30,8 @@ MAX_CALLS: Final = 100_000
 LATEST_CALLS: Final = 1000
 LAST_SENDS_S: Final = 5.0
 """A killed Ingress may not have sent what it handed over in its last seconds."""
-EXECUTOR_ENDED: Final = "the executor ended before this call was done"
-INGRESS_ENDED: Final = "the scheduler ended before this call was done; the call may have run"
+EXECUTOR_ENDED: Final = "the executor exited before this call finished"
+INGRESS_ENDED: Final = "the scheduler exited before this call finished; the call may have run"
 
 
 class HandedOverCalls:

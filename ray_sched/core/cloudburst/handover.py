@@ -160,7 +160,7 @@ class Handover:
             return
         if is_private(plan.name) and function not in pinned:  # its client then registers it again
             raise NoSuchDagError(f"DAG {plan.name!r} has lost its pins: register it again")
-        raise NoResourcesError(f"no executor can take {function!r} of DAG {plan.name!r} now: try again")
+        raise NoResourcesError(f"no executor is available for {function!r} of DAG {plan.name!r}: try again")
 
     def _note(self, call: Call, picked: list[Executor], state: HandedOver, now: float) -> None:
         self._table.transition([call], HAND_OVER, now, state)

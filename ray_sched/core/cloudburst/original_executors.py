@@ -69,8 +69,8 @@ class CloudburstExecutors:
             executors = self._table.executors.values()
             if any(each.reported and each.kind == kind for each in executors):
                 raise BadMessageError(
-                    f"{header.name!r} would run on an original executor, which {promise}: add an executor of "
-                    "ray_sched"
+                    f"{header.name!r} would run on a Cloudburst executor, which {promise}: add a native "
+                    "executor"
                 )
 
     def check_dag(self, header: Header, plan: Plan, now: float) -> None:
@@ -78,8 +78,8 @@ class CloudburstExecutors:
         promise = self._promise_of(header, plan.names)
         if promise and self._has_original_holder(plan) and not self.runs_on_native(plan, now):
             raise BadMessageError(
-                f"DAG {plan.name!r} is pinned on an original executor, which {promise}: create it again when "
-                "executors of ray_sched have room for it"
+                f"DAG {plan.name!r} is pinned on a Cloudburst executor, which {promise}: create it again "
+                "when native executors have capacity for it"
             )
 
     def may_run(self, call: Call, kind: str, now: float) -> bool:
@@ -153,7 +153,7 @@ class CloudburstExecutors:
 
     def _promise_of(self, header: Header, functions: Iterable[str]) -> str:
         if any(map(self._has_settings, functions)):
-            return "knows neither batch_size nor setup"
+            return "supports neither batch_size nor setup"
         return header.promise
 
     def runs_on_native(self, plan: Plan, now: float) -> bool:
@@ -251,13 +251,13 @@ def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) 
         return
     if executor.reported and arguments.keywords:
         raise BadMessageError(
-            f"{function!r} would run on an original executor, which takes no keyword arguments: "
-            "give them by position"
+            f"{function!r} would run on a Cloudburst executor, which does not support keyword arguments: "
+            "pass them by position"
         )
     if executor.reported and any(value.type in (cb.JSON, cb.BYTES) for value in arguments.values):
         raise BadMessageError(
-            f"{function!r} would run on an original executor, which reads no arguments of HTTP calls: "
-            "call it from Python"
+            f"{function!r} would run on a Cloudburst executor, which cannot read the arguments of HTTP "
+            "calls: call it from Python"
         )
 
 
@@ -287,4 +287,4 @@ def check_dag_arguments(
 
 def _check_in_message(arguments: cb.Arguments) -> None:
     if any(value.shared for value in arguments.values):
-        raise SharedArgumentError("has arguments in shared memory, which an original executor cannot read")
+        raise SharedArgumentError("has arguments in shared memory, which a Cloudburst executor cannot read")

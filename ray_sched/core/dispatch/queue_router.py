@@ -123,7 +123,7 @@ class QueueRouter:
         )
         if name := restarting or self.cloudburst.without_native_pin(plan):
             if now - call.came_at >= NO_EXECUTOR_S:
-                why = "its executor has ended, and no other one has taken it" if restarting else NO_PIN
+                why = "its executor exited, and it was not pinned on another one" if restarting else NO_PIN
                 raise NoResourcesError(f"no executor can run {name!r} of DAG {plan.name!r}: {why}")
             self._notices.append(ToPause(call, now + PIN_PAUSE_S))
             return None
@@ -132,7 +132,7 @@ class QueueRouter:
             return self._waiting.lanes[route.kind].native
         for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
             if not self._executors.reporting[kind] and not self._executors.may_come(kind, now):
-                raise NoResourcesError(f"no {kinds.noun(kind)} is known: {self._executors.to_add[kind]}")
+                raise NoResourcesError(f"no {kinds.noun(kind)} is available: {self._executors.to_add[kind]}")
         self._dag_runs.begin(call, plan, now)
         return None
 
@@ -140,7 +140,7 @@ class QueueRouter:
 def _check_functions(plan: Plan, arguments: bytes) -> None:
     for name in given_to_functions(arguments):
         if name not in plan.names:
-            hint = f"give arguments for {', '.join(plan.names)}"
+            hint = f"pass arguments for {', '.join(plan.names)}"
             if arguments_of(plan.name) in plan.names:
-                hint = "it was written as a Python function, so give its arguments as a list"
+                hint = "it was written as a Python function, so pass its arguments as a list"
             raise InvalidArgumentError(f"DAG {plan.name!r} has no function {name!r}: {hint}")

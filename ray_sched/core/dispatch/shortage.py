@@ -19,7 +19,9 @@ from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.errors import NoResourcesError, RaySchedError
 from ray_sched.wire import kinds
 
-NO_PIN: Final = "it keeps state, and is pinned on none of ours; free an executor, or create its DAG again"
+NO_PIN: Final = (
+    "it is stateful, and is not pinned on any native executor; free an executor, or create its DAG again"
+)
 NO_EXTRA: Final = (
     "cannot share a process with the calls that wait for it, and no extra process has started within "
     "executor.load_timeout_s: see the group's log, or add executors"
@@ -55,7 +57,7 @@ class Shortage:
         overloaded = sum(e.overloaded and not e.suspected for e in able)
         if not able and not self._executors.may_come(kind, now):
             raise NoResourcesError(
-                f"no {kinds.noun(kind)} is known that could run {name!r}: {self._executors.to_add[kind]}"
+                f"no {kinds.noun(kind)} is available to run {name!r}: {self._executors.to_add[kind]}"
             )
         if overloaded and overloaded == len(able) and self._refuses_when_overloaded:
             limits = "policy.max_recent_calls, policy.max_utilization"
@@ -83,7 +85,7 @@ class Shortage:
             is_hopeless |= _is_pinned(queue) and self._cloudburst.hold(queue.first().header.name)
             while (waited_s >= NO_EXECUTOR_S or is_hopeless) and queue.deepest >= 0:
                 [call] = self._waiting.take(queue, queue.first(), 1)
-                when = "can start" if is_hopeless else f"was known for {NO_EXECUTOR_S:g} s"
+                when = "can start" if is_hopeless else f"was available for {NO_EXECUTOR_S:g} s"
                 yield (
                     call,
                     NoResourcesError(

@@ -49,14 +49,14 @@ class Cron:
             self._zone = _zone(timezone or "UTC")
         except (LookupError, ValueError, OSError):
             raise InvalidArgumentError(
-                f"{timezone!r} is not a time zone: give a name such as 'Europe/Berlin' or 'UTC'"
+                f"{timezone!r} is not a time zone: use an IANA name such as 'Europe/Berlin' or 'UTC'"
             ) from None
         try:
             self._is_hourly = len(_parsed(self._expression).hours) == 24
         except (CronSimError, ValueError) as error:
             raise InvalidArgumentError(
-                f"{expression!r} is not a cron expression ({error}): give minute, hour, day of the month, "
-                "month and day of the week, such as '30 2 * * *'"
+                f"{expression!r} is not a cron expression ({error}): expected minute, hour, day of the "
+                "month, month and day of the week, such as '30 2 * * *'"
             ) from None
 
     def check_steps(self) -> None:

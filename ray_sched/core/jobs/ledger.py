@@ -69,7 +69,7 @@ NO_DISK_S: Final = 2.0
 """The backoff of a call whose start could not be written."""
 TABLE: Final = "the table of calls"
 """Takes the place of a program in `use`."""
-INTERRUPTED: Final = "the group ended while this call ran"
+INTERRUPTED: Final = "the group stopped while this call was running"
 _KINDS: Final = {states.SUCCEEDED: pb.Outcome.DONE, states.CANCELLED: pb.Outcome.CANCELLED}
 
 
@@ -478,17 +478,17 @@ class Ledger:
         rows = self.rows.by_ids([id])
         if call is not None and call.header.is_job and call in self._states:
             if call.has_ended:
-                return "its end is not on the disk yet: try again"
+                return "its outcome is not persisted yet: try again"
             state = states.RUNNING if self.owner.dag_runs.phase_of(call) == SENT else states.WAITING
         elif rows and rows[0].is_job and not 0 < rows[0].expires_at <= self.unix_s(now):
             state = rows[0].state
         else:
-            return "no such job is listed"
+            return "no such job exists"
         if state != states.FAILED:
-            return f"it is {state}, and only a failed job can be run again"
+            return f"it is {state}, and only a failed job can be retried"
         other = self._holder_of_key(rows[0], now)
         if other is not None and (other.has_succeeded or not other.has_ended):
-            return f"call {other.id} has its idempotency key now, and does its work"
+            return f"call {other.id} now holds its idempotency key, and replaces it"
         return ""
 
     def _holder_of_key(self, row: Row, now: float) -> Call | None:

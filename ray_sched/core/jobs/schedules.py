@@ -62,17 +62,17 @@ class Schedules:
         has_files = header.has_files and not _are_shared_values(message)
         if options.key or options.delay_s or options.at_unix_s or has_files or header.stream:
             raise InvalidArgumentError(
-                "the jobs of a schedule can have no idempotency key, delay, stream or files"
+                "scheduled jobs cannot have an idempotency key, a delay, a stream or large arguments"
             )
         check_options(options)
         for limit in limits_in(options):
             self._ledger.owner.rules.limits.named(limit)
         if before is None and len(self.by_name) >= MAX_SCHEDULES:
-            raise QueueFullError(f"there are {MAX_SCHEDULES} schedules: remove some")
+            raise QueueFullError(f"the limit of {MAX_SCHEDULES} schedules is reached: remove some")
         times = Cron(cron, timezone)
         times.check_steps()
         if not (next_at := times.after(self._ledger.unix_s(now))):
-            raise InvalidArgumentError(f"the cron expression {cron!r} has no time in the next 50 years")
+            raise InvalidArgumentError(f"the cron expression {cron!r} never matches in the next 50 years")
         for field in _OF_CALLERS:
             header.ClearField(field)
         options.detached, header.schedule = True, name

@@ -98,7 +98,7 @@ class Amendments:
         call.header.parse_arguments(arguments)
         given = given_in(call.header, arguments)
         if given is not None and given.in_program:
-            raise BadMessageError("arguments in files cannot replace others")
+            raise BadMessageError("replacement arguments must not be in files of the client")
         fields = pb.CallHeader.FromString(call.header.raw)
         _drop_files(fields, has_stored=given is not None)
         if call.queue is not None:

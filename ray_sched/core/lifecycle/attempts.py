@@ -277,7 +277,7 @@ class Attempts:
 
     def fail_without_arguments(self, call: Call, now: float) -> None:
         """End a call that has waited in vain for its large arguments."""
-        reason = f"{NOT_SHARED}, and its program has not sent them again"
+        reason = f"{NOT_SHARED}, and its client process did not resend them"
         self.fail(call, Outcome.NOT_RUN, reason, failure(reason), now)
 
 

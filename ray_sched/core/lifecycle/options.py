@@ -23,18 +23,20 @@ def check_options(options: pb.CallOptions) -> None:
     """Raise InvalidArgumentError for options that the group does not take."""
     delay_s, at = options.delay_s, options.at_unix_s
     if (delay_s or at) and not options.detached:
-        raise InvalidArgumentError("only a job may have a delay or a time: add the option `detached`")
+        raise InvalidArgumentError("only a job can have a delay or a start time: set the option `detached`")
     if not (is_delay(delay_s) and abs(at) <= 3 * MAX_DELAY_S):
         raise InvalidArgumentError(
-            "a job's delay has to be between 0 and 100 years, and its time before 2270"
+            "a job's delay must be between 0 and 100 years, and its start time before 2270, got "
+            f"{delay_s:g} s and Unix time {at:g}"
         )
     pauses_s = [*options.retry_delay_s]
     if len(pauses_s) > 2 or not all(map(is_delay, pauses_s)) or pauses_s != sorted(pauses_s):
         raise InvalidArgumentError(
-            "retry_delay_s has the first pause, and then the longest: 0 to 100 years each"
+            "retry_delay_s must be the initial and the maximum backoff, each between 0 and 100 years, got "
+            f"{pauses_s[:3]}"
         )
     if not is_delay(options.key_ttl_s):
-        raise InvalidArgumentError("key_ttl_s has to be between 0 and 100 years")
+        raise InvalidArgumentError(f"key_ttl_s must be between 0 and 100 years, got {options.key_ttl_s:g}")
     if options.HasField("on_failure"):
         check_options(options.on_failure.options)
 

@@ -250,7 +250,7 @@ class CallOwner:
         except BadMessageError as error:
             return [(root, error)]
         if not 1 < len(items) <= blocks.MAX_ITEMS or blocks.is_nested(block, items):
-            return [(root, BadMessageError(f"a block needs 2 to {blocks.MAX_ITEMS} items, and no blocks"))]
+            return [(root, BadMessageError(f"a block needs 2 to {blocks.MAX_ITEMS} items, and no nesting"))]
         if root in self.table.blocks:
             return []
         if (fitting := self._queue_limits.fitting(header, items, now, is_held=True)) < len(items):
@@ -277,7 +277,8 @@ class CallOwner:
                 return refusals
             # Calls that were sent at once do not wait, so further ones may fit now.
             by_id = dict(zip(ids, arguments, strict=True))
-            ids, arguments = [id for id, _ in refusals], [by_id[id] for id, _ in refusals]
+            ids = [id for id, _ in refusals]
+            arguments = [by_id[id] for id in ids]
 
     def replace_arguments(self, header: Header, id: str, arguments: bytes, now: float) -> None:
         """Give a call arguments that need no files of its program. Raises BadMessageError.

@@ -80,16 +80,17 @@ class QueueLimits:
         """Return why a call does not fit. `accepted` is how many calls of its batch did fit."""
         if self._mode.waits_for_store(header):
             return QueueFullError(
-                "the store does not answer, and too many results wait for it: try again later"
+                "the store is not responding, and too many results are waiting to be written: try again later"
             )
         if header.max_waiting and self._capacity_of_function(header) <= accepted:
             name = header.name.partition(GENERATED_MARK)[0]
             return QueueFullError(
-                f"{header.max_waiting} calls of {name!r} wait (max_waiting): try again later"
+                f"{header.max_waiting} calls of {name!r} are already queued (max_waiting): try again later"
             )
         return QueueFullError(
-            f"the queue is full: {self._waiting_calls()} calls of {self._waiting_bytes()} bytes wait for "
-            "executors; try again later, or raise scheduler.max_waiting_calls or scheduler.max_waiting_bytes"
+            f"the queue is full: {self._waiting_calls()} calls of {self._waiting_bytes()} bytes are waiting "
+            "for executors; try again later, or raise scheduler.max_waiting_calls or "
+            "scheduler.max_waiting_bytes"
         )
 
     def _waiting_calls(self) -> int:

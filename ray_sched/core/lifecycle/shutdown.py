@@ -19,7 +19,7 @@ from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.calls_pb2 import Outcome
 
-STOPPED: Final = "the group was stopped before this call was done"
+STOPPED: Final = "the group was stopped before this call finished"
 
 
 class Shutdown:

@@ -53,7 +53,7 @@ class StepEnds:
             self._on_sink_ended(run, step, now)
         self._dag_runs.add_steps(run, step, now)
         if not run.open and self._is_current(run):
-            reason = f"function {run.without_result()!r} gave no result that counts"
+            reason = f"function {run.without_result()!r} returned no valid result"
             self._attempts.fail(run.call, Outcome.MAY_RETRY, reason, failure(reason), now)
 
     def _on_sink_ended(self, run: DagRun, step: Call, now: float) -> None:

@@ -70,7 +70,7 @@ class Validation:
         elif header.name in self._plans and (header.promise or self._routes[header.target].has_settings):
             self._cloudburst.check_dag(header, self._plans[header.name], now)
         if header.can_send_values and self._lacks_native(header, now):
-            raise advised("original executors read no inputs", NEEDS_VALUES)
+            raise advised("Cloudburst executors do not support futures as arguments", NEEDS_VALUES)
 
     def _is_for_cloudburst(self, call: Call, now: float) -> bool:
         """Return whether Cloudburst executors have a pending call, or will get it."""
@@ -100,7 +100,7 @@ class Validation:
     def check_inputs(self, header: Header, inputs: tuple[str, ...], now: float) -> None:
         """Raise RaySchedError unless a call may have the results of these calls as arguments."""
         if len({*inputs}) < len(inputs):
-            raise BadMessageError("the inputs of a call have to differ")
+            raise BadMessageError("the inputs of a call must be unique")
         # later calls with this idempotency key could not be compared
         if header.key and not header.fields.hashes:
             raise BadMessageError("a call with inputs and an idempotency key needs CallHeader.hashes")
@@ -109,6 +109,8 @@ class Validation:
         for name in inputs:
             found = self._inputs.find(name)
             if found is None or found.header.is_step:
-                raise UnknownInputError(f"the scheduler does not have the call {name[:100]!r}")
+                raise UnknownInputError(f"the scheduler does not know the call {name[:100]!r}")
             if header.can_send_values and self._is_for_cloudburst(found, now):
-                raise UnknownInputError(f"original executors do not report the end of the call {name!r}")
+                raise UnknownInputError(
+                    f"Cloudburst executors do not report the completion of the call {name!r}"
+                )

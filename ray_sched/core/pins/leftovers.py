@@ -67,7 +67,7 @@ class Leftovers:
 
     def on_not_reported(self, pin: TrackedPin, now: float) -> None:
         if pin.reported:
-            self._pins.move(pin, ENDED, now, "does not have it any more")
+            self._pins.move(pin, ENDED, now, "no longer has it")
         elif pin.state is not LOST:
             self.lose(pin, now)
 

@@ -393,7 +393,7 @@ class Pinning:
         else:
             self._pins.named.discard(pin.address)  # another executor may have answered with this name
             if pin.state is SENT:
-                self._pins.move(pin, CANCELLED, now, "did not answer in time")
+                self._pins.move(pin, CANCELLED, now, "did not respond in time")
             self._leftovers.lose(pin, now)
 
     # --- from one executor to the next ---
@@ -486,7 +486,7 @@ class Pinning:
 
     def _finish(self, dag: str, now: float) -> None:
         pins = self._pins.of(dag)
-        self._trace(dag, pins, now, "all {} pins of DAG {} hold", len(pins), dag)
+        self._trace(dag, pins, now, "all {} pins of DAG {} succeeded", len(pins), dag)
         for pin in pins:
             pin.creation = None
         held = tuple(pin.value() for pin in pins)

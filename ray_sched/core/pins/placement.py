@@ -173,10 +173,10 @@ class Placement:
         if pin.tried:
             tried = ", ".join(f"{ip}:{tid}" for ip, tid in sorted(pin.tried))
             if pin.reason:
-                return f"no {kind} took {pin.function!r}: {tried} rejected it, because {pin.reason}"
+                return f"no {kind} accepted {pin.function!r}: {tried} rejected it, because {pin.reason}"
             return (
-                f"no {kind} took {pin.function!r}: {tried} rejected it or did not answer; "
-                "to see whether it loads, call it alone"
+                f"no {kind} accepted {pin.function!r}: {tried} rejected it or did not respond; to see "
+                "whether it loads, call it directly"
             )
         free = (
             f"{kind} without other functions"

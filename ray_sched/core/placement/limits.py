@@ -109,13 +109,15 @@ class NamedLimits(dict[str, NamedLimit]):
     def check_new(self, name: str, settings: LimitSettings) -> None:
         """Raise BadMessageError if a limit cannot have this name or these settings."""
         if not name or not (settings.concurrency or settings.rate):
-            raise InvalidArgumentError("a limit needs a name, and a concurrency or a rate")
+            raise InvalidArgumentError("a limit must have a name, and a concurrency or a rate")
         if name.startswith(PAUSE_PREFIX):
             raise InvalidArgumentError(f"the name of a limit must not begin with {PAUSE_PREFIX!r}")
         if settings.rate and not 0 < settings.window_s < math.inf:
-            raise InvalidArgumentError("a rate needs a window")
+            raise InvalidArgumentError(
+                f"the window of a rate must be a finite number > 0, got {settings.window_s:g} s"
+            )
         if name not in self and len(self) >= MAX_LIMITS:
-            raise BadMessageError(f"{MAX_LIMITS} limits exist: use fewer names")
+            raise BadMessageError(f"the maximum of {MAX_LIMITS} limits is reached: use fewer names")
 
     def named(self, name: str) -> NamedLimit:
         """Return the limit with this name. Raises NoSuchLimitError."""
@@ -123,7 +125,7 @@ class NamedLimits(dict[str, NamedLimit]):
             names = ", ".join(map(repr, heapq.nsmallest(MAX_NAMES_SHOWN, self))) or "none"
             more = ", ..." * (len(self) > MAX_NAMES_SHOWN)
             raise NoSuchLimitError(
-                f"no limit {name[:100]!r} exists: create it with client.limit. These exist: {names}{more}"
+                f"no limit {name[:100]!r} exists: create it with client.limit. Existing limits: {names}{more}"
             )
         return limit
 

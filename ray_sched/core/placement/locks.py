@@ -102,7 +102,7 @@ def _check_inputs(call: Call, ahead: Iterable[Call], inputs_of: Callable[[Call],
             ):
                 raise BadMessageError(
                     f"it needs the result of call {each.id}, which would come after it in the lock "
-                    f"{call.header.lock!r}: give it a later time, or another lock"
+                    f"{call.header.lock!r}: schedule it later, or use another lock"
                 )
             seen.add(each)
             to_visit.append(each)

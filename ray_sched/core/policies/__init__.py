@@ -84,5 +84,5 @@ def load_policy(config: PolicyConfig) -> CallPolicy:
             policy: CallPolicy = point.load()(config)
             return policy
     raise ConfigError(
-        f"policy.name: {config.name!r} is not installed; there are: {', '.join(policy_names())}"
+        f"policy.name: {config.name!r} is not installed; available policies: {', '.join(policy_names())}"
     )

@@ -443,6 +443,6 @@ def _failed(waiting: _Waiting, why: str) -> Fail:
     missing = ", ".join(repr(source) for source in schedule.triggers if source not in got)
     gap = f"got no trigger from {missing}"
     if waiting.request.is_multiexec:
-        gap = "gave no result that counts"
+        gap = "returned no valid result"
     reason = f"function {schedule.target_function!r} {gap} {why}"
     return Fail(schedule, waiting.request.entry, reason, list(schedule.triggers) == [BEGIN])

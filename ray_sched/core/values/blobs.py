@@ -95,13 +95,13 @@ def why_not_again(call: Call) -> str:
     """Return why a call that has ended with a blob cannot run again; "" if it can."""
     header = call.header
     if not header.retries:
-        return "give it `retries`, and the result is made again"
+        return "set `retries` to have lost results recomputed"
     if header.is_kept and call.latest_event == STORE:
-        return "the store has not taken it"
+        return "it was not written to the store"
     if call.marks or call.failures + header.fields.repetition >= header.retries:
         return "it has no `retries` left"
     if header.has_files and not header.fields.keeps_files:
-        return "its client has an earlier version of ray_sched, which does not keep large arguments"
+        return "its client uses an older version of ray_sched, which does not retain large arguments"
     return ""
 
 

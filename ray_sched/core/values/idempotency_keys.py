@@ -54,7 +54,9 @@ class CallKeys:
         """
         call = self.holder_of_key(header)
         if call is None and len(self._calls) >= MAX_REMEMBERED:
-            raise QueueFullError(f"{MAX_REMEMBERED} idempotency keys are remembered: try again later")
+            raise QueueFullError(
+                f"the limit of {MAX_REMEMBERED} idempotency keys is reached: try again later"
+            )
         if call is not None:
             _compare(call, header)
         return call
@@ -138,8 +140,8 @@ def _is_freed_by_start(call: Call) -> bool:
 
 def other_arguments(header: Header) -> InvalidArgumentError:
     return InvalidArgumentError(
-        f"a call of {header.name!r} with the idempotency key {header.key!r} had other arguments: "
-        "use another key"
+        f"a call of {header.name!r} with the idempotency key {header.key!r} had different arguments: use "
+        "another key"
     )
 
 
@@ -172,8 +174,8 @@ def _compare(holder: Call, new: Header) -> None:
     if needed is not None and new.fields.hashes and new.fields.first_hashes[:] == needed.hashes[:]:
         return
     raise advised(
-        f"a call of {new.name!r} with the idempotency key {new.key!r} had futures as other arguments "
-        "than this one, so they cannot be compared: use another key",
+        f"a call of {new.name!r} with the idempotency key {new.key!r} had futures in different argument "
+        "positions, so they cannot be compared: use another key",
         pb.Advice(holder=needed, needs_values=needed is None).SerializeToString(),
     )
 

@@ -30,11 +30,11 @@ from ray_sched.wire.calls_pb2 import CallHeader, Outcome
 from ray_sched.wire.codec import parse
 
 WAITS: Final = NeedsInputs()
-BLOCKED: Final = f"{LOST}; making it again needs the limit or the lock that this DAG has"
+BLOCKED: Final = f"{LOST}; recomputing it needs the limit or the lock that this DAG holds"
 DAG_HINT: Final = "a DAG with `retries` then runs again"
-FREED: Final = "its result is needed to make a lost one again, but was removed"
-UNKNOWN: Final = "its result is no longer known: it was lost when the group stopped, or has expired"
-NOT_STORED: Final = "its result cannot be fetched from its machine, and the store does not take it"
+FREED: Final = "its result is needed to recompute a lost result, but was removed"
+UNKNOWN: Final = "its result is no longer available: it was lost when the group stopped, or has expired"
+NOT_STORED: Final = "its result cannot be fetched from its machine, and cannot be written to the store"
 NOT_READY: Final = answer_forms.of_blob(cb.BlobRef(name="?"))
 """The answer for an input that has no result now. No executor can fetch it, so the call comes back and waits.
 """

@@ -47,8 +47,9 @@ RESTORED_S: Final = 3600.0
 """Time that clients have after a restart to ask for results that they had not confirmed."""
 UNCONFIRMED_S: Final = 5.0
 """Clients of 0.2 confirm nothing. A restarted Ingress repeats the answers that it sent within this time."""
-NOT_KEPT: Final = failure("its result went to the program that made the call, and no copy is kept")
+NOT_KEPT: Final = failure("its result was sent to the client that made the call, and was not stored")
 NOT_IN_STORE: Final = failure("its result is not in the store, which was full or did not answer")
+"""Persisted rows are compared with these bytes (`kvs/store_file.py`), so the text must not change."""
 IN_ROW_BYTES: Final = 2048
 """Lists of jobs read their rows, and the rows of other jobs copy their inputs. So this is small."""
 STORE_AWAY_S: Final = 10.0

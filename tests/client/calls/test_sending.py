@@ -194,7 +194,9 @@ def test_a_callback_can_register_functions_but_not_wait_for_results(ingress: Fak
 
 def refused_for_futures(ingress: FakeIngress, make: Callable[[], Future[Any]]) -> Future[Any]:
     """Make a call that an original executor would get. Return when it waits in the program."""
-    ingress.refusal = refusal(advised("original executors read no inputs", NEEDS_VALUES))
+    ingress.refusal = refusal(
+        advised("Cloudburst executors do not support futures as arguments", NEEDS_VALUES)
+    )
     future = make()
     ingress.next_call()
     ingress.refusal = None

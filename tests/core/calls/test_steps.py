@@ -147,7 +147,7 @@ def test_inputs_are_tried_one_after_the_other_in_the_order_of_their_arrival(grou
     (second,) = group.end(first, pb.Outcome.INVALID)
     assert (given(first), given(second)) == (["early"], ["late"])
     group.end(second, pb.Outcome.INVALID)
-    assert "function 'c' gave no result that counts" in group.error("1") and has_no_steps(group)
+    assert "function 'c' returned no valid result" in group.error("1") and has_no_steps(group)
 
 
 # --- failures ---

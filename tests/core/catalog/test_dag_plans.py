@@ -48,7 +48,7 @@ NAMES = [f"f{number}" for number in range(10_000)]
 @pytest.mark.parametrize(
     ("message", "reason"),
     [
-        (dag(name=""), "needs a name"),
+        (dag(name=""), "name must not be empty"),
         (dag((), ()), "no functions"),
         (dag(["a", ""], ()), "without a name"),
         (dag(["BEGIN"], ()), "BEGIN"),

@@ -44,7 +44,7 @@ def test_rollbacks_go_back_step_by_step_and_skip_what_was_rolled_back() -> None:
     deploy(table)
     assert [roll_back(table), roll_back(table)] == [4, 1]
     assert table.all[-1].files == first.files
-    with pytest.raises(BadMessageError, match="no previous release to go back to: choose one of 1, 2"):
+    with pytest.raises(BadMessageError, match="no previous release to roll back to: choose one of 1, 2"):
         roll_back(table)
     assert roll_back(table, 3) == 3
 
@@ -103,10 +103,10 @@ def test_a_removed_app_keeps_its_number_while_it_drains() -> None:
     ("wrong", "error"),
     [
         ({"modules": []}, "name the modules"),
-        ({"modules": ["shop/tasks.py"]}, "write it as in an import"),
-        ({"setup": "django.setup"}, "give MODULE:FUNCTION"),
+        ({"modules": ["shop/tasks.py"]}, "use a dotted name"),
+        ({"setup": "django.setup"}, "must be MODULE:FUNCTION"),
         ({"env": {"A=B": "secret"}}, "without '='"),
-        ({"min_executors": 3, "max_executors": 2}, "the minimum cannot exceed"),
+        ({"min_executors": 3, "max_executors": 2}, "minimum <= maximum"),
         ({"timeout_s": float("nan")}, "timeout_s"),
     ],
 )

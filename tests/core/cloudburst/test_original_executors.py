@@ -21,9 +21,9 @@ from tests.world.messages import CHAIN, functions, ids
 OF_ORIGINAL_CLIENT = {"caller": "", "reply_to": ""}
 PROMISES = {
     "time limit": {"time_limit_ms": 500},
-    "neither a limit nor a lock": {"lock": "stock"},
-    "cannot be a job": {"detached": True},
-    "no stream": {"stream": True},
+    "neither limits nor locks": {"lock": "stock"},
+    "cannot run jobs": {"detached": True},
+    "cannot stream": {"stream": True},
 }
 
 
@@ -99,7 +99,7 @@ def test_a_dag_with_state_on_an_original_executor_runs_there_or_is_refused() -> 
     group.owner.known.traits.update(a=OUR_FUNCTION, b=ORIGINAL_FUNCTION, c=OUR_FUNCTION)
     group.join(0, "a", "c")
     group.original(5, "b")
-    with pytest.raises(BadMessageError, match="is pinned on an original executor"):
+    with pytest.raises(BadMessageError, match="is pinned on a Cloudburst executor"):
         group.call(CHAIN, lock="stock")
     assert group.call(CHAIN) == []
     assert {executor.tid for executor, _, _ in group.effects.to_originals} == {0, 5}
@@ -165,7 +165,7 @@ def test_its_calls_wait_for_a_new_pin_and_fail_if_none_comes() -> None:
     group.join(8)
     group.call("count", "fails")
     group.later(NO_EXECUTOR_S + 1)
-    assert "it keeps state, and is pinned on none" in group.error("fails")
+    assert "it is stateful, and is not pinned" in group.error("fails")
 
 
 def mixed_chain() -> Group:
@@ -189,7 +189,7 @@ def test_no_function_of_a_dag_runs_if_a_pin_does_not_come_back() -> None:
     group = mixed_chain()
     group.join(0)
     group.call(CHAIN, "fails")
-    assert group.later(NO_EXECUTOR_S + 1) == [] and "it keeps state" in group.error("fails")
+    assert group.later(NO_EXECUTOR_S + 1) == [] and "it is stateful" in group.error("fails")
 
 
 def test_an_executor_that_is_ending_gets_no_dag() -> None:
@@ -205,7 +205,7 @@ def test_a_step_fails_at_once_if_its_pin_moves_to_an_original_executor() -> None
     group.original(5, "counter")
     group.finish(first)
     group.later(1)
-    assert "pinned on none of ours" in group.error("fails")
+    assert "not pinned on any native executor" in group.error("fails")
 
 
 # --- functions that our executors cannot load ---

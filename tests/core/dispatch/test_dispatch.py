@@ -197,7 +197,7 @@ def test_new_calls_wait_for_executors_that_restart() -> None:
     assert ids(group.join(0)) == ["one-shot"]
     group.table.remove(FIRST)
     group.now += NO_EXECUTOR_S
-    with pytest.raises(NoResourcesError, match="no executor is known"):
+    with pytest.raises(NoResourcesError, match="no executor is available"):
         group.call()
 
 
@@ -209,7 +209,7 @@ def test_calls_fail_if_no_executor_comes_for_a_minute() -> None:
     group.later(NO_EXECUTOR_S)
     assert not group.answers
     group.later(1.0)
-    assert "no executor for 'f' was known for 60 s" in group.error("waits")
+    assert "no executor for 'f' was available for 60 s" in group.error("waits")
 
 
 def test_an_original_executor_that_replaces_one_of_ours_gets_calls() -> None:
@@ -243,7 +243,7 @@ def test_a_one_shot_call_is_refused_if_no_executor_could_ever_run_it(known: str)
         group.original(1, "g")
     elif known == "has a GPU":
         group.original(1, kind="gpu")
-    with pytest.raises(NoResourcesError, match="no executor is known that could run 'f'"):
+    with pytest.raises(NoResourcesError, match="no executor is available to run 'f'"):
         group.call()
     assert not group.calls
 
@@ -263,7 +263,9 @@ def test_calls_are_refused_if_all_executors_are_overloaded(name: str) -> None:
         group.original(0, "f")
         assert group.receivers(name) == {0}
     group.original(0, "f")
-    with pytest.raises(NoResourcesError, match="no executor can take" if name == "d" else "overloaded"):
+    with pytest.raises(
+        NoResourcesError, match="no executor is available for" if name == "d" else "overloaded"
+    ):
         group.call(name)
 
 

@@ -56,7 +56,7 @@ def test_the_log_of_the_group_has_each_failed_job_without_the_text_of_its_error(
     logged = [vars(record)["fields"] for record in caplog.records if record.levelname == "ERROR"]
     assert [(each["id"], each["attempts"], each["error"]) for each in logged] == [
         ("raised", 2, "ValueError"),
-        ("crashed", 1, "the group ended while this call ran"),
+        ("crashed", 1, "the group stopped while this call was running"),
     ]
 
 

@@ -101,7 +101,7 @@ def test_a_job_fails_if_the_plain_call_that_it_needs_is_lost(head: Head) -> None
     head.submit("plain", **PLAIN)
     head.submit("job", inputs=["plain"])
     head.lose_power()
-    assert "no longer known" in head.jobs(state="failed")["job"].error
+    assert "no longer available" in head.jobs(state="failed")["job"].error
 
 
 def test_a_job_of_a_later_slice_gets_its_input_from_an_expired_row(head: Head) -> None:

@@ -121,7 +121,7 @@ def test_a_job_that_is_refused_after_a_restart_gets_its_error(head: Head, result
 def test_new_jobs_leave_the_last_room_to_accepted_ones(head: Head, monkeypatch: pytest.MonkeyPatch) -> None:
     head.submit("a", "b")
     monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, *[100] * 8)))
-    with pytest.raises(RaySchedError, match=r"the disk of .*store\.db is full: make room"):
+    with pytest.raises(RaySchedError, match=r"the disk of .*store\.db is full: free some space"):
         head.submit("c")
     head.submit("b")
     assert head.finish_all() == ["a", "b"]
@@ -283,7 +283,7 @@ def test_a_key_holds_until_an_hour_after_the_end(head: Head, options: dict[str, 
     head.submit("a", key="k", **options)
     head.lose_power()
     assert head.submit("b", key="k", **options) == "a"
-    with pytest.raises(RaySchedError, match="other arguments"):
+    with pytest.raises(RaySchedError, match="different arguments"):
         head.submit("c", key="k", arguments_hash=b"other", **options)
     head.later(2 * HOUR)
     assert head.finish(7) == "a"
@@ -359,7 +359,7 @@ def test_a_list_has_what_is_asked_for(head: Head) -> None:
         pages.append([job.id for job in page.jobs])
         request.page = page.next_page
     assert pages == [["c", "b"], ["a"]] and not request.page
-    with pytest.raises(RaySchedError, match="no state of a job"):
+    with pytest.raises(RaySchedError, match="state must be one of"):
         head.jobs(state="lost")
 
 
@@ -516,7 +516,7 @@ def test_a_failed_job_does_not_run_again_beside_the_call_that_has_its_key(head: 
     if has_ended:
         head.finish()
         head.down_and_up()
-    assert head.retry("a").refused == {"a": "call b has its idempotency key now, and does its work"}
+    assert head.retry("a").refused == {"a": "call b now holds its idempotency key, and replaces it"}
 
 
 def test_only_one_of_two_failed_jobs_with_one_key_runs_again(head: Head) -> None:

@@ -92,7 +92,7 @@ def test_a_raised_pause_that_is_no_time_is_ignored(head: Head, after_s: float) -
 
 @pytest.mark.parametrize("option", [[math.nan], [-1], [2, 1], [1, 2, 3]], ids=str)
 def test_a_wrong_option_is_refused(head: Head, option: list[float]) -> None:
-    with pytest.raises(RaySchedError, match="retry_delay_s has the first pause"):
+    with pytest.raises(RaySchedError, match="retry_delay_s must be the initial and the maximum"):
         head.submit("job", retries=1, retry_delay_s=option)
 
 

@@ -154,7 +154,7 @@ def test_a_time_during_a_stop_runs_after_the_next_start(head: Head) -> None:
 
 def test_a_refused_schedule_changes_nothing(head: Head) -> None:
     schedule(head)
-    with pytest.raises(RaySchedError, match="no idempotency key, delay"):
+    with pytest.raises(RaySchedError, match="cannot have an idempotency key, a delay"):
         schedule(head, key="k")
     head.is_disk_full = True
     with pytest.raises(RaySchedError, match="the disk is full"):

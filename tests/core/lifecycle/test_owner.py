@@ -68,7 +68,7 @@ def test_max_waiting_counts_only_the_waiting_calls_of_its_function() -> None:
     group = Group(3)
     refusals = group.owner.submit(header(max_waiting=2), [*"1234567"], [b""] * 7, group.now)
     assert [(id, type(error)) for id, error in refusals] == [("6", QueueFullError), ("7", QueueFullError)]
-    assert "2 calls of 'f' wait (max_waiting)" in str(refusals[0][1])
+    assert "2 calls of 'f' are already queued (max_waiting)" in str(refusals[0][1])
     group.call("g", "other", max_waiting=1)
     assert group.cancel("5")
     group.call("f", "6", max_waiting=2)
@@ -197,7 +197,7 @@ def test_a_call_fails_if_its_arguments_do_not_come(group: Group) -> None:
     group.answers.clear()
     group.now += ARGUMENTS_S
     group.flush()
-    assert "has not sent them again" in group.error("1")
+    assert "did not resend them" in group.error("1")
 
 
 @pytest.mark.parametrize("client", ["running", "confirming", "closed", "unknown"])

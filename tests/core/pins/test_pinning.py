@@ -147,8 +147,8 @@ def test_events_belong_to_the_request_that_creates_the_dag() -> None:
         c.answer(True, first)
     c.answer(True, second)
     events = {id: [what for _, what in c.pinning.history.about(id)] for id in ("r1", "r2", "r3")}
-    assert events["r1"][-1] == "all 1 pins of DAG one hold (request r1)"
-    assert events["r2"][-1] == "all 1 pins of DAG two hold (request r2)"
+    assert events["r1"][-1] == "all 1 pins of DAG one succeeded (request r1)"
+    assert events["r2"][-1] == "all 1 pins of DAG two succeeded (request r2)"
     assert not events["r3"]
     c.status(first.address, running=False)
     assert c.pinning.history.about("one")[-1][1].endswith("is gone")  # not because of a request
@@ -193,7 +193,7 @@ def test_a_rejection_counts_for_no_pin_that_may_be_accepted() -> None:
     assert len(c.create("dag", "f", "g")) == 2
     assert c.status(A) == []
     assert c.pinning.on_answer(False, "", c.now) == []  # of f or g
-    assert "no executor took 'g'" in finished(c.status(A, "f")).reason
+    assert "no executor accepted 'g'" in finished(c.status(A, "f")).reason
 
 
 @pytest.mark.parametrize("name", ["", "x", "1.2.3.4/f", "1.2.3.4:x/f", ":1/f", "550e8400-e29b"])

@@ -147,7 +147,7 @@ def test_original_executors_get_no_call_of_a_batch_function() -> None:
     group.original(0, "a", "b", "c")
     for name in "b", CHAIN:
         with pytest.raises(
-            BadMessageError, match="original executor, which knows neither batch_size nor setup"
+            BadMessageError, match="Cloudburst executor, which supports neither batch_size nor setup"
         ):
             group.call(name)
     assert not group.effects.to_originals

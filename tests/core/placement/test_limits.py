@@ -51,7 +51,7 @@ def test_a_call_with_a_free_lock_gets_its_slot_before_a_later_call_of_the_same_t
 
 
 def test_an_unknown_limit_is_refused_with_the_names_that_exist():
-    with pytest.raises(NoSuchLimitError, match=r"'apj'.*These exist: 'api'"):
+    with pytest.raises(NoSuchLimitError, match=r"'apj'.*Existing limits: 'api'"):
         limited(concurrency=1).call(limit="apj")
 
 
@@ -127,7 +127,7 @@ def test_held_calls_count_against_the_size_of_the_queue():
 def test_original_executors_are_refused_in_words():
     group = Group()
     group.original(0)
-    with pytest.raises(BadMessageError, match=r"original executor, .* neither a limit nor a lock"):
+    with pytest.raises(BadMessageError, match=r"Cloudburst executor, .* neither limits nor locks"):
         group.call(lock="stock")
 
 

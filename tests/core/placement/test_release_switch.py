@@ -53,7 +53,7 @@ def test_only_its_own_functions_run_on_a_release() -> None:
     serve(group, f="shop@1")
     group.join(1, kind="shop@1")
     assert group.tids(group.call(kind="gpu")) == [1]
-    with pytest.raises(BadMessageError, match="no kind of executor 'shop@1'"):
+    with pytest.raises(BadMessageError, match="unknown executor kind 'shop@1'"):
         group.call("g", kind="shop@1")
 
 
@@ -122,14 +122,14 @@ def test_the_first_call_of_a_private_function_asks_for_its_release_and_delays_no
     assert ids(group.flush()) == ["first"]
     group.join(2, kind=OLD)
     assert group.tids(group.call(name)) == [2]
-    with pytest.raises(BadMessageError, match="no kind of executor 'big'"):
+    with pytest.raises(BadMessageError, match="unknown executor kind 'big'"):
         group.call(name, kind="big")
 
 
 def test_no_other_function_runs_on_a_nameless_release() -> None:
     group = Group(1)
     set_up(group, {"f": FunctionVersions(OLD)}, "f")
-    with pytest.raises(BadMessageError, match="no kind of executor"):
+    with pytest.raises(BadMessageError, match="unknown executor kind"):
         group.call("g", kind=OLD)
     assert group.call(id="waiting") == []
     set_up(group, {})  # it was registered again, without a setup

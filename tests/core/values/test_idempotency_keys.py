@@ -140,6 +140,6 @@ def test_a_key_outlives_the_ingress(group: Group, stage: str, from_snapshot: boo
 def test_the_number_of_keys_is_limited(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency_keys, "MAX_REMEMBERED", 1)
     group.call(key="k")
-    with pytest.raises(QueueFullError, match="idempotency keys are remembered"):
+    with pytest.raises(QueueFullError, match="idempotency keys is reached"):
         group.call(key="other")
     assert group.call(key="k") == []

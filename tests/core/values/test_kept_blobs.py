@@ -190,7 +190,7 @@ def test_results_do_not_pile_up_while_the_store_is_away(is_large: bool) -> None:
     [plain] = group.needs("plain")
     assert group.needs("queued", detached=True) == []
     group.later(STORE_AWAY_S)
-    with pytest.raises(QueueFullError, match="the store does not answer"):
+    with pytest.raises(QueueFullError, match="the store is not responding"):
         group.needs("new", detached=True)
     assert group.finish(plain) + group.later(2 * STORE_PAUSE_S) == []
     assert group.finish(*group.needs("another plain one")) == []

@@ -89,7 +89,7 @@ def test_other_programs_get_no_result_that_is_in_a_file_of_the_caller(group: Gro
     )
     group.report(0)
     watch(group, "other")
-    assert "no copy is kept" in group.error("other")
+    assert "was not stored" in group.error("other")
 
 
 def test_a_write_is_repeated_after_a_restart(group: Group) -> None:

@@ -20,6 +20,6 @@ jobs = [*client.iter_jobs(function=book)]
 assert sorted(job.id for job in jobs) == sorted(payments)
 booked = [*map(int, pathlib.Path("booked").read_text().split())]
 interrupted = [job for job in jobs if job.state != "done"]  # the task has no retries
-assert len(interrupted) < 100 and all("ended" in job.error for job in interrupted), interrupted
+assert len(interrupted) < 100 and all(" while " in job.error for job in interrupted), interrupted
 assert len(booked) == len({*booked})
 assert {payments[job.id] for job in jobs if job.state == "done"} <= {*booked} <= {*payments.values()}
