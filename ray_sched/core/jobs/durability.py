@@ -13,13 +13,14 @@ Two rules explain the states:
 1. A row must not point to a result that the store lacks. So the row of an ended call waits for the store.
 2. An *urgent* row does not wait for the store, because a reply or a later row depends on it. A row is urgent
    if it is new, if its call has become a job, if the end of its call has freed a lock or an idempotency key,
-   or if the reply to a cancel has waited too long. It stays urgent until a commit with it succeeds.
+   or if the reply to a cancel has waited too long. It stays urgent until its latest change is on disk.
 
 | the latest change of the call      | ordinary  | urgent          |
 | ---------------------------------- | --------- | --------------- |
 | waits for the next commit          | DIRTY     | URGENT          |
 | is in the commit that is in flight | WRITING   | WRITING_URGENT  |
 | is an end that the store lacks     | UNSTORED  | UNSTORED_URGENT |
+| is such an end, and is in flight   |           | WRITING_EARLY   |
 | is on disk                         | PERSISTED |                 |
 
 This module only tracks states. The `Ledger` reports the events, builds the rows, and acts on the outcome.
@@ -53,7 +54,9 @@ WRITING_URGENT: Final = "writing urgent"
 UNSTORED: Final = "unstored"
 """The call has ended, but the store lacks its result or a large input. Commits skip it, except the last."""
 UNSTORED_URGENT: Final = "unstored urgent"
-"""Like UNSTORED, but the row is written now. It is written again when the store has the result."""
+"""Like UNSTORED, but the next commit gets the row."""
+WRITING_EARLY: Final = "writing early"
+"""The commit in flight has that row. It is written again when the store has the result."""
 
 # --- events ---
 
@@ -79,10 +82,12 @@ DROP: Final = "drop"
 """The row has the call's end, is enough for a shelved job, or is deleted."""
 
 _ORDINARY: Final = PERSISTED, SHELVED, DIRTY, WRITING, UNSTORED
-_URGENT: Final = URGENT, WRITING_URGENT, UNSTORED_URGENT
-_UNSTORED: Final = UNSTORED, UNSTORED_URGENT
+_URGENT: Final = URGENT, WRITING_URGENT, UNSTORED_URGENT, WRITING_EARLY
+_UNSTORED: Final = UNSTORED, UNSTORED_URGENT, WRITING_EARLY
 _DUE: Final = DIRTY, URGENT, UNSTORED_URGENT
 """The states whose rows a commit takes."""
+_OUTDATED: Final = {state: state for state in (*_DUE, UNSTORED)}
+"""The call has changed during a commit. Whatever the outcome, another write follows, and is as urgent."""
 
 TRANSITIONS: Final[dict[str, dict[str, str]]] = {
     ACCEPT: {UNTRACKED: URGENT},
@@ -93,19 +98,11 @@ TRANSITIONS: Final[dict[str, dict[str, str]]] = {
     BEGIN: {
         DIRTY: WRITING,
         URGENT: WRITING_URGENT,
-        UNSTORED_URGENT: UNSTORED_URGENT,
+        UNSTORED_URGENT: WRITING_EARLY,
         UNSTORED: UNSTORED,  # only in the last commit, before the Ingress exits
     },
-    COMMIT: {
-        WRITING: PERSISTED,
-        WRITING_URGENT: PERSISTED,
-        # In the remaining states, the disk got an older or incomplete row, so another write follows.
-        DIRTY: DIRTY,
-        URGENT: DIRTY,
-        UNSTORED: UNSTORED,
-        UNSTORED_URGENT: UNSTORED,
-    },
-    FAIL: {WRITING: DIRTY, WRITING_URGENT: URGENT} | {state: state for state in (*_DUE, UNSTORED)},
+    COMMIT: {WRITING: PERSISTED, WRITING_URGENT: PERSISTED, WRITING_EARLY: UNSTORED} | _OUTDATED,
+    FAIL: {WRITING: DIRTY, WRITING_URGENT: URGENT, WRITING_EARLY: UNSTORED_URGENT} | _OUTDATED,
     SHELVE: {PERSISTED: SHELVED},
     DROP: dict.fromkeys(_ORDINARY + _URGENT, UNTRACKED),
 }
@@ -121,7 +118,7 @@ class Durability:
         self.queue: dict[Call, None] = {}
         """The candidates for the next commit. The order matters, because the disk numbers new rows in it."""
         self.unstored: Final[dict[Call, float]] = {}
-        """The UNSTORED and UNSTORED_URGENT calls with their end times, the oldest first."""
+        """The calls whose ends the store lacks, with their end times, the oldest first."""
         self.shelved: Final = OrderedDict[Call, None]()
         """The SHELVED calls."""
 

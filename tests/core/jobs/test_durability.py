@@ -42,7 +42,8 @@ def reachable_from(state: str, events=TRANSITIONS) -> set[str]:
     [
         ("accept change begin commit", "persisted", 1),
         ("accept change change change begin commit begin", "persisted", 1),
-        ("accept change begin change commit", "dirty", 1),
+        ("accept change begin change commit", "urgent", 1),
+        ("load change begin change commit", "dirty", 1),
         ("accept change begin fail begin commit", "persisted", 2),
         ("load begin", "persisted", 0),
         ("load shelve change begin commit shelve", "shelved", 1),
@@ -52,12 +53,14 @@ def reachable_from(state: str, events=TRANSITIONS) -> set[str]:
         ("load end begin change begin commit drop", "untracked", 1),
         ("load change begin end fail begin", "unstored", 1),
         ("load end last commit", "unstored", 1),
-        # An urgent row does not wait, until one commit has succeeded.
-        ("accept end begin", "unstored urgent", 1),
+        # An urgent row does not wait, until its latest change is on disk.
+        ("accept end begin", "writing early", 1),
         ("accept end begin commit begin", "unstored", 1),
-        ("accept change begin fail end begin", "unstored urgent", 2),
+        ("accept change begin fail end begin", "writing early", 2),
         ("accept change begin commit end begin", "unstored", 1),
         ("load end expedite begin fail begin commit change begin", "writing", 3),
+        # The end frees a lock while an older row is in flight. The next holder must not be written first.
+        ("load change begin end expedite commit begin", "writing early", 2),
         ("accept change drop begin", "untracked", 0),
         ("accept change begin drop fail begin", "untracked", 1),
     ],
@@ -104,7 +107,7 @@ def test_the_indexes_follow_the_state_and_an_illegal_event_changes_nothing(befor
         with pytest.raises(IllegalTransitionError, match=f"{event}.*{state}"):
             rows.apply(call, event)
     assert rows.states == ({} if state == UNTRACKED else {call: state})
-    assert (call in rows.unstored) == state.startswith("unstored")
+    assert (call in rows.unstored) == (state.startswith("unstored") or state == "writing early")
     assert (call in rows.shelved) == (state == "shelved")
     assert rows.queue.keys() <= rows.states.keys()
 
