@@ -10,8 +10,8 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
-from ray_sched.client.calls.open_block import BlockMaker
 from ray_sched.client.calls.option_values import Handler
+from ray_sched.client.calls.pending_block import BlockMaker
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
 from ray_sched.client.request_builders import build_arguments, check_consistency

@@ -92,7 +92,7 @@ class Future(CompactFuture[R], Generic[R]):
     stays_open: Callable[[str], bool]
     """Set with `locks`. Returns True if the call with a given id will not end soon."""
     keyed: Any = None
-    """Internal: the `OpenCall` of a call with an idempotency key, until its arguments are compared."""
+    """Internal: the `PendingCall` of a call with an idempotency key, until its arguments are compared."""
     source_id = ""
     """Internal: the id or idempotency key of the found or joined call whose result this future has."""
     argument_bytes = 0

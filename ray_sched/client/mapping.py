@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Final, TypedDict, TypeVar
 
 from ray_sched.client.calls.map_parts import Item, MapParts
-from ray_sched.client.calls.open_block import BlockMaker, OpenBlock
+from ray_sched.client.calls.pending_block import BlockMaker, PendingBlock
 from ray_sched.client.future import Future
 from ray_sched.code.captured import CONSTANTS
 from ray_sched.errors import BadMessageError, InvalidArgumentError, NotRunningError
@@ -234,7 +234,7 @@ class Mapping:
         self._made.take()
         return self._result_in(outcome, part.items[0], number)
 
-    def _take_block(self, items: list[Item], block: OpenBlock, first: int) -> Iterator[Any]:
+    def _take_block(self, items: list[Item], block: PendingBlock, first: int) -> Iterator[Any]:
         outcomes = block.outcomes
         for position, item in enumerate(items):
             if outcomes[position] is None:

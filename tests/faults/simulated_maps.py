@@ -1,11 +1,11 @@
-"""Maps for the simulation of faults: a program sends calls as a block, with the real `OpenBlock`."""
+"""Maps for the simulation of faults: a program sends calls as a block, with the real `PendingBlock`."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from ray_sched.client.calls.open_block import OpenBlock
-from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.client.calls.pending_block import PendingBlock
+from ray_sched.client.calls.pending_call import PendingCall
 from ray_sched.client.future import Future as RealFuture
 from ray_sched.wire import blocks
 from ray_sched.wire import calls_pb2 as pb
@@ -13,7 +13,7 @@ from tests.faults.simulated_programs import TIMEOUT_S, Future, Program, argument
 from tests.faults.simulated_world import Work, require
 
 
-class Block(OpenBlock):
+class Block(PendingBlock):
     """An item that becomes a call of its own gets a future that checks its end."""
 
     def __init__(self, program: Program, works: list[Work], chunk_size: int) -> None:
@@ -38,7 +38,7 @@ class Block(OpenBlock):
     def _future_of_item(self, id: str) -> Any:
         return Future(self.program, self.works[blocks.place_of(id)[1]], id, True)
 
-    def as_call(self, position: int) -> OpenCall | None:
+    def as_call(self, position: int) -> PendingCall | None:
         call: Any = super().as_call(position)
         if call is not None:
             self.program.world.seen["an item becomes a call of its own"] += 1

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
 
-from ray_sched.client.calls.open_call import OpenCall
 from ray_sched.client.calls.owner import Calls
+from ray_sched.client.calls.pending_call import Mode, PendingCall
 from ray_sched.client.future import LargeResult
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.peer import Peer
@@ -110,10 +110,10 @@ class Reader(Items):
 class Future:
     """Checks what `Calls` gives it."""
 
-    call: OpenCall
+    call: PendingCall
     ref: cb.BlobRef
     file = None
-    keyed: OpenCall | None = None
+    keyed: PendingCall | None = None
     source_id, host = "", "10.0.0.1"
     has_callbacks = False
     number = math.inf  # no program forks
@@ -138,7 +138,7 @@ class Future:
 
     def set_result(self, result: bytes | LWW | LargeResult | Callable[[], LWW]) -> None:
         work, world = self.work, self._program.world
-        if not self.call.wants_result:
+        if not self.call.mode.wants_result:
             assert isinstance(result, bytes)
             self._end()
             world.jobs.on_enqueued(result.decode())
@@ -191,7 +191,7 @@ class Future:
         elif isinstance(error, NotRunningError):
             has_cause = self._program.was_taken_for_dead or self._may_be_lost
         elif isinstance(error, QueueFullError):
-            has_cause = not self.call.wants_result
+            has_cause = not self.call.mode.wants_result
         else:
             has_cause = isinstance(error, KvsError | RefusedError) and self._may_be_refused
         require(has_cause, "an accepted call gets its answer", self.work, error)
@@ -288,13 +288,14 @@ class Program(Process):
             header.continuation.MergeFrom(cb.Continuation(name=work.continuation, call=following))
         arguments = arguments_of(work, work.has_files).SerializeToString()
         call = self._open(future, header.SerializeToString(), arguments)
-        call.options, call.has_files = work.options, work.has_files
-        call.wants_result = not work.is_enqueued
+        call.options = work.options
+        call.mode = Mode(wants_result=not work.is_enqueued)
+        call.dependencies = ArgumentDependencies()
+        call.dependencies.has_files = work.has_files
         call.items = Reader(self, future) if work.is_stream else None
         future.keyed = call if work.options.key else None
         self.world.named[future.id] = work
         if work.inputs:
-            call.dependencies = ArgumentDependencies()
             sources: Any = map(self._input_for, work.inputs)
             call.dependencies.futures = {each.id: each for each in sources}
         self.calls.table.unfinished[call.future] = call
@@ -386,14 +387,14 @@ class Program(Process):
             self.calls.channel.deepen(name, depth)
         future = Future(self, work, name, False)
         call = self.calls.table.sent[name] = self._open(future, b"", b"")
-        call.is_accepted = True
+        call.apply("accept")
         self.calls.finder._resume([name])
         self.calls.channel.answers.on_sent(self.world.now)
         return future
 
-    def _open(self, future: Future, header: bytes, arguments: bytes) -> OpenCall:
+    def _open(self, future: Future, header: bytes, arguments: bytes) -> PendingCall:
         stand_in: Any = future
-        future.call = OpenCall(stand_in, header, arguments, TIMEOUT_S, None)
+        future.call = PendingCall(stand_in, header, arguments, TIMEOUT_S, None)
         self.futures.append(future)
         return future.call
 

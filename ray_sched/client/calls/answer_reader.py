@@ -8,8 +8,8 @@ from functools import partial
 from typing import Final
 
 from ray_sched.client.calls.channel import Channel
-from ray_sched.client.calls.open_block import Answer, block_with, call_of
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls, SentArguments
+from ray_sched.client.calls.pending_block import Answer, block_with, call_of
+from ray_sched.client.calls.pending_call import PendingCall, PendingCalls, SentArguments
 from ray_sched.client.calls.printed_lines import PrintedLines, show_notice
 from ray_sched.client.calls.sender import Sender
 from ray_sched.client.future import LargeResult
@@ -50,13 +50,13 @@ class AnswerReader:
     def __init__(
         self,
         connection: Connection,
-        table: OpenCalls,
+        table: PendingCalls,
         channel: Channel,
         sender: Sender,
         stored: StoredResults,
         large_arguments: LargeArguments,
         large_results: LargeResults,
-        retry: Callable[[OpenCall, cb.Value, RefusedError], bool],
+        retry: Callable[[PendingCall, cb.Value, RefusedError], bool],
     ) -> None:
         self._connection = connection
         self._table = table
@@ -109,7 +109,7 @@ class AnswerReader:
                 results.extendleft(reversed(of_items))
                 continue
             try:
-                if call.held is None and answer_forms.is_result(answer) and not may_be_error(answer):
+                if call.cancel_buffer is None and answer_forms.is_result(answer) and not may_be_error(answer):
                     table.finish(call, answer)
                 else:
                     self._on_answer(call, answer)
@@ -139,8 +139,8 @@ class AnswerReader:
             self._on_order(id, None, answer)
         return []
 
-    def _on_answer(self, call: OpenCall, answer: bytes) -> None:
-        call.is_accepted = True
+    def _on_answer(self, call: PendingCall, answer: bytes) -> None:
+        call.apply("accept")
         if answer_forms.is_result(answer):
             self.deliver(call, answer)
         elif answer_forms.is_blob(answer):
@@ -156,7 +156,7 @@ class AnswerReader:
         else:
             self.wait_for_key(call, place.key)
 
-    def _on_order(self, id: str, call: OpenCall | None, order: bytes) -> None:
+    def _on_order(self, id: str, call: PendingCall | None, order: bytes) -> None:
         """Move or free the large arguments of a call, which may have ended here."""
         arguments = self._large_arguments
         if order == answer_forms.FREE:
@@ -168,7 +168,7 @@ class AnswerReader:
             self._channel.report_lost_arguments(id)
 
     def _on_not_replaced(
-        self, large: SentArguments, call: OpenCall | None, stream: int, reply: list[bytes] | RaySchedError
+        self, large: SentArguments, call: PendingCall | None, stream: int, reply: list[bytes] | RaySchedError
     ) -> None:
         if isinstance(reply, TimedOutError) and stream != self._channel.answers.id:
             return  # the restarted scheduler asks again if it needs the arguments
@@ -179,7 +179,7 @@ class AnswerReader:
                 self._table.fail(call, error)
             self._channel.report_lost_arguments(large.id)
 
-    def wait_for_key(self, call: OpenCall, key: str) -> None:
+    def wait_for_key(self, call: PendingCall, key: str) -> None:
         """End a call when the store has a value at this store key."""
         id = call.future.id
 
@@ -199,10 +199,10 @@ class AnswerReader:
 
         self._stored.wait_for(key, is_wanted, on_read)
 
-    def deliver(self, call: OpenCall, result: bytes | Lattice | LargeResult) -> None:
+    def deliver(self, call: PendingCall, result: bytes | Lattice | LargeResult) -> None:
         """End a call with a result, unless the result is an error after which the call is made again."""
-        if (held := call.held) is not None:
-            held.append(result)
+        if (buffer := call.cancel_buffer) is not None:
+            buffer.append(result)
         elif not isinstance(result, LargeResult):
             if not self._makes_again(call, result):
                 self._table.finish(call, result)
@@ -211,7 +211,7 @@ class AnswerReader:
         else:
             self._table.finish(call, result)
 
-    def _makes_again(self, call: OpenCall, result: bytes | Lattice) -> bool:
+    def _makes_again(self, call: PendingCall, result: bytes | Lattice) -> bool:
         try:
             raw = result if isinstance(result, bytes) else payload_of(result)
             value = parse(cb.Value, raw if may_be_error(raw) else b"")
@@ -227,8 +227,8 @@ class AnswerReader:
             return False
 
 
-def _on_progress(call: OpenCall, progress: cb.Progress) -> None:
-    call.is_accepted = True  # or a group that has lost the call would get it again
+def _on_progress(call: PendingCall, progress: cb.Progress) -> None:
+    call.apply("accept")  # or a group that has lost the call would get it again
     if progress.HasField("item"):
         if call.items is not None:
             call.items.add(progress)

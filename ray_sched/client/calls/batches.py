@@ -16,7 +16,7 @@ from itertools import groupby, starmap
 from operator import attrgetter
 from typing import Final
 
-from ray_sched.client.calls.open_call import OpenCall, SentArguments
+from ray_sched.client.calls.pending_call import PendingCall, SentArguments
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
@@ -35,7 +35,7 @@ SLOWED_S: Final = 0.01
 """How long back-pressure delays a call at most. Its thread may hold a lock that the receiver needs."""
 _header: Final = attrgetter("header")
 _sending: Final = attrgetter("future.id", "sent_at")
-_inputs: Final = attrgetter("inputs")
+_inputs: Final = attrgetter("dependencies.inputs")
 _BATCHES: Final = pb.Submit.BATCHES_FIELD_NUMBER
 _HEADER: Final = pb.Batch.HEADER_FIELD_NUMBER
 _IDS: Final = pb.Batch.IDS_FIELD_NUMBER
@@ -54,19 +54,19 @@ class Batches:
     def __init__(
         self,
         connection: Connection,
-        on_refused: Callable[[OpenCall, list[bytes] | RaySchedError], None],
+        on_refused: Callable[[PendingCall, list[bytes] | RaySchedError], None],
         is_for_server: bool,
     ) -> None:
         self._connection = connection
         self._on_refused = on_refused
         self._lock = threading.RLock()
-        self._calls: list[OpenCall] = []
+        self._calls: list[PendingCall] = []
         self._bytes = 0
         self._may_be_sent = False
         """True if Ctrl-C has come while `_calls` were being sent."""
         self._called_at = 0.0
         self._has_timer = False
-        self._unaccepted: set[OpenCall] = set()
+        self._unaccepted: set[PendingCall] = set()
         """The calls whose messages have no reply yet."""
         self._is_slowed = False
         self._has_room = threading.Event()
@@ -82,7 +82,7 @@ class Batches:
             if len(self._unaccepted) >= MAX_UNACCEPTED:
                 self._has_room.wait(SLOWED_S)
 
-    def add(self, call: OpenCall, in_flight: int) -> None:
+    def add(self, call: PendingCall, in_flight: int) -> None:
         """Send a call now or soon. Raises NotRunningError if it is sent now, and cannot be."""
         is_close, self._called_at = call.sent_at - self._called_at < WAIT_S, call.sent_at
         has_company = in_flight > 1 if self._is_for_server else in_flight > ALONE and is_close
@@ -96,7 +96,7 @@ class Batches:
                 self._start_timer()
                 raise
 
-    def _collect(self, call: OpenCall, has_company: bool) -> None:
+    def _collect(self, call: PendingCall, has_company: bool) -> None:
         size, calls = len(call.sent_arguments), self._calls
         if calls and (size >= BATCH_BYTES or call.timeout_s != calls[0].timeout_s):
             self.send()
@@ -111,7 +111,7 @@ class Batches:
         elif len(calls) == 1:
             self._plan()
 
-    def add_many(self, calls: list[OpenCall]) -> None:
+    def add_many(self, calls: list[PendingCall]) -> None:
         """Send calls with small arguments now. Raises NotRunningError."""
         with self._lock:
             self.send()
@@ -144,7 +144,7 @@ class Batches:
         if failure is not None:
             self._on_reply(calls, [*map(_sending, calls)], failure)
 
-    def send_alone(self, call: OpenCall, on_reply: Callable[[list[bytes] | RaySchedError], None]) -> None:
+    def send_alone(self, call: PendingCall, on_reply: Callable[[list[bytes] | RaySchedError], None]) -> None:
         """Send a call in a message of its own. `on_reply` gets its acceptance or refusal."""
         what = f"call {call.future.what}"
         self._request(
@@ -182,7 +182,7 @@ class Batches:
         self._has_timer = False
         self.send()
 
-    def _submit(self, calls: list[OpenCall]) -> None:
+    def _submit(self, calls: list[PendingCall]) -> None:
         message, first = b"".join(starmap(_batch_field, groupby(calls, _header))), calls[0]
         what = f"call {first.future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
         self._unaccepted.update(calls)
@@ -205,7 +205,7 @@ class Batches:
         self._connection.send_request(ports.FUNCTION_CALL, [body, SUBMIT], what, timeout_s, on_reply)
 
     def _on_reply(
-        self, calls: list[OpenCall], sendings: list[tuple[str, float]], reply: list[bytes] | RaySchedError
+        self, calls: list[PendingCall], sendings: list[tuple[str, float]], reply: list[bytes] | RaySchedError
     ) -> None:
         self._unaccepted.difference_update(calls)
         if self._is_slowed and len(self._unaccepted) < MAX_UNACCEPTED:
@@ -218,7 +218,7 @@ class Batches:
             if refusals and (refusal := refusals.get(id) or refusals.get("")):
                 self._on_refused(call, refusal)
             else:
-                call.is_accepted = True
+                call.apply("accept")
                 if joined:
                     call.joined = joined.get(id, "")
 
@@ -254,12 +254,12 @@ def _on_replaced(
         on_refused(refusal)
 
 
-def _batch_field(header: bytes, alike: Iterable[OpenCall]) -> bytes:
+def _batch_field(header: bytes, alike: Iterable[PendingCall]) -> bytes:
     """Return a serialized `Submit` with one batch. Message objects would take longer."""
     calls, fields = [*alike], [delimited(_HEADER, header)]
     for call in calls:
         fields += delimited(_IDS, call.future.id.encode()), delimited(_ARGUMENTS, call.sent_arguments)
     if any(map(_inputs, calls)):
-        inputs = [pb.InputIds(ids=call.inputs, aliases=call.aliases) for call in calls]
+        inputs = [call.dependencies.inputs or pb.InputIds() for call in calls]
         fields.append(pb.Batch(inputs=inputs).SerializeToString())
     return delimited(_BATCHES, b"".join(fields))

@@ -15,8 +15,8 @@ from ray_sched.client.calls.futures import Futures
 from ray_sched.client.calls.headers import Headers
 from ray_sched.client.calls.idempotency_keys import KeyedCalls
 from ray_sched.client.calls.job_calls import JobNeeds
-from ray_sched.client.calls.open_block import BlockMaker, OpenBlock
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.pending_block import BlockMaker, PendingBlock
+from ray_sched.client.calls.pending_call import Mode, PendingCall, PendingCalls
 from ray_sched.client.calls.renewal import Register
 from ray_sched.client.calls.sender import Sender
 from ray_sched.client.calls.shutdown import ClientShutdown
@@ -48,6 +48,7 @@ from ray_sched.wire.codec import check_name
 
 MAX_ITEM_BYTES: Final = 1 << 14
 """An item of a map with larger arguments is a call of its own."""
+_ENQUEUE: Final = Mode(wants_result=False, blocks_caller=True)
 
 
 class CallMaker:
@@ -57,11 +58,11 @@ class CallMaker:
     """
 
     def __init__(
-        self, program: str, peer: Peer, connection: Connection, table: OpenCalls, channel: Channel,
+        self, program: str, peer: Peer, connection: Connection, table: PendingCalls, channel: Channel,
         headers: Headers, sender: Sender, futures: Futures, finder: Finder, shutdown: ClientShutdown,
         needs: JobNeeds,
         files: ArgumentFiles, keyed: KeyedCalls, numbers: Iterator[int],
-        await_inputs: Callable[[OpenCall], None],
+        await_inputs: Callable[[PendingCall], None],
     ) -> None:  # fmt: skip
         self._program = program
         self._peer = peer
@@ -95,14 +96,14 @@ class CallMaker:
         in_position: Sequence[str] = (),
         enqueues: bool = False,
     ) -> Future[Any]:
-        """Call a function, whose body may be in `function`. For `register` and `items` see `OpenCall`, for
+        """Call a function, whose body may be in `function`. For `register` and `items` see `PendingCall`, for
         `in_position` see `build_arguments`, and for `enqueues` see `_enqueue`.
 
         Raises BadMessageError, NotRunningError.
         """
         future = self._future(_function_named(name), response_key, options)
         header = self._headers.of(name, False, options, consistency, function)
-        call = OpenCall(future, header, b"", timeout_s, register)
+        call = PendingCall(future, header, b"", timeout_s, register)
         if response_key:
             call.change_header(result_key=response_key)
         if keywords and len(in_position) < len(keywords):
@@ -135,7 +136,7 @@ class CallMaker:
             Future(what, id, key, *links) for id, key in zip(ids, self._peer.result_keys(ids), strict=True)
         ]
         calls = [
-            OpenCall(future, header, arguments, timeout_s, register)
+            PendingCall(future, header, arguments, timeout_s, register)
             for future, arguments in zip(futures, given, strict=True)
         ]
         context = contextvars.copy_context() if self._headers.shows_prints else None
@@ -174,16 +175,16 @@ class CallMaker:
                     return arguments
             future = new_future(f"{prefix}-{next(self._numbers)}")
             alone = self._headers.of(name, False, options, consistency, function)
-            call = OpenCall(future, alone, b"", timeout_s, register)
+            call = PendingCall(future, alone, b"", timeout_s, register)
             call.dependencies = needs
             return partial(self._start, call, given, options)
 
-        def send(items: list[bytes]) -> OpenCall:
+        def send(items: list[bytes]) -> PendingCall:
             future = new_future(f"{prefix}-{next(self._numbers)}")
             if len(items) == 1:
-                call = OpenCall(future, header, items[0], timeout_s, register)
+                call = PendingCall(future, header, items[0], timeout_s, register)
             else:
-                call = OpenBlock(future, header, items, timeout_s, register, self._table, new_future)
+                call = PendingBlock(future, header, items, timeout_s, register, self._table, new_future)
             call.options, call.context = options, context
             if not self._shutdown.is_planned:
                 self._shutdown.plan()
@@ -209,7 +210,7 @@ class CallMaker:
         """Call a DAG. For `register` and `enqueues` see `call_function`, which raises the same."""
         future = self._future(_dag_named(check_name("a DAG", name)), output_key, options)
         header = self._headers.of(name, True, options, consistency, b"")
-        call = OpenCall(future, header, b"", timeout_s, register)
+        call = PendingCall(future, header, b"", timeout_s, register)
         if output_key or client_id:
             call.change_header(result_key=output_key, client_id=client_id)
         if continuation is None and options.key is None and (small := small_dag_arguments(args)) is not None:
@@ -223,7 +224,7 @@ class CallMaker:
             )  # fmt: skip
         shares = continuation is None and self._files.may_use_files(options, bool(future.key))
         given = build_dag_call(name, args, call.dependencies, continuation, following, shares)
-        call.functions = [*args]
+        call.dependencies.functions = [*args]
         return self._enqueue(call, given, options) if enqueues else self._start(call, given, options)
 
     def send(
@@ -232,14 +233,14 @@ class CallMaker:
     ) -> Future[Any]:  # fmt: skip
         """Make a call from a prepared message. The result is JSON if the message asks for that.
 
-        The call fails with QueueFullError if the queue is full. For `wants_result` see `OpenCall`. An `owner`
+        The call fails with QueueFullError if the queue is full. For `wants_result` see `Mode`. An `owner`
         becomes a part of the call's id. With `bodies`, this may wait for the store. Raises NotRunningError.
         """
         is_dag = isinstance(message, cb.DagCall)
         what = f"{'DAG' if is_dag else 'function'} {title(message.name)!r}"
         future = self._future(what, "", options, f"{owner}-" if owner else "")
         header = self._headers.of(message.name, is_dag, options, "normal", b"")
-        call = OpenCall(future, header, b"", timeout_s, None)
+        call = PendingCall(future, header, b"", timeout_s, None)
         # The result is always read. So a file is worth its cost only from `FAR_STAY_BYTES` on.
         call.change_header(
             as_json=message.as_json,
@@ -247,10 +248,10 @@ class CallMaker:
             traceparent=message.traceparent,
             stay_bytes=FAR_STAY_BYTES,
         )
-        call.waits_for_room, call.wants_result = False, wants_result
+        call.mode = Mode(wants_result=wants_result, retries_if_full=False)
+        call.dependencies = ArgumentDependencies()
         if bodies:
             is_kept = options.detached or options.key is not None
-            call.dependencies = ArgumentDependencies()
             call.dependencies.add_bodies(bodies, for_store=is_kept or not self._files.in_files)
         given = message if isinstance(message, cb.DagCall) else message.arguments
         return self._start(call, given, options, items, has_span=bool(message.traceparent))
@@ -268,7 +269,7 @@ class CallMaker:
         return Future(what, id, key or self._peer.result_key(id), *self._futures.links)
 
     def _start(
-        self, call: OpenCall, given: bytes | Given, options: Options, items: Items | None = None, *,
+        self, call: PendingCall, given: bytes | Given, options: Options, items: Items | None = None, *,
         has_span: bool = False,
     ) -> Future[Any]:  # fmt: skip
         """Add a call to the table, and send it."""
@@ -298,7 +299,7 @@ class CallMaker:
             raise
         return future
 
-    def _add_stream(self, call: OpenCall, items: Items) -> None:
+    def _add_stream(self, call: PendingCall, items: Items) -> None:
         what = call.future.what
         self._peer.require(Feature.STREAMS, what)
         if call.options.key is not None or call.options.detached:
@@ -309,12 +310,12 @@ class CallMaker:
         call.change_header(stream=True)
         self._begin_stream(call, items)
 
-    def _begin_stream(self, call: OpenCall, items: Items) -> None:
+    def _begin_stream(self, call: PendingCall, items: Items) -> None:
         closed = CallCancelledError(f"{call.future.what} was stopped, because its client was closed")
         items.move(self._connection)
         items.begin(call.future, partial(self._table.fail, call, closed), self._channel.batches.send)
 
-    def _add_outer_locks(self, call: OpenCall) -> None:
+    def _add_outer_locks(self, call: PendingCall) -> None:
         """Note the locks of the function that makes a call."""
         if not (held := nesting.held_locks()):
             return
@@ -324,7 +325,7 @@ class CallMaker:
         if not call.options.detached:
             call.change_header(outer_locks={lock: id for lock, (id, _) in held.items()})
 
-    def adopt(self, call: OpenCall) -> None:
+    def adopt(self, call: PendingCall) -> None:
         """Send a call that another member has refused. It is in the table. Raises NotRunningError."""
         call.future.move(*self._futures.links)
         call.change_header(caller=self._channel.caller, reply_to=self._channel.reply_to)
@@ -334,7 +335,7 @@ class CallMaker:
             self._shutdown.plan()
         self._send(call, call.arguments)
 
-    def follow(self, call: OpenCall, advice: pb.Advice) -> None:
+    def follow(self, call: PendingCall, advice: pb.Advice) -> None:
         """Follow the scheduler's advice: send a refused call in the form that it asks for."""
         if advice.needs_values:
             in_program.send_values_instead(call, self._table, self._send)
@@ -343,13 +344,13 @@ class CallMaker:
         else:
             self._keyed.offer_to_compare(call, advice.holder)
 
-    def _send(self, call: OpenCall, given: bytes | Given) -> None:
+    def _send(self, call: PendingCall, given: bytes | Given) -> None:
         call.arguments = given if isinstance(given, bytes) else self._serialized(call, given)
         if call.options.detached:
             self._name_needs(call.future.id[:ID_LENGTH], header_of(call.header).name)
         self._sender.send(call)
 
-    def _serialized(self, call: OpenCall, given: Given) -> bytes:
+    def _serialized(self, call: PendingCall, given: Given) -> bytes:
         """Return a call's arguments, and add to its header what the scheduler has to know of them."""
         by_function = arguments_in(given)
         if isinstance(given, cb.DagCall) and given.HasField("continuation"):
@@ -359,7 +360,7 @@ class CallMaker:
             self._keyed.prepare(call, given)
         if any(value.shared for arguments in by_function.values() for value in arguments.values):
             self._files.serve()
-            call.has_files = True
+            call.dependencies.has_files = True
             call.change_header(has_files=True, origin=self._files.origin)
         serialized = given.SerializeToString()
         call.future.argument_bytes = len(serialized) + call.dependencies.weight
@@ -381,8 +382,11 @@ class CallMaker:
         `call_function`.
         """
         future: Future[Any] = Future(_function_named(name), id, None, *self._futures.links)
-        call = OpenCall(future, self._headers.of(name, False, options, "normal", b""), b"", timeout_s, None)
-        call.dependencies, call.wants_result = ArgumentDependencies(), False
+        call = PendingCall(
+            future, self._headers.of(name, False, options, "normal", b""), b"", timeout_s, None
+        )
+        call.dependencies = ArgumentDependencies()
+        call.mode = Mode(wants_result=False)
         shares = self._files.may_use_files(options, False)
         given = build_arguments(future.what, name, args, keywords, call.dependencies, shares)
         return self._start(call, given, options)
@@ -391,9 +395,9 @@ class CallMaker:
         if self._peer.has(Feature.JOBS):
             self._needs.send(self._connection, program, function)
 
-    def _enqueue(self, call: OpenCall, given: bytes | Given, options: Options) -> Future[Any]:
+    def _enqueue(self, call: PendingCall, given: bytes | Given, options: Options) -> Future[Any]:
         """Make a job, wait until it is on disk, and keep nothing of it. Raises the reason for a refusal."""
-        call.wants_result, call.blocks_caller = False, True
+        call.mode = _ENQUEUE
         made = self._finder.now()
         accepted = self._start(call, given, options)
         locks, accepted.locks = accepted.locks, frozenset()  # its acceptance needs none

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from ray_sched.client.calls.answer_stream import AnswerStream
 from ray_sched.client.calls.batches import Batches
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection, OnReply
 from ray_sched.client.transport.presence import Presence
 from ray_sched.client.transport.replies import response_in
@@ -30,9 +30,9 @@ REPLY_S: Final = 5.0
 class Events(NamedTuple):
     """The callbacks from a channel to its owner."""
 
-    on_refused: Callable[[OpenCall, list[bytes] | RaySchedError], None]
+    on_refused: Callable[[PendingCall, list[bytes] | RaySchedError], None]
     """Gets a call and the reply to it, or the reason why there is none."""
-    on_stored: Callable[[OpenCall, str], None]
+    on_stored: Callable[[PendingCall, str], None]
     """Gets an accepted call, and the store key at which its result will be stored without an answer."""
     on_new_stream: Callable[[], None]
     """Is called when answers may have been lost for good."""
@@ -48,7 +48,7 @@ class Channel:
     """
 
     def __init__(
-        self, connection: Connection, table: OpenCalls, events: Events, program: str, *, reports: bool,
+        self, connection: Connection, table: PendingCalls, events: Events, program: str, *, reports: bool,
         is_for_server: bool,
     ) -> None:  # fmt: skip
         self.caller = program
@@ -73,12 +73,12 @@ class Channel:
         """The address to which the scheduler sends results."""
         return self._connection.reply_to
 
-    def send(self, call: OpenCall) -> None:
+    def send(self, call: PendingCall) -> None:
         """Send a call now or soon. Raises NotRunningError."""
         self.batches.add(call, len(self._sent))
         self.answers.on_sent(call.sent_at)
 
-    def send_many(self, calls: list[OpenCall], now: float) -> None:
+    def send_many(self, calls: list[PendingCall], now: float) -> None:
         """Send calls with small arguments now. Raises NotRunningError."""
         self.batches.add_many(calls)
         self.answers.on_sent(now)

@@ -13,8 +13,8 @@ from ray_sched.client.calls.answer_reader import AnswerReader
 from ray_sched.client.calls.channel import MAX_NAMES, Channel
 from ray_sched.client.calls.futures import Futures
 from ray_sched.client.calls.job_calls import JobFuture
-from ray_sched.client.calls.open_block import OpenBlock, call_of
-from ray_sched.client.calls.open_call import Check, OpenCall, OpenCalls
+from ray_sched.client.calls.pending_block import PendingBlock, call_of
+from ray_sched.client.calls.pending_call import Check, PendingCall, PendingCalls
 from ray_sched.client.calls.sender import Sender
 from ray_sched.client.future import Future
 from ray_sched.client.transport.connection import Connection
@@ -45,7 +45,7 @@ class Finder:
     def __init__(
         self,
         connection: Connection,
-        table: OpenCalls,
+        table: PendingCalls,
         channel: Channel,
         sender: Sender,
         reader: AnswerReader,
@@ -76,7 +76,7 @@ class Finder:
             raise _not_found(name)
         future: Future[Any] = Future(f"call {name!r}", name, None, *self._futures.links)
         future.source_id = name
-        call = OpenCall(future, b"", b"", timeout_s, None)
+        call = PendingCall(future, b"", b"", timeout_s, None)
         if (known := self._table.sent.setdefault(name, call)) is not call:
             return known.future
         try:
@@ -86,7 +86,7 @@ class Finder:
         except BaseException:
             self._table.remove(call)
             raise
-        call.is_accepted = True
+        call.apply("accept")
         if state:
             self._channel.answers.on_sent(time.monotonic())
         if state == DONE and not self._connection.is_in_callback():
@@ -107,7 +107,7 @@ class Finder:
                 return future
         return None
 
-    def _kept(self, name: str, call: OpenCall) -> Lattice:
+    def _kept(self, name: str, call: PendingCall) -> Lattice:
         """Return the result of a call that the scheduler does not know."""
         if (result := self._stored.kept(call.future.key or name)) is not None:
             return result
@@ -126,7 +126,7 @@ class Finder:
     def future_of_job(
         self, what: str, id: str, timeout_s: float, check: Check | None = None, made: WhenMade | None = None
     ) -> Future[Any]:
-        """Return the future of a job that the scheduler has. For `check` see `OpenCall`.
+        """Return the future of a job that the scheduler has. For `check` see `PendingCall`.
 
         If this client has made the job, `made` is a moment before it was sent.
         """
@@ -151,8 +151,9 @@ class Finder:
                 NotRunningError(f"the job's client is closed, or in another process: {reason}")
             )
             return
-        call = OpenCall(future, b"", b"", timeout_s, None)
-        call.is_accepted, call.check = True, check
+        call = PendingCall(future, b"", b"", timeout_s, None)
+        call.apply("accept")
+        call.check = check
         if (known := self._table.sent.setdefault(future.id, call)).future is not future:
             known.future.add_done_callback(partial(self._pass_on, call))
             return
@@ -161,7 +162,7 @@ class Finder:
         with contextlib.suppress(NotRunningError):  # `close` ends the future
             self._channel.answers.on_sent(time.monotonic())
 
-    def _pass_on(self, call: OpenCall, ended: Future[Any]) -> None:
+    def _pass_on(self, call: PendingCall, ended: Future[Any]) -> None:
         """End a second future of the same job."""
         future = call.future
         if future.has_ended():
@@ -207,11 +208,11 @@ class Finder:
                     continue
                 if call.is_accepted and not was_accepted and name not in found.states:
                     unsure.append(name)  # either it came after this request, or it was accepted and lost
-                elif isinstance(call, OpenBlock):
+                elif isinstance(call, PendingBlock):
                     for item in call.all_but(found.items):
                         self._on_unknown(item.future.id, item, was_accepted)
                 elif name in found.states:
-                    call.is_accepted = True
+                    call.apply("accept")
                 else:
                     self._on_unknown(name, call, was_accepted)
             self._resume(unsure)
@@ -221,7 +222,7 @@ class Finder:
             if wanted:
                 self._channel.resume(wanted, on_reply)
 
-    def _on_unknown(self, name: str, call: OpenCall, was_accepted: bool) -> None:
+    def _on_unknown(self, name: str, call: PendingCall, was_accepted: bool) -> None:
         may_run_twice = was_accepted and call.options.key is None
         if call.is_own and not may_run_twice:
             self._sender.send_again(call)

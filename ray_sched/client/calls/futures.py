@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from ray_sched.client.calls.answer_reader import AnswerReader
 from ray_sched.client.calls.channel import MAX_NAMES, Channel
-from ray_sched.client.calls.open_block import OpenBlock
-from ray_sched.client.calls.open_call import OpenCalls
+from ray_sched.client.calls.pending_block import PendingBlock
+from ray_sched.client.calls.pending_call import PendingCalls
 from ray_sched.client.future import Future, Operations
 from ray_sched.client.transport.connection import Connection
 from ray_sched.core.calls.states import DONE, SENT
@@ -30,7 +30,7 @@ class Futures:
     """The operations behind the methods of a client's futures. Thread-safe."""
 
     def __init__(
-        self, connection: Connection, table: OpenCalls, channel: Channel, reader: AnswerReader
+        self, connection: Connection, table: PendingCalls, channel: Channel, reader: AnswerReader
     ) -> None:
         operations = Operations(self._receive_until, self._cancel, self._is_running, self._progress_of)
         self.links = connection.host, operations
@@ -86,17 +86,19 @@ class Futures:
         call = self._table.unfinished.get(future, sent)
         if call is None or self.is_forked or (sent and not self._channel.can_cancel()):
             return False
-        if isinstance(call, OpenBlock):  # each item gets its answer: some may run
+        if isinstance(call, PendingBlock):  # each item gets its answer: some may run
             call.is_cancelled = True
             self.cancel(future.id, force, call.timeout_s)
             return False
-        call.held, is_cancelled = [], False
+        # A result may arrive before the reply. It must not end the future if the cancellation succeeds.
+        call.cancel_buffer = buffer = []
+        is_cancelled = False
         try:
             is_cancelled = not sent or self.cancel(future.id, force, call.timeout_s) or force
         finally:
             if not is_cancelled:
-                held, call.held = call.held, None
-                for result in held:
+                call.cancel_buffer = None
+                for result in buffer:
                     self._reader.deliver(call, result)
         return is_cancelled and self._table.remove(call)
 

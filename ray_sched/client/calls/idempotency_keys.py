@@ -24,14 +24,20 @@ from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
 from ray_sched.client.calls.finder import Finder
-from ray_sched.client.calls.open_call import Check, OpenCall, OpenCalls, Outcome
+from ray_sched.client.calls.pending_call import (
+    Check,
+    KeyComparison,
+    Outcome,
+    PendingCall,
+    PendingCalls,
+    Resend,
+)
 from ray_sched.client.calls.sender import Sender
 from ray_sched.client.future import Future, LargeResult
 from ray_sched.client.options import Options
 from ray_sched.client.uploads.fingerprints import ArgumentHash, hash_arguments
 from ray_sched.client.values import inputs
 from ray_sched.client.values.arguments import (
-    NO_DEPENDENCIES,
     ArgumentDependencies,
     Given,
     arguments_in,
@@ -114,7 +120,7 @@ class KeyedCalls:
     """Compares the arguments of calls that share an idempotency key. Thread-safe."""
 
     def __init__(
-        self, kvs: KvsClient, table: OpenCalls, sender: Sender, finder: Finder, submit: Submit
+        self, kvs: KvsClient, table: PendingCalls, sender: Sender, finder: Finder, submit: Submit
     ) -> None:
         self._kvs = kvs
         self._table = table
@@ -122,7 +128,7 @@ class KeyedCalls:
         self._finder = finder
         self._submit = submit
 
-    def prepare(self, call: OpenCall, given: Given) -> None:
+    def prepare(self, call: PendingCall, given: Given) -> None:
         """Add the hashes to a call's header."""
         by_function = arguments_in(given)
         hashes = {function: hash_arguments(arguments) for function, arguments in by_function.items()}
@@ -131,25 +137,26 @@ class KeyedCalls:
             arguments_hash=original_messages.hash_of(named, has_fingerprint=False),
             plain_hashes=_messages(call, by_function, hashes),
         )
-        call.future.keyed, call.compared = call, NO_DEPENDENCIES
+        call.comparison = KeyComparison(ArgumentDependencies(), {})
+        call.future.keyed = call
         if futures := call.dependencies.futures:
             places = sorted(
                 (_lasting_name(call, name), _labels_of_futures(by_function[name], hashes[name]))
                 for name in by_function
             )
             call.change_header(future_places=hashlib.sha256(repr(places).encode()).digest())
-            call.compared = needs = ArgumentDependencies()  # `inputs.split` takes futures from the call
-            needs.futures, needs.files = {**futures}, call.dependencies.files
+            call.comparison.dependencies.futures = {**futures}
+            call.comparison.dependencies.files = call.dependencies.files
             self._compare_later(call, ())
 
     # --- after a refusal ---
 
-    def offer_to_compare(self, call: OpenCall, holder: pb.KeyHolder) -> None:
+    def offer_to_compare(self, call: PendingCall, holder: pb.KeyHolder) -> None:
         """Send a call again, with an offer to compare its arguments with those of the holder."""
         self._compare_later(call, holder.hashes)
         self._sender.send_again(call)
 
-    def compare_inputs(self, call: OpenCall, holders: Mapping[str, pb.KeyHolder]) -> None:
+    def compare_inputs(self, call: PendingCall, holders: Mapping[str, pb.KeyHolder]) -> None:
         """Send a call again, with stand-ins for the inputs with these names."""
         needs = call.dependencies
         for name, holder in holders.items():
@@ -157,13 +164,13 @@ class KeyedCalls:
                 needs.stand_ins[name] = self._stand_in(joined, holder, call.options)
         self._sender.send_again(call)
 
-    def _stand_in(self, joined: OpenCall, holder: pb.KeyHolder, of_reader: Options) -> Future[Any]:
+    def _stand_in(self, joined: PendingCall, holder: pb.KeyHolder, of_reader: Options) -> Future[Any]:
         """Return the stand-in for an input. It lasts as long as the call that reads it."""
         is_job = of_reader.detached or of_reader.key is not None
-        made = joined.comparisons = joined.comparisons or {}
+        needs, made = joined.comparison
         if is_job not in made:
-            arguments = joined.arguments if joined.compared.futures else b""
-            if joined.has_files:
+            arguments = joined.arguments if needs.futures else b""
+            if joined.dependencies.has_files:
                 arguments = without_files(header_of(joined.header), arguments)
             what = joined.future.what
             comparison = Comparison(what, _for_comparison(joined, holder.hashes), arguments)
@@ -171,25 +178,25 @@ class KeyedCalls:
             options = Options(
                 detached=is_job, retries=2, retry_on=(KvsError, TimedOutError), executor=of_reader.executor
             )
-            made[is_job] = self._submit(options, shared_result, result, comparison, joined.compared.futures)
+            made[is_job] = self._submit(options, shared_result, result, comparison, needs.futures)
         return made[is_job]
 
     # --- comparing in the program ---
 
-    def _compare_later(self, call: OpenCall, first: Sequence[pb.ArgumentHashes]) -> None:
+    def _compare_later(self, call: PendingCall, first: Sequence[pb.ArgumentHashes]) -> None:
         call.header = _for_comparison(call, first)
         call.check = self._in_thread(partial(self._check, call))
 
     def _in_thread(self, check: Check) -> Check:
         """Wrap a check to run in its own thread: the receiving thread must not wait for the store."""
 
-        def run(waiting: OpenCall, result: Outcome) -> None:
+        def run(waiting: PendingCall, result: Outcome) -> None:
             try:
                 check(waiting, result)
             except Exception as error:
                 self._table.fail(waiting, error)
 
-        def start(waiting: OpenCall, result: Outcome) -> None:
+        def start(waiting: PendingCall, result: Outcome) -> None:
             try:
                 threading.Thread(target=run, args=(waiting, result), name="compare", daemon=True).start()
             except RuntimeError:  # the program ends
@@ -197,12 +204,13 @@ class KeyedCalls:
 
         return start
 
-    def _check(self, made: OpenCall, waiting: OpenCall, result: Outcome) -> None:
+    def _check(self, made: PendingCall, waiting: PendingCall, result: Outcome) -> None:
         """End a call with the shared result, or with an error if the first call had other inputs.
 
         `waiting` is the call that was `made`, or the one that watches its job.
         """
-        needs, what = made.compared, made.future.what
+        needs = made.comparison.dependencies
+        what = made.future.what
         comparison = Comparison(what, made.header, made.arguments if needs.futures else b"")
         end = partial(self._table.end, waiting, result)
         when_done = partial(inputs.when_done, needs, what, fail=partial(self._table.fail, waiting))
@@ -213,7 +221,7 @@ class KeyedCalls:
 
         if (error := _error_in(result)) is not None:
             is_of_other_input = bool(error.input_id) and error.input_id not in needs.futures
-            if is_of_other_input and waiting is made and not made.is_repeated:
+            if is_of_other_input and waiting is made and Resend.NOT_RUN not in made.resends:
                 when_done(partial(self._sender.repeat, made))
             else:
                 end()
@@ -226,7 +234,7 @@ class KeyedCalls:
         return [each.value for each in self._kvs.get_many(keys).values() if isinstance(each, LWW)]
 
 
-def _for_comparison(call: OpenCall, first: Sequence[pb.ArgumentHashes]) -> bytes:
+def _for_comparison(call: PendingCall, first: Sequence[pb.ArgumentHashes]) -> bytes:
     """Return a call's header with `hashes`, which its executor stores, and with `first_hashes`."""
     fields = pb.CallHeader.FromString(call.header)
     prefix = (
@@ -254,7 +262,7 @@ def _comparable(messages: Iterable[pb.ArgumentHashes], unknown: set[str]) -> lis
 
 
 def _messages(
-    call: OpenCall,
+    call: PendingCall,
     by_function: Mapping[str, cb.Arguments],
     hashes: Mapping[str, Sequence[ArgumentHash]],
 ) -> dict[str, pb.ArgumentHashes]:
@@ -269,12 +277,12 @@ def _messages(
     }
 
 
-def _lasting_name(call: OpenCall, function: str) -> str:
+def _lasting_name(call: PendingCall, function: str) -> str:
     """Return a name for a function of a DAG that does not depend on line numbers."""
-    if not call.options.fingerprint or function not in call.functions:
+    if not call.options.fingerprint or function not in call.dependencies.functions:
         return function
     title = function.partition(GENERATED_MARK)[0]
-    alike = [each for each in call.functions if each.partition(GENERATED_MARK)[0] == title]
+    alike = [each for each in call.dependencies.functions if each.partition(GENERATED_MARK)[0] == title]
     return title if function == alike[0] else f"{title} {alike.index(function)}"
 
 

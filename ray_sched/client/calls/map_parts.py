@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from ray_sched.client.calls.open_block import BlockMaker, OpenBlock
+from ray_sched.client.calls.pending_block import BlockMaker, PendingBlock
 from ray_sched.client.future import Future
 from ray_sched.client.request_builders import small_arguments
 from ray_sched.serialization.small_values import dumps_items
@@ -28,7 +28,7 @@ class Part(NamedTuple):
     future: Future[Any]
     size: int
     """The bytes of the arguments."""
-    block: OpenBlock | None = None
+    block: PendingBlock | None = None
 
     @property
     def unfinished(self) -> int:
@@ -168,7 +168,7 @@ class MapParts:
             except Exception as error:  # the client is closed
                 self._on_failure(error)
             else:
-                self._append(Part(items, call.future, size, call if isinstance(call, OpenBlock) else None))
+                self._append(Part(items, call.future, size, call if isinstance(call, PendingBlock) else None))
 
     def close(self) -> None:
         """Send the open block, and take no further items."""

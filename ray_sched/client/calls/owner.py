@@ -40,7 +40,7 @@ from ray_sched.client.calls.futures import Futures
 from ray_sched.client.calls.headers import Headers
 from ray_sched.client.calls.idempotency_keys import KeyedCalls, Submit
 from ray_sched.client.calls.job_calls import JobNeeds
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.calls.routing import RoutingMaker
 from ray_sched.client.calls.sender import Sender
@@ -107,7 +107,7 @@ class Calls:
         self.connection = connection = contact.connection
         self.peer = contact.peer
         self._is_near = contact.peer.is_near(connection)
-        self.table = OpenCalls()
+        self.table = PendingCalls()
         self.renewals: Renewals = beside.renewals if beside else Renewals(renewals)
         self.needs: JobNeeds = beside.needs if beside else JobNeeds(keys_in_use)
         self._build_sending(contact, is_for_server)
@@ -219,15 +219,15 @@ class Calls:
 
     # --- events that go from a lower part to a higher one ---
 
-    def _on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+    def _on_refused(self, call: PendingCall, reply: list[bytes] | RaySchedError) -> None:
         """The scheduler has refused a call, or has not replied."""
         self.sender.on_refused(call, reply)
 
-    def _on_advice(self, call: OpenCall, advice: pb.Advice) -> None:
+    def _on_advice(self, call: PendingCall, advice: pb.Advice) -> None:
         """The scheduler wants a refused call in another form."""
         self._own_maker.follow(call, advice)
 
-    def _on_stored(self, call: OpenCall, key: str) -> None:
+    def _on_stored(self, call: PendingCall, key: str) -> None:
         """An original scheduler has accepted a call. Its result will be at a store key."""
         self.reader.wait_for_key(call, key)
 
@@ -241,10 +241,9 @@ class Calls:
         """The scheduler takes this program for dead, so it does not say which files are free."""
         self.large_arguments.check_held()
 
-    def _on_not_primary(self, call: OpenCall) -> None:
+    def _on_not_primary(self, call: PendingCall) -> None:
         """The member has refused a call that only the primary takes."""
-        self.table.sent.pop(call.future.id, None)
-        call.sent_at = 0.0  # it waits in this program again
+        self.table.withdraw(call, "defer")
         router = self._route()
         if not router.needs_primary("", call.options):
             router.of_apps.add(header_of(call.header).name)
@@ -294,7 +293,7 @@ class Calls:
                 self._others[sender] = self._another(contact, program=self.program, beside=self)
             return self._others[sender]
 
-    def _await_inputs(self, call: OpenCall) -> None:
+    def _await_inputs(self, call: PendingCall) -> None:
         """Wait in this thread for the inputs that a call of the primary has at the client's own member.
 
         The primary cannot accept the call before. If it waited in the background, later calls would take
@@ -338,7 +337,7 @@ class Calls:
             with contextlib.suppress(RaySchedError):
                 catch_up(self.connection, REQUEST_S)
 
-    def _redirect(self, call: OpenCall) -> None:
+    def _redirect(self, call: PendingCall) -> None:
         holder, future = self, call.future
         try:
             primary = self.primary()

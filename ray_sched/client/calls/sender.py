@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from ray_sched.client.calls.answer_stream import CONFIRM_S
 from ray_sched.client.calls.channel import Channel
-from ray_sched.client.calls.open_block import OpenBlock
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.pending_block import PendingBlock
+from ray_sched.client.calls.pending_call import PendingCall, PendingCalls, Resend
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.future import Future
 from ray_sched.client.transport.connection import Connection, MovedError
@@ -58,12 +58,12 @@ class Sender:
     def __init__(
         self,
         connection: Connection,
-        table: OpenCalls,
+        table: PendingCalls,
         channel: Channel,
         renewals: Renewals,
         large_arguments: LargeArguments,
-        on_advice: Callable[[OpenCall, pb.Advice], None],
-        to_primary: Callable[[OpenCall], None],
+        on_advice: Callable[[PendingCall, pb.Advice], None],
+        to_primary: Callable[[PendingCall], None],
     ) -> None:
         self._to_primary = to_primary
         self._on_advice = on_advice
@@ -72,11 +72,11 @@ class Sender:
         self._channel = channel
         self._renewals = renewals
         self._large_arguments = large_arguments
-        self._offers: dict[OpenCall, object] = {}
+        self._offers: dict[PendingCall, object] = {}
         """The calls of `_hand_over` that have no reply, each with a token of its latest request."""
         self._is_watching = threading.Lock()
 
-    def send(self, call: OpenCall) -> None:
+    def send(self, call: PendingCall) -> None:
         """Send a call, unless it was cancelled. Raises NotRunningError."""
         future, table = call.future, self._table
         if future not in table.unfinished:
@@ -84,8 +84,9 @@ class Sender:
         if call.dependencies.futures and not self._has_inputs(call):
             return
         self._large_arguments.prepare(call)
-        call.sent_at, call.is_accepted = time.monotonic(), False
-        if not call.wants_result:
+        call.sent_at = time.monotonic()
+        call.apply("send")
+        if not call.mode.wants_result:
             self._hand_over(call)
             return
         table.sent[future.id] = call
@@ -95,11 +96,12 @@ class Sender:
             table.sent.pop(future.id, None)
             raise
 
-    def send_many(self, calls: list[OpenCall]) -> None:
+    def send_many(self, calls: list[PendingCall]) -> None:
         """Add new calls with small arguments to the table, and send them. Raises NotRunningError."""
         now, table = time.monotonic(), self._table
         for call in calls:
             call.sent_at = now
+            call.apply("send")
             table.unfinished[call.future] = table.sent[call.future.id] = call
         try:
             self._channel.send_many(calls, now)
@@ -108,26 +110,25 @@ class Sender:
                 table.remove(call)
             raise
 
-    def _has_inputs(self, call: OpenCall) -> bool:
+    def _has_inputs(self, call: PendingCall) -> bool:
         """Set the inputs of a call. If it has to wait here for them, return False, and send it later."""
         needs = call.dependencies
-        found = inputs.split(needs, self._table, self._connection.host)
-        if found is None:
+        results = inputs.split(needs, self._table, self._connection.host)
+        if results is None:
             call.sent_at = 0.0
+            call.apply("defer")
             fail = partial(self._table.fail, call)
             inputs.when_done(needs, call.future.what, partial(self._resolve, call), fail)
             return False
-        call.inputs, call.aliases, results = found
         call.arguments += results
         return True
 
-    def _resolve(self, call: OpenCall) -> None:
+    def _resolve(self, call: PendingCall) -> None:
         """Send a call whose futures are done, with those results that the scheduler may not have."""
-        call.inputs, call.aliases, results = inputs.resolved(call.dependencies)
-        call.arguments += results
+        call.arguments += inputs.resolved(call.dependencies)
         self.send(call)
 
-    def _hand_over(self, call: OpenCall) -> None:
+    def _hand_over(self, call: PendingCall) -> None:
         """Leave a call to the scheduler. Raises NotRunningError.
 
         The call's future gets the id under which the result can be found. That is the id of an earlier call
@@ -151,7 +152,7 @@ class Sender:
             else:
                 self._table.end(call, id.encode())
 
-        if call.inputs:  # they may wait for their message
+        if call.dependencies.inputs:  # they may still be in a batch, which this call must not overtake
             self._channel.batches.send()
         self._offers[call] = token
         try:
@@ -181,13 +182,13 @@ class Sender:
 
     # --- sending again ---
 
-    def on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+    def on_refused(self, call: PendingCall, reply: list[bytes] | RaySchedError) -> None:
         """Handle a refusal or a missing reply: send the call again, or fail it."""
         if self._table.sent.get(call.future.id) is not call:
             return
         if type(reply) is TimedOutError and _was_resumed(call):
             return
-        if isinstance(call, OpenBlock):
+        if isinstance(call, PendingBlock):
             for item in call.all_but({}):
                 self.on_refused(item, reply)
             return
@@ -198,14 +199,14 @@ class Sender:
             response_in(reply, f"call {call.future.what}")
         except RaySchedError as error:
             self._large_arguments.on_refused(call, reply)
-            if isinstance(error, QueueFullError) and call.waits_for_room:
+            if isinstance(error, QueueFullError) and call.mode.retries_if_full:
                 self.send_later(call, RETRY_AFTER_MS / 1000 * random.uniform(0.5, 1.5))
                 return
             is_renewed = isinstance(error, NoSuchDagError) and self.renew(call, is_new=False)
             if not is_renewed and not self._mend(call, error):
                 self._table.fail(call, error)
 
-    def _on_moved(self, call: OpenCall, moved: MovedError) -> None:
+    def _on_moved(self, call: PendingCall, moved: MovedError) -> None:
         if moved.was_sent and not call.options.detached and call.options.key is None:
             reason = "its scheduler was lost before it replied, so the call may have run"
             self._table.fail(call, NotRunningError(f"call {call.future.what}: {reason}"))
@@ -214,7 +215,7 @@ class Sender:
                 call.change_header(reply_to=self._channel.reply_to)  # another relay has another address
             self.send_again(call)
 
-    def _mend(self, call: OpenCall, error: RaySchedError) -> bool:
+    def _mend(self, call: PendingCall, error: RaySchedError) -> bool:
         """Send a refused call again with the limit or the inputs that the scheduler lacks, if possible."""
         if isinstance(error, NoSuchLimitError):
             return self._renew_limit(call)
@@ -231,14 +232,14 @@ class Sender:
             self._table.fail(call, failure)
         return True
 
-    def _mend_inputs(self, call: OpenCall) -> bool:
+    def _mend_inputs(self, call: PendingCall) -> bool:
         needs = call.dependencies
         futures = (needs.futures | needs.stand_ins).values()
         may_come = any(inputs.is_of_other_client(each, self._table) for each in futures)
         if any(self._comes_after(each, call) for each in futures):
             self._connection.call_later(EARLY_S, partial(self.send_again, call))
-        elif may_come and call.early_refusals < EARLY_REFUSALS:
-            call.early_refusals += 1
+        elif may_come and call.resends.count(Resend.EARLY) < EARLY_REFUSALS:
+            call.resends += (Resend.EARLY,)
             self._connection.call_later(EARLY_S, partial(self.send_again, call))
         elif futures:
             needs.refusals += 1
@@ -248,12 +249,12 @@ class Sender:
             return False
         return True
 
-    def _comes_after(self, future: Future[Any], call: OpenCall) -> bool:
+    def _comes_after(self, future: Future[Any], call: PendingCall) -> bool:
         """Return whether an input was sent again after a call, or may be."""
         source = self._table.sent.get(future.id)
         return source is not None and (not source.is_accepted or source.sent_at > call.sent_at)
 
-    def repeat_with_own_inputs(self, call: OpenCall) -> bool:
+    def repeat_with_own_inputs(self, call: PendingCall) -> bool:
         """Repeat a call that has failed with an input for which it had a stand-in. Return whether it is.
 
         A stand-in fails when the first call with the idempotency key fails. The real input then runs itself,
@@ -261,17 +262,18 @@ class Sender:
         """
         needs = call.dependencies
         sources = filter(None, map(self._table.unfinished.get, needs.futures.values()))
-        if not needs.stand_ins and not any(each.is_repeated for each in sources):
+        if not needs.stand_ins and not any(Resend.NOT_RUN in each.resends for each in sources):
             return False
         self.repeat(call)
         return True
 
-    def repeat(self, call: OpenCall) -> None:
+    def repeat(self, call: PendingCall) -> None:
         """Make a call again that has not run, when its inputs have succeeded."""
-        call.is_repeated = call.dependencies.must_wait = True
+        call.resends += (Resend.NOT_RUN,)
+        call.dependencies.must_wait = True
         self.send_later(call, 0.0, is_new=True)
 
-    def send_again(self, call: OpenCall) -> None:
+    def send_again(self, call: PendingCall) -> None:
         """Send a call again now.
 
         This is safe: the scheduler accepts an id or an idempotency key only once.
@@ -282,16 +284,16 @@ class Sender:
         except RaySchedError as error:
             self._table.fail(call, error)
 
-    def send_later(self, call: OpenCall, delay_s: float, *, is_new: bool = False) -> None:
+    def send_later(self, call: PendingCall, delay_s: float, *, is_new: bool = False) -> None:
         """Send a call again. If it `is_new`, the scheduler has ended it before, and it needs another id."""
         future = call.future
-        self._table.sent.pop(future.id, None)
-        call.is_accepted, call.joined = False, ""
+        self._table.withdraw(call, "back off")
+        call.joined = ""
         if is_new:
             first, _, count = future.id.partition(".")
             id = f"{first}.{int(count or 0) + 1}"
             future.id, future.key = id, id if future.key == future.id else future.key
-            call.change_header(repetition=call.failures)
+            call.change_header(repetition=call.resends.count(Resend.FAILED))
 
         def send() -> None:
             try:
@@ -301,7 +303,7 @@ class Sender:
 
         self._connection.call_later(delay_s, send)
 
-    def renew(self, call: OpenCall, *, is_new: bool) -> bool:
+    def renew(self, call: PendingCall, *, is_new: bool) -> bool:
         """Register the call's function or DAG again, then send the call.
 
         Return False if that is impossible.
@@ -309,13 +311,13 @@ class Sender:
         register = call.register
         if register is None and call.is_own:
             register = self._renewals.by_name.get(header_of(call.header).name)
-        if register is None or call.is_renewed:
+        if register is None or Resend.REGISTERED in call.resends:
             return False
-        call.is_renewed = True
+        call.resends += (Resend.REGISTERED,)
         if call.dependencies.futures:  # they may be renewed, too, and get other ids
             call.dependencies.must_wait = True
-        self._table.sent.pop(call.future.id, None)
         self._renewals.begin(call.sent_at)
+        self._table.withdraw(call, "back off")
 
         def renew() -> None:
             try:
@@ -329,17 +331,17 @@ class Sender:
         threading.Thread(target=renew, name="renew", daemon=True).start()
         return True
 
-    def _renew_limit(self, call: OpenCall) -> bool:
+    def _renew_limit(self, call: PendingCall) -> bool:
         """Create a limit of this client again for a group that was started anew, and then send the call."""
         message = self._renewals.limits.get(call.options.limit or "")
-        if message is None or call.has_renewed_limit:
+        if message is None or Resend.LIMIT_CREATED in call.resends:
             return False
-        call.has_renewed_limit = True
+        call.resends += (Resend.LIMIT_CREATED,)
         self._channel.set_limit(message)
         self.send_again(call)
         return True
 
 
-def _was_resumed(call: OpenCall) -> bool:
+def _was_resumed(call: PendingCall) -> bool:
     """Return whether a call without a reply was found, or sent again, after a restart of the scheduler."""
     return call.is_accepted or time.monotonic() < call.sent_at + call.timeout_s

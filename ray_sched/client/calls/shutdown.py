@@ -13,7 +13,14 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from ray_sched.client.calls.channel import Channel
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls, SentArguments
+from ray_sched.client.calls.pending_call import (
+    BACKOFF,
+    SENT,
+    WAITING,
+    PendingCall,
+    PendingCalls,
+    SentArguments,
+)
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import at_exit, ends_normally
 from ray_sched.client.values.large_arguments import LargeArguments
@@ -33,7 +40,7 @@ class ClientShutdown:
     def __init__(
         self,
         connection: Connection,
-        table: OpenCalls,
+        table: PendingCalls,
         channel: Channel,
         large_arguments: LargeArguments,
         before_exit: Callable[[], None],
@@ -64,7 +71,7 @@ class ClientShutdown:
     def _on_exit(self) -> None:
         unanswered: list[BaseException] = []
 
-        def on_failure(call: OpenCall, error: BaseException) -> None:  # nobody will read its future
+        def on_failure(call: PendingCall, error: BaseException) -> None:  # nobody will read its future
             if call.is_own and not call.is_accepted and isinstance(error, (TimedOutError, NotRunningError)):
                 unanswered.append(error)
 
@@ -84,10 +91,10 @@ class ClientShutdown:
     def _wait_for_unsent(self) -> bool:
         """Send the calls that wait here for their inputs. Return whether some are waiting again."""
         for call in [*self._table.unfinished.values()]:
-            while not call.sent_at and not call.future.done(PAUSE_S):
+            while call.state == WAITING and not call.future.done(PAUSE_S):
                 pass
         self.leave(waits_for_room=True)
-        are_all_sent = all(call.sent_at for call in [*self._table.unfinished.values()])
+        are_all_sent = all(call.state != WAITING for call in [*self._table.unfinished.values()])
         return not self._connection.is_closed and not are_all_sent
 
     def leave(self, *, waits_for_room: bool) -> None:
@@ -123,7 +130,7 @@ class ClientShutdown:
         calls = [call for call in unfinished if name in dict(header_of(call.header).dags)]
         self._wait_until_accepted(calls, time.monotonic() + timeout_s)
 
-    def _wait_until_accepted(self, calls: Iterable[OpenCall], deadline: float = math.inf) -> None:
+    def _wait_until_accepted(self, calls: Iterable[PendingCall], deadline: float = math.inf) -> None:
         while unaccepted := [call for call in [*calls] if _awaits_acceptance(call)]:
             if (
                 self._connection.is_closed
@@ -138,8 +145,8 @@ class ClientShutdown:
                 time.sleep(PAUSE_S)
 
 
-def _awaits_acceptance(call: OpenCall) -> bool:
-    return bool(call.sent_at) and not call.is_accepted and not call.future.has_ended()
+def _awaits_acceptance(call: PendingCall) -> bool:
+    return call.state in (SENT, BACKOFF) and not call.future.has_ended()
 
 
 @functools.cache

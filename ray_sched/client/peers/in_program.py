@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any, Final
 
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.pending_call import PendingCall, PendingCalls, Resend
 from ray_sched.client.calls.sender import Sender
 from ray_sched.client.future import Future
 from ray_sched.client.values import inputs
@@ -37,7 +37,7 @@ _OF_ARGUMENTS: Final = (
 
 
 def send_with_values(
-    call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
+    call: PendingCall, given: Given, table: PendingCalls, send: Callable[[PendingCall, Given], None]
 ) -> None:
     """Send a call when the futures among its arguments are done, with their results in their places."""
     needs = call.dependencies
@@ -50,16 +50,20 @@ def send_with_values(
     inputs.when_done(needs, call.future.what, on_done, partial(table.fail, call))
 
 
-def send_values_instead(call: OpenCall, table: OpenCalls, send: Callable[[OpenCall, Given], None]) -> None:
+def send_values_instead(
+    call: PendingCall, table: PendingCalls, send: Callable[[PendingCall, Given], None]
+) -> None:
     """Send a call with the results of its futures, after the scheduler has refused the futures."""
     given, header = parse_given(call.header, call.arguments), pb.CallHeader.FromString(call.header)
     if isinstance(given, cb.DagCall) and header.HasField("continuation"):
         given.continuation.CopyFrom(header.continuation)
     for name in _OF_ARGUMENTS:
         header.ClearField(name)  # type: ignore[arg-type]
-    call.header, call.inputs, call.aliases, call.check = header.SerializeToString(), (), (), None
-    call.dependencies.stand_ins, call.sent_at, call.has_files = {}, 0.0, False
-    table.sent.pop(call.future.id, None)
+    call.header = header.SerializeToString()
+    call.check = call.dependencies.inputs = None
+    call.dependencies.stand_ins = {}
+    call.dependencies.has_files = False
+    table.withdraw(call, "defer")
     send_with_values(call, given, table, send)
 
 
@@ -81,24 +85,24 @@ def _put_results(given: Given, futures: Mapping[str, Future[Any]], by_name: bool
         given = given.continuation.call
 
 
-def retry(sender: Sender, call: OpenCall, value: cb.Value, refused: RefusedError) -> bool:
+def retry(sender: Sender, call: PendingCall, value: cb.Value, refused: RefusedError) -> bool:
     """Retry a call after an error that no scheduler has seen, if allowed. Return whether it is retried."""
     has_own_key = call.future.key not in (None, call.future.id)  # it would keep this error
     if has_own_key or not may_retry(call, value, refused):
         return False
-    call.failures += 1
+    call.resends += (Resend.FAILED,)
     is_asked = value.error.HasField("retry_after_s")
-    after_s = value.error.retry_after_s if is_asked else pause_s(call.failures, random)
+    after_s = value.error.retry_after_s if is_asked else pause_s(call.resends.count(Resend.FAILED), random)
     sender.send_later(call, after_s, is_new=True)
     return True
 
 
-def may_retry(call: OpenCall, value: cb.Value, refused: RefusedError) -> bool:
+def may_retry(call: PendingCall, value: cb.Value, refused: RefusedError) -> bool:
     """Return whether a call's options allow another attempt after an error that no scheduler has seen."""
     cause = value.error.cause
     if (
         value.error.is_final
-        or call.failures >= call.options.retries
+        or call.resends.count(Resend.FAILED) >= call.options.retries
         or not isinstance(refused, ExecutionError)
     ):
         return False

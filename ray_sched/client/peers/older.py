@@ -8,7 +8,7 @@ from typing import Final
 from ray_sched.client.calls.answer_stream import AnswerStream
 from ray_sched.client.calls.batches import Batches
 from ray_sched.client.calls.channel import Channel, Events
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.peers import in_program
 from ray_sched.client.peers.peer import Feature, Peer
 from ray_sched.client.transport.connection import Connection
@@ -106,7 +106,7 @@ class MixedPeer(Peer):
         return ""
 
     def send_with_futures(
-        self, call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
+        self, call: PendingCall, given: Given, table: PendingCalls, send: Callable[[PendingCall, Given], None]
     ) -> None:
         call.change_header(can_send_values=True)
         super().send_with_futures(call, given, table, send)
@@ -116,7 +116,7 @@ class OriginalChannel(Channel):
     """An original scheduler takes one call in each request, and then forgets it. Results are in the store."""
 
     def __init__(
-        self, connection: Connection, table: OpenCalls, events: Events, program: str, *, reports: bool,
+        self, connection: Connection, table: PendingCalls, events: Events, program: str, *, reports: bool,
         is_for_server: bool,
     ) -> None:  # fmt: skip
         self.caller = ""
@@ -130,7 +130,7 @@ class OriginalChannel(Channel):
     def reply_to(self) -> str:
         return ""
 
-    def send(self, call: OpenCall) -> None:
+    def send(self, call: PendingCall) -> None:
         header, what = header_of(call.header), f"call {call.future.what}"
         key = call.future.key or call.future.id
 
@@ -140,7 +140,7 @@ class OriginalChannel(Channel):
             except RaySchedError:
                 self._events.on_refused(call, reply)
             else:
-                call.is_accepted = True
+                call.apply("accept")
                 self._events.on_stored(call, key)
 
         if header.is_dag:
@@ -150,7 +150,7 @@ class OriginalChannel(Channel):
         self._connection.send_request(port, [body], what, call.timeout_s, on_reply)
         self.answers.on_sent(call.sent_at)
 
-    def send_many(self, calls: list[OpenCall], now: float) -> None:
+    def send_many(self, calls: list[PendingCall], now: float) -> None:
         for call in calls:
             self.send(call)
 
@@ -225,6 +225,6 @@ class OriginalPeer(Peer):
         return ids
 
     def send_with_futures(
-        self, call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
+        self, call: PendingCall, given: Given, table: PendingCalls, send: Callable[[PendingCall, Given], None]
     ) -> None:
         in_program.send_with_values(call, given, table, send)

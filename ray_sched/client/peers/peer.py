@@ -8,7 +8,7 @@ from typing import ClassVar, Final
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.channel import Channel
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.options import NAMES, Options
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.values.arguments import Given
@@ -134,7 +134,7 @@ class Peer:
         return [None] * len(ids)
 
     def send_with_futures(
-        self, call: OpenCall, given: Given, table: OpenCalls, send: Callable[[OpenCall, Given], None]
+        self, call: PendingCall, given: Given, table: PendingCalls, send: Callable[[PendingCall, Given], None]
     ) -> None:
         """Send a call that has futures among its arguments."""
         call.change_header(stay_bytes=LARGE_BYTES, has_futures=True)

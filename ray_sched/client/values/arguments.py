@@ -22,6 +22,7 @@ from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.serialization import arrays
 from ray_sched.serialization.values import from_value, may_be_large, to_value
+from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 
 REUSED_DIVISOR: Final = 64
@@ -37,7 +38,12 @@ Bodies = Sequence[tuple[cb.Value, memoryview]]
 class ArgumentDependencies:
     """What the arguments of a call need besides its message, until the call is done."""
 
-    __slots__ = "by_name", "files", "futures", "must_wait", "new_bytes", "refusals", "stand_ins"
+    has_files = False
+    """Whether the serialized arguments name files of this program."""
+    inputs: pb.InputIds | None = None
+    """The calls whose results the scheduler adds to the arguments. `inputs.py` sets it before each send."""
+    functions: Sequence[str] = ()
+    """The functions of a DAG that get arguments, in their order."""
 
     def __init__(self) -> None:
         self.futures: dict[str, Future[Any]] = {}

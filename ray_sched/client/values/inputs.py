@@ -1,6 +1,6 @@
 """Futures among the arguments of a call.
 
-A call is sent at once, with the names of its open inputs and of its large ones. Small results that the
+A call is sent at once, with the names of its pending inputs and of its large ones. Small results that the
 program has already go into the message. The call waits in the program for its futures only if the scheduler
 lacks an input. That happens if the input has failed, is not accepted yet, or belongs to another group.
 """
@@ -12,10 +12,10 @@ import contextlib
 import itertools
 import threading
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from ray_sched.client.calls.job_calls import JobFuture
-from ray_sched.client.calls.open_call import OpenCalls
+from ray_sched.client.calls.pending_call import PendingCalls
 from ray_sched.client.future import Future
 from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.core.calls.call import header_of
@@ -28,16 +28,11 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
 
-class Found(NamedTuple):
-    """The inputs of a call, as in `InputIds`, and what to append to its arguments."""
+def split(needs: ArgumentDependencies, table: PendingCalls, host: str) -> bytes | None:
+    """Set `needs.inputs`, and return the other results, to be appended to the arguments.
 
-    names: list[str]
-    aliases: list[pb.InputAlias]
-    results: bytes
-
-
-def split(needs: ArgumentDependencies, table: OpenCalls, host: str) -> Found | None:
-    """Return a call's inputs; None if it has to wait here. `host` is that of its scheduler."""
+    Returns None if the call has to wait in the client. `host` is that of its scheduler.
+    """
     if needs.must_wait:
         return None
     in_group, results = {}, {}
@@ -51,8 +46,8 @@ def split(needs: ArgumentDependencies, table: OpenCalls, host: str) -> Found | N
             return None
     needs.futures = {name: needs.futures[name] for name in in_group}
     needs.stand_ins = {name: each for name, each in needs.stand_ins.items() if name in in_group}
-    appended = cb.Arguments(inputs=results).SerializeToString() if results else b""
-    return Found([*in_group], _aliases(in_group, host), appended)
+    needs.inputs = pb.InputIds(ids=[*in_group], aliases=_aliases(in_group, host)) if in_group else None
+    return cb.Arguments(inputs=results).SerializeToString() if results else b""
 
 
 def _aliases(futures: dict[str, Future[Any]], host: str) -> list[pb.InputAlias]:
@@ -60,7 +55,7 @@ def _aliases(futures: dict[str, Future[Any]], host: str) -> list[pb.InputAlias]:
     return [alias for alias in found if alias is not None]
 
 
-def _is_in_group(future: Future[Any], needs: ArgumentDependencies, table: OpenCalls) -> bool:
+def _is_in_group(future: Future[Any], needs: ArgumentDependencies, table: PendingCalls) -> bool:
     """Return whether the scheduler should know a future's call, or the call that it has joined."""
     if _is_unwatched_job(future) or future.large is not None or is_of_other_client(future, table):
         return True
@@ -86,20 +81,21 @@ def _alias(name: str, future: Future[Any]) -> pb.InputAlias | None:
     return None
 
 
-def is_of_other_client(future: Future[Any], table: OpenCalls) -> bool:
-    """Return whether a future is open in another client. Futures from before a fork do not count."""
+def is_of_other_client(future: Future[Any], table: PendingCalls) -> bool:
+    """Return whether a future is pending in another client. Futures from before a fork do not count."""
     if _is_unwatched_job(future) or future in table.unfinished or future.id in table.sent:
         return False
     return not future.has_ended() and future.number >= Future.first_own
 
 
-def resolved(needs: ArgumentDependencies) -> Found:
-    """Return a call's inputs as `split` does, after `when_done` has waited for its futures."""
+def resolved(needs: ArgumentDependencies) -> bytes:
+    """Do what `split` does, after `when_done` has waited for its futures."""
     futures = needs.futures
     ids = [name for name, each in futures.items() if needs.refusals < 2 and _is_at_scheduler(name, each)]
     results = {name: value_of(each).SerializeToString() for name, each in futures.items() if name not in ids}
     needs.futures, needs.stand_ins, needs.must_wait = {name: futures[name] for name in ids}, {}, False
-    return Found(ids, [], cb.Arguments(inputs=results).SerializeToString())
+    needs.inputs = pb.InputIds(ids=ids) if ids else None
+    return cb.Arguments(inputs=results).SerializeToString()
 
 
 def when_done(

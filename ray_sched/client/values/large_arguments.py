@@ -14,7 +14,7 @@ key, if the scheduler is on this machine and links the files.
 A job from a thread that must not wait is sent at once, so that it keeps its place among the calls. Its
 arguments move from the message to the store afterwards.
 
-`OpenCall.arguments` stay as they were made. Only what is sent names the store.
+`PendingCall.arguments` stay as they were made. Only what is sent names the store.
 
 In the store, a file of one call belongs to that call, and the scheduler frees it. A file that several calls
 name is a shared value, which this program frees.
@@ -35,7 +35,7 @@ from ray_sched.blobs import own_files
 from ray_sched.blobs.own_files import IN_PARTS, STORED_BYTES, OwnFile
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.channel import MAX_NAMES, Channel
-from ray_sched.client.calls.open_call import OpenCall, SentArguments
+from ray_sched.client.calls.pending_call import PendingCall, SentArguments
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.transport.connection import Connection, OnReply
@@ -87,12 +87,12 @@ class LargeArguments:
 
     # --- moving ---
 
-    def prepare(self, call: OpenCall) -> None:
+    def prepare(self, call: PendingCall) -> None:
         """Choose the place for the arguments of a call that is sent next."""
         # A job may wait for long. In the store, its arguments take no memory meanwhile.
         is_on_disk = call.options.detached and self._peer.is_durable
         stored_bytes = min(LARGE_BYTES if is_on_disk else STORED_BYTES, self._peer.max_message_bytes // 2)
-        if not call.has_files and len(call.arguments) < stored_bytes:
+        if not call.dependencies.has_files and len(call.arguments) < stored_bytes:
             call.large = None
             return
         # If it is sent again, the scheduler may have the earlier message, and ignore this one.
@@ -108,10 +108,10 @@ class LargeArguments:
     def _fits_in_message(self, large: SentArguments) -> bool:
         return large.size < self._peer.max_message_bytes
 
-    def _gets_links(self, call: OpenCall) -> bool:
+    def _gets_links(self, call: PendingCall) -> bool:
         return call.options.key is not None and not call.options.detached and self._files.are_linked
 
-    def _stays_in_files(self, call: OpenCall, large: SentArguments, may_be_in_use: bool) -> bool:
+    def _stays_in_files(self, call: PendingCall, large: SentArguments, may_be_in_use: bool) -> bool:
         if not _has_readable_files(large):
             return False
         is_kept = call.options.detached or call.options.key is not None
@@ -119,11 +119,11 @@ class LargeArguments:
             return any(file.size > MAX_VALUE_BYTES for file in large.files)
         return self._files.in_files or may_be_in_use or not self._fits_in_message(large)
 
-    def _leave_to_group(self, call: OpenCall, large: SentArguments, is_on_disk: bool) -> None:
+    def _leave_to_group(self, call: PendingCall, large: SentArguments, is_on_disk: bool) -> None:
         """Put the arguments of a call that is sent next into the store, or else into its message."""
         # Without `kvs.path`, a job's row outlives a process of the store, and the store's values do not.
         may_store = self._peer.is_durable or not call.options.detached
-        may_wait = self._may_wait(even_in_loop=call.blocks_caller)
+        may_wait = self._may_wait(even_in_loop=call.mode.blocks_caller)
         with contextlib.suppress(OSError):  # the files are gone, which the call's executor will report
             is_stored = may_store and may_wait and self._move_to_store(large)
             if not is_stored and (self._fits_in_message(large) or not _has_readable_files(large)):
@@ -136,7 +136,7 @@ class LargeArguments:
             large.header = call.header
             self._connection.call_later(STORE_LATER_S, partial(self._store_when_accepted, call, large))
 
-    def _store_when_accepted(self, call: OpenCall, large: SentArguments) -> None:
+    def _store_when_accepted(self, call: PendingCall, large: SentArguments) -> None:
         if call.large is not large or call.future.has_ended() or call.joined:
             return
         if call.is_accepted:
@@ -144,7 +144,7 @@ class LargeArguments:
         else:
             self._connection.call_later(STORE_LATER_S, partial(self._store_when_accepted, call, large))
 
-    def _store_accepted(self, call: OpenCall, large: SentArguments) -> None:
+    def _store_accepted(self, call: PendingCall, large: SentArguments) -> None:
         """Move the arguments of a job from its message to the store. After an error they stay there."""
         with self._moving, contextlib.suppress(RaySchedError):
             self._move(large, to_store=self._may_wait() and not call.future.has_ended())
@@ -163,7 +163,7 @@ class LargeArguments:
             self._latest = []
             self._has_timer.release()
 
-    def leave(self, calls: list[OpenCall]) -> list[SentArguments]:
+    def leave(self, calls: list[PendingCall]) -> list[SentArguments]:
         """Use no further files, and return the arguments that have to move before the program ends.
 
         These are the arguments of the open `calls`. If one of these calls has inputs, the `held` arguments
@@ -172,7 +172,7 @@ class LargeArguments:
         self._is_leaving = True
         self._files.stop_using()
         needed = [call.large for call in calls if call.large is not None]
-        if any(call.inputs for call in calls):
+        if any(call.dependencies.inputs for call in calls):
             needed += self.held.copy().values()
         return [large for large in needed if large.needs_program]
 
@@ -286,7 +286,7 @@ class LargeArguments:
 
     # --- freeing ---
 
-    def on_refused(self, call: OpenCall, reply: list[bytes] | RaySchedError) -> None:
+    def on_refused(self, call: PendingCall, reply: list[bytes] | RaySchedError) -> None:
         """Remove the stored arguments of a call, unless the scheduler may have accepted it."""
         if call.large is not None and not isinstance(reply, RaySchedError):
             self._remove(call.large)
@@ -296,7 +296,7 @@ class LargeArguments:
             with contextlib.suppress(RaySchedError):  # then it expires
                 self._kvs.remove_future(large.keys.pop())
 
-    def hold(self, call: OpenCall) -> None:
+    def hold(self, call: PendingCall) -> None:
         """Keep the files of a call that has ended with a large result, until the scheduler frees them."""
         large = call.large
         if large is None or not call.options.retries:
@@ -304,7 +304,7 @@ class LargeArguments:
         if large.needs_program and not large.is_freed:
             self.held[large.id] = large
 
-    def free(self, id: str, call: OpenCall | None) -> None:
+    def free(self, id: str, call: PendingCall | None) -> None:
         """Free the files of a call, because the scheduler no longer needs them. It may still be open here."""
         self.held.pop(id, None)
         if call is not None and call.large is not None:

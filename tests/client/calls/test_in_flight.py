@@ -9,7 +9,7 @@ import pytest
 
 from ray_sched.client.calls import answer_stream
 from ray_sched.client.calls.finder import Finder
-from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.client.calls.pending_call import PendingCall
 from ray_sched.client.future import Future
 from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.errors import ExecutionError, NotRunningError
@@ -89,11 +89,11 @@ def test_a_lost_stream_is_not_sent_again_after_an_item_has_come(ingress: FakeIng
 
 def test_a_call_that_is_accepted_and_lost_during_a_look_up_is_not_sent_again() -> None:
     table, channel, sender, other = mock.Mock(), mock.Mock(), mock.Mock(), mock.Mock(held={})
-    call = OpenCall(mock.Mock(), b"header", b"", WAIT_S, None)
+    call = PendingCall(mock.Mock(), b"header", b"", WAIT_S, None)
     table.sent = {"1": call}
 
     def reply(names: list[str], on_reply: Any) -> None:
-        call.is_accepted = True
+        call.apply("accept")
         on_reply([b""])
 
     channel.resume = reply

@@ -12,11 +12,12 @@ from unittest import mock
 import pytest
 
 from ray_sched.client.calls import batches
-from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.client.calls.pending_call import PendingCall
 from ray_sched.client.client import Client
 from ray_sched.client.future import Future
 from ray_sched.client.request_builders import Continuation
 from ray_sched.client.transport.connection import Connection
+from ray_sched.client.values.arguments import NO_DEPENDENCIES
 from ray_sched.core.lifecycle.attempts import IS_FINAL
 from ray_sched.core.lifecycle.validation import NEEDS_VALUES
 from ray_sched.errors import (
@@ -302,7 +303,7 @@ def test_a_shutdown_that_does_not_wait_lets_calls_end_and_refuses_new_ones(ingre
 def test_a_call_that_is_sent_again_for_two_reasons_is_only_once_in_a_message() -> None:
     connection, call = (
         mock.Mock(),
-        mock.Mock(header=b"", sent_arguments=b"", inputs=[], sent_at=0, timeout_s=1),
+        mock.Mock(header=b"", sent_arguments=b"", dependencies=NO_DEPENDENCIES, sent_at=0, timeout_s=1),
     )
     call.future.id = "again"
     waiting = batches.Batches(connection, mock.Mock(), is_for_server=True)
@@ -316,10 +317,11 @@ def test_a_call_that_is_sent_again_for_two_reasons_is_only_once_in_a_message() -
 @pytest.mark.parametrize("reply", [[OK], TimedOutError("no reply")], ids=["acceptance", "time-out"])
 def test_only_the_latest_reply_counts_for_a_call_that_was_sent_again(reply: Any) -> None:
     connection, on_refused = mock.Mock(), mock.Mock()
-    call = OpenCall(mock.Mock(id="again"), b"header", b"", WAIT_S, None)
+    call = PendingCall(mock.Mock(id="again"), b"header", b"", WAIT_S, None)
     waiting = batches.Batches(connection, on_refused, is_for_server=False)
     for sent_at in 1.0, 2.0:
         call.sent_at = sent_at
+        call.apply("send")
         waiting.add(call, in_flight=1)
     on_first, on_second = (request.args[-1] for request in connection.send_request.call_args_list)
     on_first(reply)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from ray_sched.client.calls.open_call import OpenCall
+from ray_sched.client.calls.pending_call import PendingCall, Resend
 from ray_sched.client.options import Options
 from ray_sched.client.peers.in_program import may_retry
 from ray_sched.runtime.remote_errors import pickled
@@ -37,6 +37,7 @@ ONCE = Options(retries=1)
 )
 def test_when_a_client_repeats_a_call(result: bytes, options: Options, failures: int, expected: bool) -> None:
     future: Any = SimpleNamespace(what="function 'f'")
-    call, value = OpenCall(future, b"", b"", 1.0, None), cb.Value.FromString(result)
-    call.options, call.failures = options, failures
+    call, value = PendingCall(future, b"", b"", 1.0, None), cb.Value.FromString(result)
+    call.options = options
+    call.resends = (Resend.FAILED,) * failures
     assert may_retry(call, value, error_in(value)) == expected

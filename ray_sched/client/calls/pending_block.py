@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError
 from typing import Any, NamedTuple
 
-from ray_sched.client.calls.open_call import OpenCall, OpenCalls
+from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.calls.renewal import Register
 from ray_sched.client.future import Future
 from ray_sched.errors import CallCancelledError
@@ -22,7 +22,7 @@ Answer = tuple[str, bytes]
 """The id of a call, and its answer."""
 
 
-class OpenBlock(OpenCall):
+class PendingBlock(PendingCall):
     """A block that was sent. Its future ends when all its items have ended. Thread-safe.
 
     `new_future` makes the future for an id.
@@ -30,7 +30,7 @@ class OpenBlock(OpenCall):
 
     def __init__(
         self, future: Future[Any], header: bytes, items: list[bytes], timeout_s: float,
-        register: Register | None, table: OpenCalls, new_future: Callable[[str], Future[Any]],
+        register: Register | None, table: PendingCalls, new_future: Callable[[str], Future[Any]],
     ) -> None:  # fmt: skip
         super().__init__(future, header, blocks.joined(items), timeout_s, register)
         self.outcomes: list[bytes | Future[Any] | None] = [None] * len(items)
@@ -82,7 +82,7 @@ class OpenBlock(OpenCall):
 
     def take(self, first: int, answer: bytes) -> list[Answer]:
         """Record the answers for the items from `first` on. Return those of items that are calls now."""
-        self.is_accepted = True
+        self.apply("accept")
         answers, others = blocks.items_in(answer), []
         stop = first + len(answers)
         is_plain = (len(answers) > 1 or answer_forms.is_result(answer)) and b"ERROR" not in answer
@@ -108,15 +108,17 @@ class OpenBlock(OpenCall):
                 others.append((blocks.item_id(self.future.id, position), answer))
         return others
 
-    def as_call(self, position: int) -> OpenCall | None:
+    def as_call(self, position: int) -> PendingCall | None:
         """Make an item a call of its own, and return that. Returns None if it has an outcome already."""
         with self._lock:
             if self.outcomes[position] is not None:
                 return None
             future, table = self.future_of(position), self._table
-            call = OpenCall(future, self.header, self._items[position], self.timeout_s, self.register)
-            call.options, call.context = self.options, self.context
-            call.sent_at, call.is_accepted = self.sent_at, self.is_accepted
+            call = PendingCall(future, self.header, self._items[position], self.timeout_s, self.register)
+            call.options = self.options
+            call.context = self.context
+            call.sent_at = self.sent_at
+            call.state = self.state  # the item continues where its block is
             future.add_done_callback(lambda _: self._count(1))
             self.outcomes[position] = future
             table.unfinished[future] = table.sent[future.id] = call
@@ -125,7 +127,7 @@ class OpenBlock(OpenCall):
         self._wake()
         return call
 
-    def all_but(self, parts: Mapping[str, int]) -> list[OpenCall]:
+    def all_but(self, parts: Mapping[str, int]) -> list[PendingCall]:
         """Turn the items without an outcome into calls of their own, and return these calls.
 
         The items in `parts` (see `CallStates.items`) stay in the block, which now counts as accepted.
@@ -136,7 +138,7 @@ class OpenBlock(OpenCall):
             if root == self.future.id:
                 others.difference_update(range(first, first + count))
         calls = [call for position in sorted(others) if (call := self.as_call(position))]
-        self.is_accepted = True
+        self.apply("accept")
         return calls
 
     def _count(self, ended: int) -> None:
@@ -157,22 +159,22 @@ class BlockMaker(NamedTuple):
 
     Items with futures, references or large values are calls of their own. Raises BadMessageError.
     """
-    send: Callable[[list[bytes]], OpenCall]
+    send: Callable[[list[bytes]], PendingCall]
     """Sends items as a block, or one item as a call. Any thread may use it. Raises NotRunningError."""
     call_later: Callable[[float, Callable[[], None]], None]
 
 
-def block_with(id: str, table: OpenCalls) -> tuple[OpenBlock, int] | None:
-    """Return the open block that has the item with this id, and the item's position."""
+def block_with(id: str, table: PendingCalls) -> tuple[PendingBlock, int] | None:
+    """Return the pending block that has the item with this id, and the item's position."""
     root, position = blocks.place_of(id)
     block = table.sent.get(root)
-    return (block, position) if isinstance(block, OpenBlock) and position < len(block.outcomes) else None
+    return (block, position) if isinstance(block, PendingBlock) and position < len(block.outcomes) else None
 
 
-def call_of(id: str, table: OpenCalls) -> OpenCall | None:
+def call_of(id: str, table: PendingCalls) -> PendingCall | None:
     """Return an accepted call by its id. An item of a block becomes a call of its own."""
     if id not in table.sent and (found := block_with(id, table)) is not None:
         block, position = found
-        block.is_accepted = True
+        block.apply("accept")
         block.as_call(position)
     return table.sent.get(id)

@@ -1,0 +1,254 @@
+"""The client's record of a call that has no result yet, its state machine, and the table of these calls.
+
+    WAITING --send--> SENT --accept--> ACCEPTED
+                      |  ^                |
+             back off |  | send           | back off
+                      v  |                |
+                     BACKOFF <------------+
+
+That is the usual path, and a retry. `TRANSITIONS` is complete. The state says who is responsible for the
+call: the client until it is ACCEPTED, and the scheduler from then on. So a program does not exit while a call
+is in another state (`shutdown.py`).
+
+There is no final state. A result, an error or a cancellation can end a call in any state, and removes it from
+`PendingCalls`. From then on, only its future exists.
+
+Events come from several threads: the caller's, the one that receives, and timers. An event that is not legal
+in the current state is stale, and is ignored. So a transition is a single assignment, and needs no lock.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import enum
+from collections.abc import Callable
+from typing import Any, Final, Literal, NamedTuple
+
+from ray_sched.client.calls.printed_lines import PrintedLines
+from ray_sched.client.calls.renewal import Register
+from ray_sched.client.future import Future, LargeResult
+from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.client.streams import Items
+from ray_sched.client.values.arguments import NO_DEPENDENCIES, ArgumentDependencies
+from ray_sched.errors import NotRunningError
+from ray_sched.kvs.lattices import Lattice
+from ray_sched.wire import calls_pb2 as pb
+
+# States and events are strings, because hashing an enum member would cost each call Python instructions.
+State = Literal["waiting", "sent", "accepted", "backoff"]
+Event = Literal["send", "accept", "back off", "defer"]
+
+WAITING: Final = "waiting"
+"""The call is new, or waits in the client: for the futures among its arguments, or for the primary."""
+SENT: Final = "sent"
+"""The call is in a batch or in flight. The scheduler may have it, but has not replied."""
+ACCEPTED: Final = "accepted"
+"""The scheduler has the call. The client only waits for its result."""
+BACKOFF: Final = "backoff"
+"""The call was refused or has failed. It is sent again after a delay, or when its function is registered."""
+
+
+class Transition(NamedTuple):
+    """The states in which an event is legal, and the state that follows."""
+
+    before: tuple[State, ...]
+    after: State
+
+
+TRANSITIONS: Final[dict[Event, Transition]] = {
+    # From SENT: it is resent at once, after a fail-over or with what a refusal has asked for.
+    # From ACCEPTED: a restarted scheduler has lost it, and its idempotency key makes a resend safe.
+    "send": Transition((WAITING, SENT, ACCEPTED, BACKOFF), SENT),
+    # The scheduler has replied, sent progress or an answer, or listed the call in a lookup.
+    # From WAITING: the client has looked up an existing call, so it has nothing to send.
+    # Not from BACKOFF: that reply is for an attempt that is over.
+    "accept": Transition((WAITING, SENT), ACCEPTED),
+    # From SENT: the queue is full, or the scheduler lacks the DAG or an input.
+    # From ACCEPTED: the answer was an error after which the client retries (see `Resend`).
+    "back off": Transition((SENT, ACCEPTED), BACKOFF),
+    # The scheduler cannot get an input, so the client waits for that. Or only the primary takes the call.
+    "defer": Transition((SENT, ACCEPTED, BACKOFF), WAITING),
+}
+
+
+class Resend(enum.Enum):
+    """A reason to send a call again that applies only a limited number of times."""
+
+    REGISTERED = enum.auto()
+    """Its function or DAG was unknown, and was registered again. Once."""
+    LIMIT_CREATED = enum.auto()
+    """Its limit was unknown, and was created again. Once."""
+    EARLY = enum.auto()
+    """It arrived before an input that another client sends. Up to `EARLY_REFUSALS` times."""
+    NOT_RUN = enum.auto()
+    """It, or an input, shared an idempotency key with a call that did not run. Once."""
+    FAILED = enum.auto()
+    """An attempt failed on a Cloudburst executor, so no scheduler retries it. Up to `retries` times."""
+
+
+class Mode(NamedTuple):
+    """What the caller waits for."""
+
+    wants_result: bool = True
+    """If False, the future ends with the call's id as soon as the call is accepted."""
+    retries_if_full: bool = True
+    """Whether a full queue leads to BACKOFF, instead of QueueFullError."""
+    blocks_caller: bool = False
+    """Whether the caller blocks until the call is accepted, even in an event loop."""
+
+
+class KeyComparison(NamedTuple):
+    """What a call with an idempotency key needs until its arguments are compared (`idempotency_keys.py`)."""
+
+    dependencies: ArgumentDependencies
+    """All its futures and files. The call's own `dependencies` lose the futures that are resolved."""
+    stand_ins: dict[bool, Future[Any]]
+    """The calls that compare its arguments on an executor, by whether they are jobs."""
+
+
+Outcome = bytes | Lattice | LargeResult | Callable[[], Lattice]
+"""What `Future.set_result` takes."""
+Check = Callable[["PendingCall", Outcome], None]
+
+
+class PendingCall:
+    """A call without a result. The class attributes are defaults, so a plain call does not pay for them."""
+
+    # --- the request ---
+    options: Options = DEFAULTS
+    mode = Mode()
+    dependencies: ArgumentDependencies = NO_DEPENDENCIES
+    large: SentArguments | None = None
+    """Set when the call is sent, if it has large arguments."""
+
+    # --- its progress ---
+    state: State = WAITING
+    """Only `apply` changes it. An item that leaves a `PendingBlock` starts in the state of its block."""
+    sent_at = 0.0
+    """The monotonic time of the current attempt's "send", or 0. A reply for another time is stale."""
+    resends: tuple[Resend, ...] = ()
+    cancel_buffer: list[bytes | Lattice | LargeResult] | None = None
+    """A list while `cancel` waits for the scheduler. It collects results, for the case that this fails."""
+
+    # --- its output besides the result ---
+    items: Items | None = None
+    """The buffer for the items of its generator."""
+    context: contextvars.Context | None = None
+    """The context in which the call was made, if its prints are shown."""
+    printed: dict[str, PrintedLines] | None = None
+
+    # --- only with an idempotency key ---
+    joined = ""
+    """The id of the earlier call with the same key, once the scheduler has named it."""
+    comparison: KeyComparison
+    check: Check | None = None
+    """Gets the result, compares the arguments, and ends the call."""
+
+    def __init__(
+        self,
+        future: Future[Any],
+        header: bytes,
+        arguments: bytes,
+        timeout_s: float,
+        register: Register | None,
+    ) -> None:
+        self.future = future
+        self.header = header
+        """A serialized `CallHeader`; empty for a call that was looked up, and not made here."""
+        self.arguments = arguments
+        self.timeout_s = timeout_s
+        """How long to wait for the scheduler's reply."""
+        self.register = register
+        """Registers its function or DAG if that is due; None if its name is all that is known."""
+
+    def apply(self, event: Event) -> None:
+        """Make the transition for an event, unless the event is stale."""
+        before, after = TRANSITIONS[event]
+        if self.state in before:
+            self.state = after
+
+    @property
+    def is_accepted(self) -> bool:
+        return self.state == ACCEPTED
+
+    @property
+    def is_own(self) -> bool:
+        """Whether this client has made the call."""
+        return bool(self.header)
+
+    @property
+    def sent_arguments(self) -> bytes:
+        return self.arguments if self.large is None else self.large.message
+
+    def change_header(self, **fields: Any) -> None:
+        """Give the call a header of its own, with these fields. Empty values change nothing."""
+        header = pb.CallHeader.FromString(self.header)
+        header.MergeFrom(pb.CallHeader(**fields))
+        self.header = header.SerializeToString(deterministic=True)
+
+
+class SentArguments:
+    """Where the scheduler finds the large arguments of a call. This may outlive the call and its future."""
+
+    def __init__(self, call: PendingCall, stored_bytes: int) -> None:
+        self.stored_bytes = stored_bytes
+        """An argument without a file may go to the store if it has this size or more."""
+        self.id, self.what, self.timeout_s = call.future.id, call.future.what, call.timeout_s
+        self.header, self.own = call.header, call.arguments
+        self.has_files, self.files = call.dependencies.has_files, call.dependencies.files
+        self.size = call.dependencies.size
+        """The bytes in files."""
+        self.message = call.arguments
+        """The arguments as they were last sent."""
+        self.is_in_files = call.dependencies.has_files
+        """Whether `message` names the files."""
+        self.keys: list[str] = []
+        """The store keys of the arguments that are in the store."""
+        self.needs_program = call.dependencies.has_files
+        """Whether the scheduler may have a message that names the files."""
+        self.is_freed = False
+
+
+class PendingCalls:
+    """A client's pending calls. Thread-safe: only the thread that removes a call ends its future."""
+
+    def __init__(self) -> None:
+        self.unfinished: dict[Future[Any], PendingCall] = {}
+        """All calls that this client has made, also those that wait here."""
+        self.sent: dict[str, PendingCall] = {}
+        """The calls that the scheduler may have, by id or by the name with which they were looked up."""
+        self.on_failure: Callable[[PendingCall, BaseException], None] = lambda call, error: None
+
+    def withdraw(self, call: PendingCall, event: Literal["back off", "defer"]) -> None:
+        """Take a call back from the scheduler, to send it again later. Answers no longer reach it."""
+        self.sent.pop(call.future.id, None)
+        call.sent_at = 0.0
+        call.apply(event)
+
+    def finish(self, call: PendingCall, result: Outcome) -> None:
+        """End a call with its result, or let its `check` do so."""
+        if call.check is not None:
+            call.check(call, result)
+        elif self.remove(call):
+            call.future.set_result(result)
+
+    def end(self, call: PendingCall, result: Outcome) -> None:
+        if self.remove(call):
+            call.future.set_result(result)
+
+    def fail(self, call: PendingCall, error: BaseException) -> None:
+        if self.remove(call):
+            self.on_failure(call, error)
+            call.future.set_exception(error)
+
+    def remove(self, call: PendingCall) -> bool:
+        """Forget a call. Returns whether it was pending: then the caller has to end its future."""
+        if call.future.keyed is not None and call.mode.wants_result:
+            # These reference cycles would keep large inputs until the next garbage collection.
+            call.check = call.future.keyed = None
+        was_sent = self.sent.pop(call.future.id, None) is not None
+        return self.unfinished.pop(call.future, None) is not None or (was_sent and not call.is_own)
+
+    def fail_sent(self, reason: str, error: type[NotRunningError] = NotRunningError) -> None:
+        for call in [*self.sent.values()]:
+            self.fail(call, error(f"call {call.future.what}: {reason}"))
