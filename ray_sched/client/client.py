@@ -297,7 +297,8 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         name, timeout_s = check_name("a call", id), self.timeout_or_default(timeout_s)
         wait_for_own_jobs()
         answers = [
-            each.futures.cancel(name, force, timeout_s) for each in self.calls.holders_of(name, timeout_s)
+            each.futures.cancel(name, force, timeout_s)
+            for each in self.calls.router.holders_of(name, timeout_s)
         ]
         return any(answers)
 
@@ -322,7 +323,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         """
         name, timeout_s = check_name("a call", id_or_key), self.timeout_or_default(timeout_s)
         wait_for_own_jobs()
-        return self.calls.holder_of(name, timeout_s).finder.find(name, timeout_s)
+        return self.calls.router.holder_of(name, timeout_s).finder.find(name, timeout_s)
 
     def register(
         self, function: Any, name: str, *, consistency: str = "normal", timeout_s: float | None = None
@@ -462,7 +463,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             NoSuchDagError: No DAG with that name exists.
         """
         check_name("a DAG", name)
-        for calls in self.calls.opened():
+        for calls in self.calls.router.opened():
             calls.shutdown.flush_dag(name, timeout_s)  # the request could overtake these calls
         self._request(ports.DAG_DELETE, name.encode(), f"delete DAG {name!r}", timeout_s)
         self.calls.renewals.by_name.pop(name, None)
@@ -522,7 +523,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
     def _finish(self) -> None:
         if not self.is_shared:
-            for calls in self.calls.opened():
+            for calls in self.calls.router.opened():
                 calls.shutdown.close_streams()  # they would wait for their readers
         for mapped in self._maps:
             mapped.send_all()

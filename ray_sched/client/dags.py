@@ -289,7 +289,7 @@ class RemoteDag(Generic[P, R]):
             )
         self._client.warn_unless_durable(stacklevel=3)
         values, began = self._values(args, keywords), time.monotonic()
-        with self._client.calls.unless_primary_down():
+        with self._client.calls.router.unless_primary_down():
             self._registration.register()
             try:
                 return self._call(values, self._options.of_job, enqueues=True)

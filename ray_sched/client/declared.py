@@ -344,7 +344,7 @@ class _Declaration:
         """Return the function with a client, and register it if that is due. Raises as `Client.function`."""
         bound = self._bound
         if bound is None or bound.client is not client or not bound.is_current():
-            with _one_at_a_time(), client.calls.unless_down():
+            with _one_at_a_time(), client.calls.router.unless_down():
                 is_first = self._bound is None or self._bound.client is not client
                 bound = self._bind(client)
                 if is_first and self.name is not None and nesting.home is None:

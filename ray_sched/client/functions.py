@@ -320,7 +320,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         client = remote._client
         client.warn_unless_durable(stacklevel=3)
         in_position = remote._in_position(args, keywords) if keywords else ()
-        with client.calls.unless_primary_down():
+        with client.calls.router.unless_primary_down():
             name = remote._registered()
             return client.calls.maker.call_function(
                 name,

@@ -304,7 +304,7 @@ class Jobs(StoredValues):
         def cancel_at(connection: Connection) -> cb.GenericResponse:
             return JobRequests(lambda: connection, self._timeout_s).cancel([name], is_forced=True)
 
-        holders = self.calls.holders_of(check_name("a call", name), self._timeout_s)
+        holders = self.calls.router.holders_of(check_name("a call", name), self._timeout_s)
         replies = [cancel_at(holder.connection) for holder in holders]
         if all(reply.response_id == message_types.NONE_OPEN for reply in replies):
             raise RefusedError(
@@ -325,12 +325,12 @@ class Jobs(StoredValues):
         return sorted(found, key=found.__getitem__)
 
     def _future_of_job(self, id: str) -> Future[Any]:
-        return self.calls.primary().finder.future_of_job(f"job {id!r}", id, self._timeout_s)
+        return self.calls.router.primary().finder.future_of_job(f"job {id!r}", id, self._timeout_s)
 
     def job_with_note(self, id: str) -> tuple[Job | None, bytes]:
         """Internal: return a listed job and its `CallHeader.note`."""
         wanted = pb.ListJobs(ids=[id[:MAX_NAME_BYTES].encode(errors="replace").decode()], with_notes=True)
-        with self.calls.unless_primary_down():
+        with self.calls.router.unless_primary_down():
             found = self._job_requests().page(wanted).jobs
         return (job_in(found[0]), found[0].note) if found else (None, b"")
 
@@ -381,8 +381,8 @@ class Jobs(StoredValues):
         header, schedule.arguments = self._remote(function).for_schedule(self, args, keywords)
         self.warn_unless_durable(stacklevel=3)
         shared = self._share_large_arguments(header, schedule)
-        primary = self.calls.primary()
-        schedule.header, schedule.program = header.SerializeToString(), primary.maker.program_of_jobs()
+        primary = self.calls.router.primary()
+        schedule.header, schedule.program = header.SerializeToString(), primary.own_maker.program_of_jobs()
         primary.needs.send(primary.connection, schedule.program, header.name)
         requests.schedule(schedule)
         del shared  # from now on, the store keeps these values for the schedule
@@ -390,7 +390,7 @@ class Jobs(StoredValues):
     def _share_large_arguments(self, header: CallHeader, schedule: pb.Schedule) -> builtins.list[object]:
         """Move a schedule's large arguments to shared values, which take no memory. Raises KvsError."""
         shared: builtins.list[object] = []
-        peer = self.calls.primary().peer
+        peer = self.calls.router.primary().peer
         if len(schedule.arguments) < LARGE_BYTES or not (peer.is_durable and peer.takes_parts):
             return shared
 
@@ -478,7 +478,7 @@ class Jobs(StoredValues):
     def _job_requests(self) -> JobRequests:
         self.check_has_jobs()
         wait_for_own_jobs()
-        return JobRequests(lambda: self.calls.primary().connection, self._timeout_s)
+        return JobRequests(lambda: self.calls.router.primary().connection, self._timeout_s)
 
 
 def _parts(ids: Sequence[str]) -> Iterator[Sequence[str]]:

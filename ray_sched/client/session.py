@@ -337,7 +337,7 @@ class Session:
     def warn_unless_durable(self, stacklevel: int) -> None:
         """Warn once if jobs end with the group. Raises BadMessageError if it has none."""
         self.check_has_jobs()
-        if not self._has_warned and nesting.home is None and not self.calls.primary().peer.is_durable:
+        if not self._has_warned and nesting.home is None and not self.calls.router.primary().peer.is_durable:
             self._has_warned = True
             warnings.warn(
                 "this group loses its jobs and schedules when it stops: start it with --kvs-path FILE (the "
@@ -400,7 +400,7 @@ class Session:
         """Send a request once, and raise its refusal. See `response_in`."""
         parts = self.peer.request_parts(body)
         reply = self._connection.request(port, parts, what, self.timeout_or_default(timeout_s))
-        self.calls.on_catalog_changed()
+        self.calls.router.on_catalog_changed()
         response_in(reply, what, invalid)
 
 

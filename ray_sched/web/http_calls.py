@@ -144,7 +144,7 @@ class HttpCalls:
 
     def to_primary(self) -> Connection:
         """Return the connection for jobs and apps. This may block. Raises NotRunningError, TimedOutError."""
-        return self._calls.primary().connection
+        return self._calls.router.primary().connection
 
     async def options_of(self, function: str) -> Options:
         """Return the options that a function was declared with. Raises KvsError, TimedOutError."""
@@ -238,7 +238,7 @@ class HttpCalls:
 
         def find() -> Future[Any] | None:
             with suppress(KeyMissingError):
-                return self._calls.holder_of(name, _REQUEST_S).finder.find(name, _REQUEST_S)
+                return self._calls.router.holder_of(name, _REQUEST_S).finder.find(name, _REQUEST_S)
             return None
 
         return await _in_thread(find)
@@ -267,7 +267,7 @@ class HttpCalls:
 
     async def cancel(self, call_id: str) -> None:
         """Cancel a call, also one that runs. Raises ProblemError."""
-        holder = await _in_thread(self._calls.holder_of, call_id, _REQUEST_S)
+        holder = await _in_thread(self._calls.router.holder_of, call_id, _REQUEST_S)
         await _in_thread(holder.futures.cancel, call_id, True, _REQUEST_S)
 
     async def delete_dag(self, name: str) -> None:
@@ -276,7 +276,7 @@ class HttpCalls:
         def delete() -> None:
             what, parts = f"delete DAG {name!r}", [name.encode(), WANTS_REASON]
             response_in(self._connection.request(ports.DAG_DELETE, parts, what, _REQUEST_S), what)
-            self._calls.on_catalog_changed()
+            self._calls.router.on_catalog_changed()
 
         await _in_thread(delete)
 
@@ -299,7 +299,9 @@ class HttpCalls:
         """Return the result of a call that has ended. This may read the store, or another machine."""
         if future.large is None:
             return parse(cb.Value, future.raw(0))
-        holder = next(each for each in self._calls.opened()[::-1] if each.connection.host == future.host)
+        holder = next(
+            each for each in self._calls.router.opened()[::-1] if each.connection.host == future.host
+        )
         return parse(cb.Value, holder.large_results.take_value(future.id, future.large))
 
     async def _send(
@@ -310,8 +312,8 @@ class HttpCalls:
         token = tokens.current.get()
         if token is not None and options.key is not None:
             options = replace(options, key=token.own_key(options.key))
-        if self._calls.would_wait(call.name, options):
-            await _in_thread(self._calls.primary)
+        if self._calls.router.would_wait(call.name, options):
+            await _in_thread(self._calls.router.primary)
         send = partial(
             self._calls.maker.send, call, _REQUEST_S, options=options, items=items,
             wants_result=wants_result, owner="" if token is None else token.id, bodies=bodies,

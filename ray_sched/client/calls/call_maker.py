@@ -1,28 +1,19 @@
-"""Makes calls: gives each an id, a future, a header and arguments. `sender.py` takes over from there."""
+"""Builds calls: each gets an id, a future, a header and pickled arguments. `submitter.py` comes next."""
 
 from __future__ import annotations
 
-import contextvars
-import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.finder import Finder
-from ray_sched.client.calls.futures import Futures
 from ray_sched.client.calls.headers import Headers
-from ray_sched.client.calls.idempotency_keys import KeyedCalls
-from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.calls.pending_block import BlockMaker, PendingBlock
-from ray_sched.client.calls.pending_call import Mode, PendingCall, PendingCalls
+from ray_sched.client.calls.pending_call import Mode, PendingCall
 from ray_sched.client.calls.renewal import Register
-from ray_sched.client.calls.sender import Sender
-from ray_sched.client.calls.shutdown import ClientShutdown
-from ray_sched.client.future import Future
+from ray_sched.client.calls.submitter import Submitter
+from ray_sched.client.future import Future, Operations
 from ray_sched.client.options import DEFAULTS, Options
-from ray_sched.client.peers import in_program
 from ray_sched.client.peers.peer import FAR_STAY_BYTES, Feature, Peer
 from ray_sched.client.request_builders import (
     Continuation,
@@ -33,13 +24,10 @@ from ray_sched.client.request_builders import (
     small_dag_arguments,
 )
 from ray_sched.client.streams import Items
-from ray_sched.client.transport.connection import Connection
 from ray_sched.client.values.argument_files import ArgumentFiles
-from ray_sched.client.values.arguments import ArgumentDependencies, Bodies, Given, arguments_in
-from ray_sched.core.calls.call import header_of
-from ray_sched.core.calls.programs import ID_LENGTH, detached
+from ray_sched.client.values.arguments import ArgumentDependencies, Bodies, Given
+from ray_sched.core.calls.programs import detached
 from ray_sched.core.placement.references import may_refer
-from ray_sched.errors import CallCancelledError, InvalidArgumentError
 from ray_sched.runtime import nesting, spans
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
@@ -52,33 +40,30 @@ _ENQUEUE: Final = Mode(wants_result=False, blocks_caller=True)
 
 
 class CallMaker:
-    """Makes the calls of one client. Thread-safe.
+    """Builds the calls of one client. Thread-safe.
 
-    For `program`, `numbers` and `await_inputs` see `Calls`.
+    For `program` and `numbers`, the two parts of an id, see `Calls`. `links` is `Futures.links`.
     """
 
     def __init__(
-        self, program: str, peer: Peer, connection: Connection, table: PendingCalls, channel: Channel,
-        headers: Headers, sender: Sender, futures: Futures, finder: Finder, shutdown: ClientShutdown,
-        needs: JobNeeds,
-        files: ArgumentFiles, keyed: KeyedCalls, numbers: Iterator[int],
-        await_inputs: Callable[[PendingCall], None],
-    ) -> None:  # fmt: skip
+        self,
+        program: str,
+        numbers: Iterator[int],
+        links: tuple[str, Operations],
+        peer: Peer,
+        headers: Headers,
+        files: ArgumentFiles,
+        submitter: Submitter,
+        finder: Finder,
+    ) -> None:
         self._program = program
-        self._peer = peer
-        self._connection = connection
-        self._table = table
-        self._channel = channel
-        self._headers = headers
-        self._sender = sender
-        self._futures = futures
-        self._finder = finder
-        self._shutdown = shutdown
-        self._needs = needs
-        self._files = files
-        self._keyed = keyed
         self._numbers = numbers
-        self._await_inputs = await_inputs
+        self._links = links
+        self._peer = peer
+        self._headers = headers
+        self._files = files
+        self._submitter = submitter
+        self._finder = finder
 
     def call_function(
         self,
@@ -108,12 +93,15 @@ class CallMaker:
             call.change_header(result_key=response_key)
         if keywords and len(in_position) < len(keywords):
             self._peer.require(Feature.KEYWORDS, future.what)
+        # An idempotency key needs the hashes of the arguments, and so a message object.
         given: bytes | Given | None = None if keywords or options.key else small_arguments(args)
         if given is None:
             call.dependencies = ArgumentDependencies()
             shares = self._files.may_use_files(options, bool(future.key))
             given = build_arguments(future.what, name, args, keywords, call.dependencies, shares, in_position)
-        return self._enqueue(call, given, options) if enqueues else self._start(call, given, options, items)
+        if enqueues:
+            return self._enqueue(call, given, options)
+        return self._submitter.submit(call, given, options, items)
 
     def call_many(
         self, name: str, items: Sequence[Sequence[Any]], *, options: Options, consistency: str,
@@ -130,23 +118,18 @@ class CallMaker:
         if len(given) < len(items):
             return None
         header = self._headers.of(name, False, options, consistency, function)
-        what, prefix, links = _function_named(name), self._prefix(options), self._futures.links
+        what = _function_named(name)
+        prefix = self._prefix(options)
         ids = [f"{prefix}-{next(self._numbers)}" for _ in given]
         futures: list[Future[Any]] = [
-            Future(what, id, key, *links) for id, key in zip(ids, self._peer.result_keys(ids), strict=True)
+            Future(what, id, key, *self._links)
+            for id, key in zip(ids, self._peer.result_keys(ids), strict=True)
         ]
         calls = [
             PendingCall(future, header, arguments, timeout_s, register)
             for future, arguments in zip(futures, given, strict=True)
         ]
-        context = contextvars.copy_context() if self._headers.shows_prints else None
-        for call in calls:
-            call.options, call.context = options, context
-        if not self._shutdown.is_planned:
-            self._shutdown.plan()
-        if options.detached:
-            self._name_needs(self.program_of_jobs(), name)
-        self._sender.send_many(calls)
+        self._submitter.submit_many(calls, options, self._submitter.context())
         return futures
 
     def block_maker(
@@ -158,17 +141,19 @@ class CallMaker:
         is_kept = options.key is not None or options.detached
         if counts_each or is_kept or not self._peer.takes_blocks or spans.are_on() or nesting.held_locks():
             return None
-        what, prefix = _function_named(name), self._prefix(options)
+        # Any thread may send a block. So what depends on the caller's thread is read now.
+        what = _function_named(name)
+        prefix = self._prefix(options)
         of_call = self._headers.of(name, False, options, consistency, function)
         header = of_call + pb.CallHeader(chunk_size=chunk_size).SerializeToString()
-        context = contextvars.copy_context() if self._headers.shows_prints else None
+        context = self._submitter.context()
 
         def new_future(id: str) -> Future[Any]:
-            return Future(what, id, None, *self._futures.links)
+            return Future(what, id, None, *self._links)
 
         def pack(item: Sequence[Any]) -> bytes | Callable[[], Future[Any]]:
-            needs, shares = ArgumentDependencies(), self._files.may_use_files(options, False)
-            given = build_arguments(what, name, item, None, needs, shares)
+            needs = ArgumentDependencies()
+            given = build_arguments(what, name, item, None, needs, self._files.may_use_files(options, False))
             if not (needs.futures or needs.files) and given.ByteSize() <= MAX_ITEM_BYTES:
                 arguments = given.SerializeToString()
                 if not may_refer(arguments):
@@ -177,21 +162,20 @@ class CallMaker:
             alone = self._headers.of(name, False, options, consistency, function)
             call = PendingCall(future, alone, b"", timeout_s, register)
             call.dependencies = needs
-            return partial(self._start, call, given, options)
+            return partial(self._submitter.submit, call, given, options)
 
         def send(items: list[bytes]) -> PendingCall:
             future = new_future(f"{prefix}-{next(self._numbers)}")
             if len(items) == 1:
                 call = PendingCall(future, header, items[0], timeout_s, register)
             else:
-                call = PendingBlock(future, header, items, timeout_s, register, self._table, new_future)
-            call.options, call.context = options, context
-            if not self._shutdown.is_planned:
-                self._shutdown.plan()
-            self._sender.send_many([call])
+                call = PendingBlock(
+                    future, header, items, timeout_s, register, self._submitter.table, new_future
+                )
+            self._submitter.submit_many([call], options, context)
             return call
 
-        return BlockMaker(pack, send, self._connection.call_later)
+        return BlockMaker(pack, send, self._submitter.connection.call_later)
 
     def call_dag(
         self,
@@ -213,19 +197,20 @@ class CallMaker:
         call = PendingCall(future, header, b"", timeout_s, register)
         if output_key or client_id:
             call.change_header(result_key=output_key, client_id=client_id)
+        submit = self._enqueue if enqueues else self._submitter.submit
         if continuation is None and options.key is None and (small := small_dag_arguments(args)) is not None:
-            return self._enqueue(call, small, options) if enqueues else self._start(call, small, options)
+            return submit(call, small, options)
         call.dependencies = ArgumentDependencies()
         following = cb.DagCall()
         if continuation is not None:
             following = cb.DagCall(
                 output_key=output_key, client_id=client_id, consistency=check_consistency(consistency),
-                depth=nesting.depth_of_calls(), reply_to=self._channel.reply_to,
+                depth=nesting.depth_of_calls(), reply_to=self._submitter.channel.reply_to,
             )  # fmt: skip
         shares = continuation is None and self._files.may_use_files(options, bool(future.key))
         given = build_dag_call(name, args, call.dependencies, continuation, following, shares)
         call.dependencies.functions = [*args]
-        return self._enqueue(call, given, options) if enqueues else self._start(call, given, options)
+        return submit(call, given, options)
 
     def send(
         self, message: cb.FunctionCall | cb.DagCall, timeout_s: float, *, options: Options = DEFAULTS,
@@ -254,7 +239,7 @@ class CallMaker:
             is_kept = options.detached or options.key is not None
             call.dependencies.add_bodies(bodies, for_store=is_kept or not self._files.in_files)
         given = message if isinstance(message, cb.DagCall) else message.arguments
-        return self._start(call, given, options, items, has_span=bool(message.traceparent))
+        return self._submitter.submit(call, given, options, items, has_span=bool(message.traceparent))
 
     def _prefix(self, options: Options) -> str:
         """Return the start of a call's id."""
@@ -266,105 +251,7 @@ class CallMaker:
 
     def _future(self, what: str, key: str, options: Options, infix: str = "") -> Future[Any]:
         id = f"{self._prefix(options)}-{infix}{next(self._numbers)}"
-        return Future(what, id, key or self._peer.result_key(id), *self._futures.links)
-
-    def _start(
-        self, call: PendingCall, given: bytes | Given, options: Options, items: Items | None = None, *,
-        has_span: bool = False,
-    ) -> Future[Any]:  # fmt: skip
-        """Add a call to the table, and send it."""
-        self._channel.batches.wait_for_room()
-        future = call.future
-        if options is not DEFAULTS:
-            call.options = options
-        if items is not None:
-            self._add_stream(call, items)
-        if spans.are_on() and not has_span:
-            call.change_header(traceparent=spans.of_call(future.what, future))
-        if self._headers.shows_prints:
-            call.context = contextvars.copy_context()
-        if nesting.home is not None:
-            self._add_outer_locks(call)
-        self._table.unfinished[future] = call
-        if not self._shutdown.is_planned:
-            self._shutdown.plan()
-        try:
-            if call.dependencies.futures and not isinstance(given, bytes):
-                self._await_inputs(call)
-                self._peer.send_with_futures(call, given, self._table, self._send)
-            else:
-                self._send(call, given)
-        except BaseException:
-            self._table.unfinished.pop(future, None)
-            raise
-        return future
-
-    def _add_stream(self, call: PendingCall, items: Items) -> None:
-        what = call.future.what
-        self._peer.require(Feature.STREAMS, what)
-        if call.options.key is not None or call.options.detached:
-            raise InvalidArgumentError(
-                f"{what}: a call with `key` or `detached` has no stream; call it for a list of all items"
-            )
-        call.items = items
-        call.change_header(stream=True)
-        self._begin_stream(call, items)
-
-    def _begin_stream(self, call: PendingCall, items: Items) -> None:
-        closed = CallCancelledError(f"{call.future.what} was stopped, because its client was closed")
-        items.move(self._connection)
-        items.begin(call.future, partial(self._table.fail, call, closed), self._channel.batches.send)
-
-    def _add_outer_locks(self, call: PendingCall) -> None:
-        """Note the locks of the function that makes a call."""
-        if not (held := nesting.held_locks()):
-            return
-        needed = [each.locks for each in call.dependencies.futures.values()]
-        call.future.locks = frozenset([call.options.lock or ""]).union(*needed).intersection(held)
-        call.future.stays_open = partial(self._futures.stays_open, call.timeout_s)
-        if not call.options.detached:
-            call.change_header(outer_locks={lock: id for lock, (id, _) in held.items()})
-
-    def adopt(self, call: PendingCall) -> None:
-        """Send a call that another member has refused. It is in the table. Raises NotRunningError."""
-        call.future.move(*self._futures.links)
-        call.change_header(caller=self._channel.caller, reply_to=self._channel.reply_to)
-        if call.items is not None:
-            self._begin_stream(call, call.items)
-        if not self._shutdown.is_planned:
-            self._shutdown.plan()
-        self._send(call, call.arguments)
-
-    def follow(self, call: PendingCall, advice: pb.Advice) -> None:
-        """Follow the scheduler's advice: send a refused call in the form that it asks for."""
-        if advice.needs_values:
-            in_program.send_values_instead(call, self._table, self._send)
-        elif advice.to_compare:
-            self._keyed.compare_inputs(call, advice.to_compare)
-        else:
-            self._keyed.offer_to_compare(call, advice.holder)
-
-    def _send(self, call: PendingCall, given: bytes | Given) -> None:
-        call.arguments = given if isinstance(given, bytes) else self._serialized(call, given)
-        if call.options.detached:
-            self._name_needs(call.future.id[:ID_LENGTH], header_of(call.header).name)
-        self._sender.send(call)
-
-    def _serialized(self, call: PendingCall, given: Given) -> bytes:
-        """Return a call's arguments, and add to its header what the scheduler has to know of them."""
-        by_function = arguments_in(given)
-        if isinstance(given, cb.DagCall) and given.HasField("continuation"):
-            call.change_header(continuation=given.continuation)
-            given.ClearField("continuation")
-        if call.options.key is not None:
-            self._keyed.prepare(call, given)
-        if any(value.shared for arguments in by_function.values() for value in arguments.values):
-            self._files.serve()
-            call.dependencies.has_files = True
-            call.change_header(has_files=True, origin=self._files.origin)
-        serialized = given.SerializeToString()
-        call.future.argument_bytes = len(serialized) + call.dependencies.weight
-        return serialized
+        return Future(what, id, key or self._peer.result_key(id), *self._links)
 
     # --- jobs ---
 
@@ -376,12 +263,12 @@ class CallMaker:
         self, id: str, name: str, args: Sequence[Any], keywords: Mapping[str, Any], options: Options,
         timeout_s: float,
     ) -> Future[Any]:  # fmt: skip
-        """Send a job with a given id. Return a future whose `raw` waits until it is on disk.
+        """Send a job with a given id. Return a future whose `raw` waits until it is persisted.
 
         Any program may send the job again: the group ignores an id that it still lists. Raises as
         `call_function`.
         """
-        future: Future[Any] = Future(_function_named(name), id, None, *self._futures.links)
+        future: Future[Any] = Future(_function_named(name), id, None, *self._links)
         call = PendingCall(
             future, self._headers.of(name, False, options, "normal", b""), b"", timeout_s, None
         )
@@ -389,32 +276,14 @@ class CallMaker:
         call.mode = Mode(wants_result=False)
         shares = self._files.may_use_files(options, False)
         given = build_arguments(future.what, name, args, keywords, call.dependencies, shares)
-        return self._start(call, given, options)
-
-    def _name_needs(self, program: str, function: str) -> None:
-        if self._peer.has(Feature.JOBS):
-            self._needs.send(self._connection, program, function)
+        return self._submitter.submit(call, given, options)
 
     def _enqueue(self, call: PendingCall, given: bytes | Given, options: Options) -> Future[Any]:
-        """Make a job, wait until it is on disk, and keep nothing of it. Raises the reason for a refusal."""
+        """Submit a job, and wait until it is persisted. Raises the reason for a refusal."""
         call.mode = _ENQUEUE
-        made = self._finder.now()
-        accepted = self._start(call, given, options)
-        locks, accepted.locks = accepted.locks, frozenset()  # its acceptance needs none
-        if self._connection.is_in_callback():
-            self._connection._is_done(accepted, math.inf)
-        # With futures, the job may have to wait in this program for their calls.
-        with nullcontext() if call.dependencies.futures else nesting.keeping_executor():
-            id = accepted.raw().decode()
-        check, call.check, accepted.keyed = call.check, None, None
-        if id == accepted.id:
-            future = self._finder.future_of_job(accepted.what, id, call.timeout_s, made=made)
-        else:  # an earlier call has its idempotency key
-            future = self._finder.future_of_job(accepted.what, id, call.timeout_s, check)
-            if check is not None:
-                future.keyed, call.joined = call, id
-        future.locks, future.stays_open = locks, partial(self._futures.stays_open, call.timeout_s)
-        return future
+        made = self._finder.now()  # before the send, because the job's answer may come at once
+        self._submitter.submit(call, given, options)
+        return self._finder.wait_for_job(call, made)
 
 
 @lru_cache(maxsize=1024)

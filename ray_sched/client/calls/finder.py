@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import math
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -122,6 +123,32 @@ class Finder:
 
     def now(self) -> WhenMade:
         return WhenMade(time.monotonic(), self._channel.answers.changes)
+
+    def wait_for_job(self, call: PendingCall, made: WhenMade) -> Future[Any]:
+        """Wait until a job that was just sent is accepted, and return a future for its result.
+
+        The client keeps nothing else of the job. Raises the reason for a refusal.
+        """
+        accepted = call.future
+        locks = accepted.locks
+        accepted.locks = frozenset()  # only the result needs them, so this wait is no deadlock
+        if self._connection.is_in_callback():  # no other thread would receive the reply
+            self._connection.wait_for_reply(accepted, math.inf)
+        # With futures, the job may have to wait in this program for their calls, which need executors.
+        with contextlib.nullcontext() if call.dependencies.futures else nesting.keeping_executor():
+            id = accepted.raw().decode()
+        check = call.check
+        call.check = accepted.keyed = None
+        if id == accepted.id:
+            future = self.future_of_job(accepted.what, id, call.timeout_s, made=made)
+        else:  # an earlier call has its idempotency key
+            future = self.future_of_job(accepted.what, id, call.timeout_s, check)
+            if check is not None:
+                future.keyed = call
+                call.joined = id
+        future.locks = locks
+        future.stays_open = partial(self._futures.stays_open, call.timeout_s)
+        return future
 
     def future_of_job(
         self, what: str, id: str, timeout_s: float, check: Check | None = None, made: WhenMade | None = None

@@ -290,18 +290,18 @@ class Connection:
         since = time.monotonic()
         for _ in range(attempts - 1):
             self.send_request(port, parts, what, timeout_s, on_early_reply, since)
-            if self._is_done(replied, timeout_s / attempts):
+            if self.wait_for_reply(replied, timeout_s / attempts):
                 return replied.result()
         self.send_request(port, parts, what, timeout_s, on_reply, since)
-        self._is_done(replied, math.inf)
+        self.wait_for_reply(replied, math.inf)
         return replied.result()
 
     @property
     def is_closed(self) -> bool:
         return self._closed
 
-    def _is_done(self, replied: concurrent.futures.Future[list[bytes]], timeout_s: float) -> bool:
-        """Wait until there is a reply, or until the time is over."""
+    def wait_for_reply(self, replied: concurrent.futures.Future[list[bytes]], timeout_s: float) -> bool:
+        """Wait for a future that a reply ends, even in a callback. Return whether it is done in time."""
         if not self.is_in_callback():
             return bool(concurrent.futures.wait([replied], None if timeout_s == math.inf else timeout_s).done)
         until = time.monotonic() + timeout_s

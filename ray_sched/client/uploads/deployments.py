@@ -189,7 +189,7 @@ class Deployments(Jobs):
         request = AppRequest(action=AppRequest.REMOVE, name=check_name("an app or a function", name))
         before = self._ask_for_apps(AppRequest(name=name), self._timeout_s)
         self._ask_for_apps(request, self._timeout_s)
-        self.calls.on_apps_changed()
+        self.calls.router.on_apps_changed()
         self.calls.renewals.by_name.pop(name, None)
         self._warn_of_schedules(_functions_of(name, before) or {name})
 
@@ -254,7 +254,7 @@ class Deployments(Jobs):
             if release.state == releases.FAILED:
                 raise DeployError(f"release {release.number} of {release.app} failed:\n{release.error}")
             if release.state != releases.STARTING:
-                self.calls.on_apps_changed()
+                self.calls.router.on_apps_changed()
                 self._warn_of_schedules(before - {function.name for function in release.functions})
                 _report_databases(release)
                 return release_in(release)
@@ -297,7 +297,7 @@ class Deployments(Jobs):
         self.peer.require(Feature.APPS)
         what = f"{AppRequest.Action.Name(request.action).lower()} {request.name or 'apps'}"
         parts = [request.SerializeToString(), message_types.APPS]
-        reply = self.calls.primary().connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
+        reply = self.calls.router.primary().connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
         if reply[1]:
             response_in(reply, what)
         return parse(AppReleases, reply[0])
