@@ -256,7 +256,7 @@ class Program(Process):
         store: Any = world.store
         self.calls = Calls(Contact(itself, store, Peer(is_durable=bool(world.jobs))), program=self.id)
         self.calls.large_arguments._files.in_files = world.rng.random() < 0.7
-        self.calls.large_arguments._files.are_linked = world.features.has_links and not world.jobs
+        self.calls._files.access = "linked" if world.features.has_links and not world.jobs else "local"
         self.calls.channel.answers._presence = itself
         world.callers[self.reply_to] = self
         self.start()

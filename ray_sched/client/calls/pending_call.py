@@ -29,6 +29,7 @@ from ray_sched.client.calls.renewal import Register
 from ray_sched.client.future import Future, LargeResult
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.streams import Items
+from ray_sched.client.values.argument_routes import FILES, MESSAGE, Route
 from ray_sched.client.values.arguments import NO_DEPENDENCIES, ArgumentDependencies
 from ray_sched.errors import NotRunningError
 from ray_sched.kvs.lattices import Lattice
@@ -193,19 +194,21 @@ class SentArguments:
     def __init__(self, call: PendingCall, stored_bytes: int) -> None:
         self.stored_bytes = stored_bytes
         """An argument without a file may go to the store if it has this size or more."""
-        self.id, self.what, self.timeout_s = call.future.id, call.future.what, call.timeout_s
-        self.header, self.own = call.header, call.arguments
-        self.has_files, self.files = call.dependencies.has_files, call.dependencies.files
+        # Copies, because a reference to the call would keep its future, and with that its large result.
+        self.id = call.future.id
+        self.what = call.future.what
+        self.timeout_s = call.timeout_s
+        self.header = call.header
+        self.files = call.dependencies.files
         self.size = call.dependencies.size
         """The bytes in files."""
-        self.message = call.arguments
-        """The arguments as they were last sent."""
-        self.is_in_files = call.dependencies.has_files
-        """Whether `message` names the files."""
+        self.own = self.message = call.arguments
+        """The arguments as they were made, and as they were last sent."""
+        self.has_files = self.needs_program = call.dependencies.has_files
+        """Whether `own` names the files, and whether the scheduler may have a message that does."""
+        self.route: Route = FILES if self.has_files else MESSAGE
         self.keys: list[str] = []
         """The store keys of the arguments that are in the store."""
-        self.needs_program = call.dependencies.has_files
-        """Whether the scheduler may have a message that names the files."""
         self.is_freed = False
 
 

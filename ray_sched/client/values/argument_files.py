@@ -16,27 +16,36 @@ from ray_sched.blobs.own_files import STORED_BYTES, Sharing
 from ray_sched.blobs.shared_memory import shared_folder
 from ray_sched.blobs.transfers import BlobServer
 from ray_sched.client.options import Options
+from ray_sched.client.values.argument_routes import STORE, CallType, Files, choose_route
 from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire.authentication import ALL_USERS, Users
 
 MAX_SAMPLES: Final = 16
+_SEPARATE: Final = Sharing()
 _REUSING: Final = Sharing(reuses=True)
 _FOR_STORE: Final = Sharing(reuses=True, for_store=True)
 _BESIDE_STORE: Final = Sharing(least_bytes=STORED_BYTES)
 """The store gets the arguments in any case. A file saves the executors of this machine the download."""
 
 
+def call_type(options: Options, *, has_result_key: bool) -> CallType:
+    if options.detached:
+        return "job"
+    return "idempotency key" if options.key is not None else "result key" if has_result_key else "plain"
+
+
 class ArgumentFiles:
+    """Decides whether a client's new calls use files, and serves these. Thread-safe."""
+
     def __init__(
         self, is_near: bool, ip: str, *, may_be_linked: bool = False, users: Users = ALL_USERS
     ) -> None:
         """`is_near` is True if the scheduler is on this machine. Executors connect to `ip`, if it is set."""
-        self._is_near = is_near
         self._users = users
         self._ip = ip if ip and shared_folder() is not None else ""
         self.in_files = is_near or bool(self._ip)
-        self.are_linked = is_near and may_be_linked
-        """Whether the scheduler links the files of calls with an idempotency key."""
+        """Whether new calls may use files."""
+        self.access: Files = ("linked" if may_be_linked else "local") if is_near else "remote"
         self.may_travel = not is_near
         """Whether the files are likely to go to another machine."""
         self.reuses = False
@@ -48,20 +57,21 @@ class ArgumentFiles:
         self._sources: dict[str, weakref.ref[Any] | None] = {}
         """The source objects of the latest files that executors have requested, by the hash of a sample."""
 
-    def may_use_files(self, options: Options, is_stored: bool) -> Sharing | Literal[False]:
-        """Return how a call keeps its large arguments; False if they are in its message at first.
+    def may_use_files(self, options: Options, has_result_key: bool) -> Sharing | Literal[False]:
+        """Return how to pickle the large arguments of a call; False if they go into its message at first.
 
-        Files and shared values end with this program, so calls for which other programs may wait avoid them.
+        This prepares the route that the call will probably take. `LargeArguments.prepare` decides.
         """
-        if options.detached:
-            return False
-        if is_stored or options.key is not None:
-            sharing = Sharing() if options.key is None or self.are_linked else _BESIDE_STORE
-            return sharing if self.in_files and self._is_near else False
-        if self.in_files:
-            return _REUSING if self.reuses else Sharing()
+        call = call_type(options, has_result_key=has_result_key)
+        files = self.access if self.in_files else "none"
+        # A shared value ends with this program, so calls for which other programs may wait use none.
+        reuses = self.reuses and call == "plain"
+        if choose_route(call, files, "now") != STORE:
+            return _REUSING if reuses else _SEPARATE
+        if call == "idempotency key" and files == "local":
+            return _BESIDE_STORE
         may_wait_for_store = running_loop() is None
-        return _FOR_STORE if self.reuses and may_wait_for_store else False
+        return _FOR_STORE if reuses and may_wait_for_store else False
 
     def serve(self) -> None:
         with self._lock, contextlib.suppress(OSError):
@@ -87,7 +97,8 @@ class ArgumentFiles:
         return " ".join([sample, *gone])
 
     def stop_using(self) -> None:
-        self.in_files, self.origin = False, ""
+        self.in_files = False
+        self.origin = ""
 
     def close(self) -> None:
         self.stop_using()

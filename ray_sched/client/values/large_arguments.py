@@ -1,20 +1,7 @@
-"""Moves and frees a program's large arguments. `core/values/arguments.py` is the scheduler's side.
+"""Moves a program's large arguments along their routes (`argument_routes.py`), and frees them.
 
-Arguments live as long as their call. A *kept* call is a job, or has an idempotency key. It continues if its
-program dies, so the group gets its arguments first. Any other call is cancelled then. Its arguments stay in
-the program's files, which is several times as fast as the store. So do those of a call with an idempotency
-key, if the scheduler is on this machine and links the files.
-
-| place | when |
-| --- | --- |
-| files of the program | they are readable, and linked if the call is kept; or no other place has room |
-| the store | otherwise; when the scheduler says so; at `close` |
-| the message | they are not very large, the store does not take them, or this thread must not wait for it |
-
-A job from a thread that must not wait is sent at once, so that it keeps its place among the calls. Its
-arguments move from the message to the store afterwards.
-
-`PendingCall.arguments` stay as they were made. Only what is sent names the store.
+Arguments live as long as their call. `PendingCall.arguments` stay as they were made. Only what is sent,
+`SentArguments.message`, changes with the route.
 
 In the store, a file of one call belongs to that call, and the scheduler frees it. A file that several calls
 name is a shared value, which this program frees.
@@ -39,8 +26,26 @@ from ray_sched.client.calls.pending_call import PendingCall, SentArguments
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.transport.connection import Connection, OnReply
-from ray_sched.client.values.argument_files import ArgumentFiles
-from ray_sched.client.values.arguments import Given, arguments_in, store_large_values, without_files
+from ray_sched.client.values.argument_files import ArgumentFiles, call_type
+from ray_sched.client.values.argument_routes import (
+    FILES,
+    LINKED_FILES,
+    MESSAGE,
+    MESSAGE_THEN_STORE,
+    STORE,
+    TRANSITIONS,
+    Event,
+    Files,
+    Size,
+    Store,
+    choose_route,
+)
+from ray_sched.client.values.arguments import (
+    arguments_in,
+    parse_given,
+    store_large_values,
+    without_files,
+)
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.values.blobs import STORED_S
@@ -48,7 +53,6 @@ from ray_sched.errors import BadMessageError, KvsError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 
@@ -57,7 +61,7 @@ LATEST_S: Final = 10.0
 AVOID_S: Final = 30.0
 """After a failed upload, arguments stay in messages for this time. Otherwise each call may wait in vain."""
 STORE_LATER_S: Final = 0.05
-"""The pause before the arguments of a job move from its message to the store. A short job ends sooner."""
+"""The delay before the arguments of a job move from its message to the store. A short job ends sooner."""
 
 
 class LargeArguments:
@@ -79,16 +83,18 @@ class LargeArguments:
         self._thread = ThreadPoolExecutor(1, "arguments")
         self._shared: SharedValues | None = None
         self._latest: list[OwnFile] = []
-        self._latest_until, self._has_timer = 0.0, threading.Lock()
+        self._latest_until = 0.0
+        self._has_timer = threading.Lock()
 
     def reuse_with(self, shared: SharedValues) -> None:
         """Let calls have parts of their arguments in common."""
-        self._shared, self._files.reuses = shared, True
+        self._shared = shared
+        self._files.reuses = True
 
     # --- moving ---
 
     def prepare(self, call: PendingCall) -> None:
-        """Choose the place for the arguments of a call that is sent next."""
+        """Choose the route for the arguments of a call that is sent next, and put them there."""
         # A job may wait for long. In the store, its arguments take no memory meanwhile.
         is_on_disk = call.options.detached and self._peer.is_durable
         stored_bytes = min(LARGE_BYTES if is_on_disk else STORED_BYTES, self._peer.max_message_bytes // 2)
@@ -100,41 +106,43 @@ class LargeArguments:
         call.large = large = SentArguments(call, stored_bytes)
         if large.files and (self._files.may_travel or any(file.is_reused for file in large.files)):
             self._keep_latest(large.files)
-        if not self._stays_in_files(call, large, may_be_in_use):
-            self._leave_to_group(call, large, is_on_disk)
-        elif self._gets_links(call):
+        kind = call_type(call.options, has_result_key=bool(call.future.key))
+        files = self._files_for(large, may_be_in_use=may_be_in_use)
+        route = choose_route(kind, files, self._store_for(call), self._size_of(large))
+        with contextlib.suppress(OSError):  # the files are gone, which the call's executor will report
+            if route == STORE and not self._move_to_store(large):
+                route = choose_route(kind, files, "none", self._size_of(large))
+            if route in (MESSAGE, MESSAGE_THEN_STORE):
+                _move_to_message(large)
+            large.route = route
+        large.needs_program = large.route in (FILES, LINKED_FILES)
+        if route == LINKED_FILES:
             call.change_header(link_files=True)
+        elif large.keys or route == MESSAGE_THEN_STORE:
+            call.change_header(has_files=True)
+        if route == MESSAGE_THEN_STORE:
+            large.header = call.header
+            self._connection.call_later(STORE_LATER_S, partial(self._store_when_accepted, call, large))
+
+    def _files_for(self, large: SentArguments, *, may_be_in_use: bool) -> Files:
+        are_readable = large.has_files and not any(file.is_for_store for file in large.files)
+        # After a fallback, the client avoids its files, unless this call has no alternative.
+        are_wanted = self._files.in_files or may_be_in_use or not self._fits_in_message(large)
+        return self._files.access if are_readable and are_wanted else "none"
+
+    def _store_for(self, call: PendingCall) -> Store:
+        # Without `kvs.path`, a job's row outlives a process of the store, and the store's values do not.
+        if (call.options.detached and not self._peer.is_durable) or not self._takes_stored(call.header):
+            return "none"
+        return "now" if self._may_wait(even_in_loop=call.mode.blocks_caller) else "later"
+
+    def _size_of(self, large: SentArguments) -> Size:
+        if any(file.size > MAX_VALUE_BYTES for file in large.files):
+            return "exceeds store"
+        return "fits" if self._fits_in_message(large) else "exceeds message"
 
     def _fits_in_message(self, large: SentArguments) -> bool:
         return large.size < self._peer.max_message_bytes
-
-    def _gets_links(self, call: PendingCall) -> bool:
-        return call.options.key is not None and not call.options.detached and self._files.are_linked
-
-    def _stays_in_files(self, call: PendingCall, large: SentArguments, may_be_in_use: bool) -> bool:
-        if not _has_readable_files(large):
-            return False
-        is_kept = call.options.detached or call.options.key is not None
-        if is_kept and not self._gets_links(call):
-            return any(file.size > MAX_VALUE_BYTES for file in large.files)
-        return self._files.in_files or may_be_in_use or not self._fits_in_message(large)
-
-    def _leave_to_group(self, call: PendingCall, large: SentArguments, is_on_disk: bool) -> None:
-        """Put the arguments of a call that is sent next into the store, or else into its message."""
-        # Without `kvs.path`, a job's row outlives a process of the store, and the store's values do not.
-        may_store = self._peer.is_durable or not call.options.detached
-        may_wait = self._may_wait(even_in_loop=call.mode.blocks_caller)
-        with contextlib.suppress(OSError):  # the files are gone, which the call's executor will report
-            is_stored = may_store and may_wait and self._move_to_store(large)
-            if not is_stored and (self._fits_in_message(large) or not _has_readable_files(large)):
-                _move_to_message(large)
-        large.needs_program = large.is_in_files
-        stores_later = is_on_disk and not may_wait and self._takes_stored(large)
-        if large.keys or stores_later:
-            call.change_header(has_files=True)
-        if stores_later:
-            large.header = call.header
-            self._connection.call_later(STORE_LATER_S, partial(self._store_when_accepted, call, large))
 
     def _store_when_accepted(self, call: PendingCall, large: SentArguments) -> None:
         if call.large is not large or call.future.has_ended() or call.joined:
@@ -147,12 +155,14 @@ class LargeArguments:
     def _store_accepted(self, call: PendingCall, large: SentArguments) -> None:
         """Move the arguments of a job from its message to the store. After an error they stay there."""
         with self._moving, contextlib.suppress(RaySchedError):
-            self._move(large, to_store=self._may_wait() and not call.future.has_ended())
+            if not call.future.has_ended():
+                self._apply(large, "accepted")
             if large.keys:
                 self._channel.batches.replace_arguments(large, lambda refusal: None)
 
     def _keep_latest(self, files: list[OwnFile]) -> None:
-        self._latest, self._latest_until = files, time.monotonic() + LATEST_S
+        self._latest = files
+        self._latest_until = time.monotonic() + LATEST_S
         if self._has_timer.acquire(blocking=False):
             self._connection.call_later(LATEST_S, self._on_timer)
 
@@ -166,7 +176,7 @@ class LargeArguments:
     def leave(self, calls: list[PendingCall]) -> list[SentArguments]:
         """Use no further files, and return the arguments that have to move before the program ends.
 
-        These are the arguments of the open `calls`. If one of these calls has inputs, the `held` arguments
+        These are the arguments of the pending `calls`. If one of these calls has inputs, the `held` arguments
         move too, because calls that have ended may have to run again.
         """
         self._is_leaving = True
@@ -181,16 +191,15 @@ class LargeArguments:
 
         Raises BadMessageError if neither the store nor a message takes them; other RaySchedErrors; OSError.
         """
-        self._files.stop_using()
+        self._files.stop_using()  # later calls would need the same fallback
         if not to_store and self._shared is not None:
             self._shared.forget_files()
         with self._moving:
-            if large.is_in_files or not to_store:
-                self._move(large, to_store=to_store and self._may_wait())
+            self._apply(large, "release files" if to_store else "send inline")
             self._channel.batches.replace_arguments(large, on_refused)
 
     def replace_soon(self, large: SentArguments, on_refused: OnReply, *, to_store: bool) -> None:
-        """Run `replace` in another thread, so that the receiving one goes on.
+        """Run `replace` in another thread, so that the receiving one is not blocked.
 
         `on_refused` also gets errors.
         """
@@ -206,7 +215,7 @@ class LargeArguments:
     def _in_thread(self, function: Callable[[], None]) -> None:
         try:
             self._thread.submit(function)
-        except RuntimeError:  # the program ends, and `ClientShutdown` moves what is left
+        except RuntimeError:  # the program is exiting, and `ClientShutdown` moves what is left
             self._connection.call_later(0.0, partial(self._unless_moving, function))
 
     def _unless_moving(self, function: Callable[[], None]) -> None:
@@ -226,27 +235,35 @@ class LargeArguments:
         is_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
         return not is_callback and (even_in_loop or running_loop() is None)
 
-    def _takes_stored(self, large: SentArguments) -> bool:
-        """Return whether the call's executor reads arguments from the store."""
+    def _takes_stored(self, header: bytes) -> bool:
+        """Return whether the executor of a call with this header reads arguments from the store."""
         peer = self._peer
-        return peer.takes_stored_arguments or (peer.takes_stored_jobs and header_of(large.header).is_job)
+        return peer.takes_stored_arguments or (peer.takes_stored_jobs and header_of(header).is_job)
 
-    def _move(self, large: SentArguments, *, to_store: bool) -> None:
-        if to_store and self._move_to_store(large):
+    def _apply(self, large: SentArguments, event: Event) -> None:
+        """Move arguments as `TRANSITIONS` says. The caller holds `_moving`. Raises as `replace` does."""
+        before, after = TRANSITIONS[event]
+        if large.route not in before:
             return
-        if not self._fits_in_message(large):
+        if after == STORE:
+            if not (self._may_wait() and self._takes_stored(large.header) and self._move_to_store(large)):
+                self._apply(large, "upload failed")
+                return
+        elif self._fits_in_message(large):
+            _move_to_message(large)
+        else:
             raise BadMessageError(
-                f"they have {large.size} bytes, and a message may have {self._peer.max_message_bytes}: "
-                "raise scheduler.max_message_bytes"
+                f"their size of {large.size} bytes exceeds the message limit of "
+                f"{self._peer.max_message_bytes}: raise scheduler.max_message_bytes"
             )
-        _move_to_message(large)
+        large.route = after
 
     def _move_to_store(self, large: SentArguments) -> bool:
-        """Return whether the store has taken the arguments."""
-        if self._avoids_store or not self._takes_stored(large):
+        """Upload the arguments. Return whether the store has taken them."""
+        if self._avoids_store:
             return False
         try:
-            large.message, large.is_in_files = self._stored(large), False
+            large.message = self._stored(large)
         except RaySchedError:
             self._remove(large)
             self._avoids_store = True
@@ -256,7 +273,7 @@ class LargeArguments:
 
     def _stored(self, large: SentArguments) -> bytes:
         """Write the large values to the store, and return arguments that name them. Raises RaySchedError."""
-        given: Given = (cb.DagCall if header_of(large.header).is_dag else cb.Arguments).FromString(large.own)
+        given = parse_given(large.header, large.own)
         for arguments in arguments_in(given).values():
             for value in arguments.values:
                 if value.parts:
@@ -305,7 +322,7 @@ class LargeArguments:
             self.held[large.id] = large
 
     def free(self, id: str, call: PendingCall | None) -> None:
-        """Free the files of a call, because the scheduler no longer needs them. It may still be open here."""
+        """Free the files of a call, because the scheduler no longer needs them. The call may be pending."""
         self.held.pop(id, None)
         if call is not None and call.large is not None:
             call.large.is_freed = True
@@ -332,15 +349,11 @@ class LargeArguments:
         self._latest = []
 
 
-def _has_readable_files(large: SentArguments) -> bool:
-    return large.has_files and not any(file.is_for_store for file in large.files)
-
-
 def _move_to_message(large: SentArguments) -> None:
     large.message = without_files(header_of(large.header), large.own) if large.has_files else large.own
-    large.is_in_files, large.keys = False, []
+    large.keys = []
 
 
 def _check_size(size: int) -> None:
     if size > MAX_VALUE_BYTES:
-        raise KvsError(f"the store takes up to {MAX_VALUE_BYTES} bytes")
+        raise KvsError(f"a value of {size} bytes exceeds the store's limit of {MAX_VALUE_BYTES}")

@@ -1,0 +1,79 @@
+"""The routes of a call's large arguments: `choose_route` returns the first, and `TRANSITIONS` the later ones.
+
+All large arguments of a call take the same route, which is `SentArguments.route`. `large_arguments.py` moves
+the bytes, and `core/values/arguments.py` is the scheduler's side.
+
+    FILES, LINKED_FILES ---+
+                           +--> STORE --> MESSAGE
+    MESSAGE_THEN_STORE ----+
+
+A fallback only leads to the right: to a route that needs less of the program and of the executor.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, NamedTuple
+
+Route = Literal["files", "linked files", "store", "message, then store", "message"]
+
+FILES: Final = "files"
+"""The program's files in shared memory. Another machine fetches them from the program. This is the fastest
+route, but it ends with the program. So does a call without an idempotency key."""
+LINKED_FILES: Final = "linked files"
+"""The same, but the scheduler makes hard links before it accepts the call. So they outlive the program."""
+STORE: Final = "store"
+"""The key-value store. The caller blocks until the upload is complete."""
+MESSAGE_THEN_STORE: Final = "message, then store"
+"""For a job whose caller must not block. It is sent at once, so it keeps its place among the calls. Its
+arguments move to the store afterwards, where they take no memory while it waits."""
+MESSAGE: Final = "message"
+"""Inline in the call's message, which passes through the scheduler. Every executor can read that."""
+
+CallType = Literal["plain", "result key", "idempotency key", "job"]
+"""The last of these that applies to a call."""
+Files = Literal["none", "remote", "local", "linked"]
+"""Whether the arguments can be in files that executors read. "remote": the program is not on the scheduler's
+machine. "local": it is. "linked": it is, and the scheduler links files, which it does without `kvs.path`."""
+Store = Literal["none", "later", "now"]
+"""When the store can take the arguments. "none": the executors cannot read it, it has just failed, or the
+call is a job and there is no `kvs.path`. "later": this thread must not block."""
+Size = Literal["fits", "exceeds message", "exceeds store"]
+"""Whether the files together exceed the limit of a message, or one of them that of the store."""
+
+
+def choose_route(call: CallType, files: Files, store: Store, size: Size = "fits") -> Route:
+    """Return the first route of a call's large arguments."""
+    if files != "none":
+        if call == "plain" or (call == "result key" and files != "remote"):
+            return FILES
+        if call == "idempotency key" and files == "linked":
+            return LINKED_FILES
+        # The call should outlive its program, but no other route can take that much.
+        if size == "exceeds store" or (size == "exceeds message" and store != "now"):
+            return FILES
+    if store == "now":
+        return STORE
+    return MESSAGE_THEN_STORE if call == "job" and store == "later" else MESSAGE
+
+
+Event = Literal["release files", "accepted", "upload failed", "send inline"]
+
+
+class Transition(NamedTuple):
+    """The routes on which an event has an effect, and the route that follows."""
+
+    before: tuple[Route, ...]
+    after: Route
+
+
+TRANSITIONS: Final[dict[Event, Transition]] = {
+    # An executor cannot read the files, or the client closes.
+    "release files": Transition((FILES, LINKED_FILES), STORE),
+    # The scheduler has accepted the job, and it has not ended yet.
+    "accepted": Transition((MESSAGE_THEN_STORE,), STORE),
+    # One of these two transitions has failed: the store is full or unavailable, or executors cannot read it.
+    "upload failed": Transition((FILES, LINKED_FILES, MESSAGE_THEN_STORE), MESSAGE),
+    # The executor cannot get the arguments from the store either, or is a Cloudburst executor.
+    "send inline": Transition((FILES, LINKED_FILES, STORE, MESSAGE_THEN_STORE), MESSAGE),
+}
+"""The fallbacks, after a call was sent. Arguments that are too large for a message stay where they are."""
