@@ -65,10 +65,7 @@ def calls_with_one_array(client: ray_sched.Client, values: Any) -> None:
 
 def client_without_files(host: str) -> ray_sched.Client:
     """Return a client that sends its large arguments through the store, as one with access keys does."""
-    with (
-        mock.patch.object(Peer, "is_near", return_value=False),
-        mock.patch.object(Peer, "ip_for_files", return_value=""),
-    ):
+    with mock.patch.multiple(Peer, reads_local_files=False, fetches_files=False):
         return ray_sched.connect(host)
 
 

@@ -70,7 +70,7 @@ class MachineCache:
     def add(self, name: str, obj: Any, note: int) -> None:
         """Write an object, unless it is small or memory is full. For `note` see `shared_files.HEAD`."""
         path = self.path_of(name)
-        if path and self._has_folder() and shared_files.write_to(path, obj, note):
+        if path and self._create_folder() and shared_files.write_to(path, obj, note):
             self.make_room()
 
     def constant(
@@ -89,7 +89,7 @@ class MachineCache:
         `unused`, because writing to used memory is faster.
         """
         beginning = self.path_of(CONSTANTS + name)
-        if not beginning or not self._has_folder():
+        if not beginning or not self._create_folder():
             raise FileNotFoundError(name)
         with open(f"{self._folder}/.lock-{zlib.crc32(name.encode()) % 64}", "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
@@ -160,7 +160,7 @@ class MachineCache:
                     files.append(_File(status.st_mtime, status.st_size, entry.path))
         return files
 
-    def _has_folder(self) -> bool:
+    def _create_folder(self) -> bool:
         """Create the folder if it is missing; return False if memory is full."""
         with contextlib.suppress(OSError):
             if shared_folder() is not None:

@@ -386,7 +386,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             ```
         """
         remote = self.of_client()
-        items = remote._client.calls.new_items()
+        items = Items(remote._client.calls.connection)
         remote._call(args, keywords, items=items)
         return Stream(items)
 

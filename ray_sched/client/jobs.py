@@ -19,7 +19,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.peers.peer import Feature
 from ray_sched.client.stored_values import StoredValues
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
-from ray_sched.client.transport.replies import response_in
+from ray_sched.client.transport.replies import body_in
 from ray_sched.client.values.arguments import parse_given, store_large_values
 from ray_sched.errors import BadMessageError, InvalidArgumentError, RefusedError
 from ray_sched.runtime import nesting
@@ -201,9 +201,7 @@ class JobRequests:
         """Return the apps with their functions and queues, and the other functions with a prefix."""
         parts, what = [prefix.encode(), WANTS_REASON], "list functions"
         reply = self._connection().request(ports.LIST, parts, what, self._timeout_s, attempts=READ_ATTEMPTS)
-        if any(reply[1:]):
-            response_in(reply, what)
-        names = {*map(title, parse(StringSet, reply[0]).keys)}
+        names = {*map(title, parse(StringSet, body_in(reply, what)).keys)}
         for release in self.releases():
             names.update([release.app, *release.django.queues], (each.name for each in release.functions))
         return sorted(names)
@@ -226,9 +224,7 @@ class JobRequests:
         reply = self._connection().request(
             ports.FUNCTION_CALL, parts, what, self._timeout_s, attempts=attempts
         )
-        if any(reply[1:]):
-            response_in(reply, what)
-        return parse(answer, reply[0])
+        return parse(answer, body_in(reply, what))
 
 
 class Jobs(StoredValues):

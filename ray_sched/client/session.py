@@ -180,7 +180,7 @@ class Session:
         body = message.body  # protobuf copies it each time
         # Callbacks must not wait for the store.
         is_in_callback = self._connection.is_in_callback() or self._kvs.is_in_callback()
-        is_large = len(body) > PART_BYTES and self.peer.takes_body_from_store() and not is_in_callback
+        is_large = len(body) > PART_BYTES and self.peer.takes_body_from_store and not is_in_callback
         is_archive = self.peer.needs_archive_in_store(name) and not is_in_callback
         if (is_large and is_constant) or is_archive:  # the scheduler would only store it
             self._kvs.put_expiring(FUNCTIONS + name, body, EXPIRES_S if message.expires else 0)
@@ -300,7 +300,9 @@ class Session:
             self.peer.require(Feature.KINDS, f"DAG {name!r}", InvalidDagError)
         dag.replace, dag.num_replicas = replace, check_replicas(name, num_replicas)
         if GENERATED_MARK in name:
-            dag.program = self.peer.owner_of_dags(nesting.program_of_calls() or self.calls.program)
+            dag.program = (
+                (nesting.program_of_calls() or self.calls.program) if self.peer.tracks_programs else ""
+            )
             self.calls.channel.keep_in_touch()
         raw = dag.SerializeToString()
         deadline = time.monotonic() + wait_s

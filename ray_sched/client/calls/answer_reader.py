@@ -73,24 +73,15 @@ class AnswerReader:
         answers = parse(pb.Answers, body)
         progress = deque(answers.progress[:])
         results = deque(zip(answers.ids[:], answers.values[:], strict=True))
-        if not self._channel.answers.take(answers, len(body)):
-            return
+        if self._channel.answers.take(answers, len(body)):
+            self._handle(progress, results)
+
+    def _handle(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
         try:
             self._on_answers(progress, results)
         except BaseException:  # Ctrl-C, or a callback's SystemExit. The scheduler does not send them again.
-            self._go_on_later(progress, results)
+            self._connection.call_later(0.0, partial(self._handle, progress, results))
             raise
-
-    def _go_on_later(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
-        def go_on() -> None:
-            try:
-                self._on_answers(progress, results)
-            except BaseException:
-                if progress or results:
-                    self._connection.call_later(0.0, go_on)
-                raise
-
-        self._connection.call_later(0.0, go_on)
 
     def _on_answers(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
         table = self._table
@@ -204,14 +195,15 @@ class AnswerReader:
         if (buffer := call.cancel_buffer) is not None:
             buffer.append(result)
         elif not isinstance(result, LargeResult):
-            if not self._makes_again(call, result):
+            if not self._try_retry(call, result):
                 self._table.finish(call, result)
         elif call.future.has_callbacks:
             self._large_results.run_callbacks(partial(self._table.finish, call, result))
         else:
             self._table.finish(call, result)
 
-    def _makes_again(self, call: PendingCall, result: bytes | Lattice) -> bool:
+    def _try_retry(self, call: PendingCall, result: bytes | Lattice) -> bool:
+        """Send a call again if its result is an error that allows that. Return whether it is sent."""
         try:
             raw = result if isinstance(result, bytes) else payload_of(result)
             value = parse(cb.Value, raw if may_be_error(raw) else b"")

@@ -121,10 +121,8 @@ class CallMaker:
         what = _function_named(name)
         prefix = self._prefix(options)
         ids = [f"{prefix}-{next(self._numbers)}" for _ in given]
-        futures: list[Future[Any]] = [
-            Future(what, id, key, *self._links)
-            for id, key in zip(ids, self._peer.result_keys(ids), strict=True)
-        ]
+        is_stored = self._peer.stores_results
+        futures: list[Future[Any]] = [Future(what, id, id if is_stored else None, *self._links) for id in ids]
         calls = [
             PendingCall(future, header, arguments, timeout_s, register)
             for future, arguments in zip(futures, given, strict=True)
@@ -251,7 +249,7 @@ class CallMaker:
 
     def _future(self, what: str, key: str, options: Options, infix: str = "") -> Future[Any]:
         id = f"{self._prefix(options)}-{infix}{next(self._numbers)}"
-        return Future(what, id, key or self._peer.result_key(id), *self._links)
+        return Future(what, id, key or (id if self._peer.stores_results else None), *self._links)
 
     # --- jobs ---
 

@@ -12,7 +12,7 @@ from ray_sched.client.calls.batches import Batches
 from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection, OnReply
 from ray_sched.client.transport.presence import Presence
-from ray_sched.client.transport.replies import response_in
+from ray_sched.client.transport.replies import body_in
 from ray_sched.errors import NotRunningError, RaySchedError, TimedOutError
 from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire import calls_pb2 as pb
@@ -47,6 +47,9 @@ class Channel:
     `Batches`.
     """
 
+    stream_type = AnswerStream
+    can_cancel = True
+
     def __init__(
         self, connection: Connection, table: PendingCalls, events: Events, program: str, *, reports: bool,
         is_for_server: bool,
@@ -55,7 +58,7 @@ class Channel:
         """The id with which this client takes answers."""
         self.batches = Batches(connection, events.on_refused, is_for_server)
         self._presence = Presence(connection, program) if reports else None
-        self.answers = AnswerStream(
+        self.answers = self.stream_type(
             connection,
             program,
             table.sent,
@@ -87,9 +90,6 @@ class Channel:
         """Confirm the answers that have come: see `AnswerStream.confirm`."""
         self.answers.confirm(wait_s)
 
-    def can_cancel(self) -> bool:
-        return True
-
     def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
         """Let the scheduler cancel calls; return whether one of them was waiting.
 
@@ -103,9 +103,7 @@ class Channel:
             self._connection.send_request(ports.FUNCTION_CALL, parts, what, timeout_s, lambda reply: None)
             return True
         reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
-        if any(reply[1:]):
-            response_in(reply, what)
-        return parse(cb.GenericResponse, reply[0]).success
+        return parse(cb.GenericResponse, body_in(reply, what)).success
 
     def state_of(self, name: str, timeout_s: float, *, watch: bool = False) -> str:
         """Return the state of a call by its id or idempotency key; "" if the scheduler does not have it.
@@ -125,9 +123,7 @@ class Channel:
             lookup.caller, lookup.reply_to = self.caller, self.reply_to
         parts, what = [lookup.SerializeToString(), LOOKUP], f"find call {name!r}"
         reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s, attempts=READ_ATTEMPTS)
-        if any(reply[1:]):
-            response_in(reply, what)
-        return parse(pb.CallStates, reply[0])
+        return parse(pb.CallStates, body_in(reply, what))
 
     def resume(self, names: Sequence[str], on_reply: OnReply) -> None:
         """Ask for the results of calls. The reply has their states. Raises NotRunningError."""

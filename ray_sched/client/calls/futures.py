@@ -84,7 +84,7 @@ class Futures:
         """Cancel a future's call, and return whether that has worked. This implements `Future.cancel`."""
         sent = self._table.sent.get(future.id)
         call = self._table.unfinished.get(future, sent)
-        if call is None or self.is_forked or (sent and not self._channel.can_cancel()):
+        if call is None or self.is_forked or (sent and not self._channel.can_cancel):
             return False
         if isinstance(call, PendingBlock):  # each item gets its answer: some may run
             call.is_cancelled = True

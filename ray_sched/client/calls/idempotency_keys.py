@@ -18,7 +18,6 @@ executor.
 from __future__ import annotations
 
 import hashlib
-import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
@@ -196,13 +195,7 @@ class KeyedCalls:
             except Exception as error:
                 self._table.fail(waiting, error)
 
-        def start(waiting: PendingCall, result: Outcome) -> None:
-            try:
-                threading.Thread(target=run, args=(waiting, result), name="compare", daemon=True).start()
-            except RuntimeError:  # the program ends
-                run(waiting, result)
-
-        return start
+        return lambda waiting, result: inputs.in_new_thread(partial(run, waiting, result), "compare")
 
     def _check(self, made: PendingCall, waiting: PendingCall, result: Outcome) -> None:
         """End a call with the shared result, or with an error if the first call had other inputs.

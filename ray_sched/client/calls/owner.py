@@ -32,6 +32,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
+from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.answer_reader import AnswerReader
 from ray_sched.client.calls.call_maker import CallMaker
 from ray_sched.client.calls.channel import Channel, Events
@@ -51,7 +52,6 @@ from ray_sched.client.future import Future
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.in_program import retry
 from ray_sched.client.peers.peer import Feature
-from ray_sched.client.streams import Items
 from ray_sched.client.values.argument_files import ArgumentFiles
 from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.client.values.large_results import LargeResults
@@ -98,7 +98,7 @@ class Calls:
         """The numbers in the ids of calls. Ids are store keys, too, so all members' calls share them."""
         self.connection = connection = contact.connection
         self.peer = contact.peer
-        self._is_near = contact.peer.is_near(connection)
+        self._is_near = contact.peer.reads_local_files and connection.is_near
         self.table = PendingCalls()
         self.renewals: Renewals = beside.renewals if beside else Renewals(renewals)
         self.needs: JobNeeds = beside.needs if beside else JobNeeds(keys_in_use)
@@ -141,7 +141,7 @@ class Calls:
         )
         self._files = ArgumentFiles(
             self._is_near,
-            self.peer.ip_for_files(contact.open_ip),
+            contact.open_ip if self.peer.fetches_files else "",
             may_be_linked=self.peer.links_files,
             users=contact.users,
         )
@@ -194,7 +194,7 @@ class Calls:
         in_each_header = pb.CallHeader(
             caller=self.channel.caller,
             caller_reports=contact.is_program,
-            stay_bytes=self.peer.stay_bytes(self._is_near),
+            stay_bytes=LARGE_BYTES if self._is_near else self.peer.far_stay_bytes,
             takes_kept_blobs=True,
             keeps_files=True,
         )
@@ -234,10 +234,6 @@ class Calls:
         self.sender.offer_again()
 
     # --- for the client ---
-
-    def new_items(self) -> Items:
-        """Return a buffer for the items of a streamed call."""
-        return Items(self.connection)
 
     def unfinished(self) -> list[Future[Any]]:
         """Return the futures of this client's calls that are not done, without delayed jobs."""

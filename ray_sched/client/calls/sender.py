@@ -1,7 +1,7 @@
 """Sends calls that have their headers and arguments.
 
 The scheduler owns a call once it has accepted it. A client sends a call again only if it was not accepted, or
-could not run because the group was started anew and lacks its function.
+could not run because the group was restarted without its function.
 
 If the connection has moved, a call without a reply may run at the earlier scheduler. It is sent again only if
 it has never left this program, or if it is a job or has an idempotency key: one scheduler has all of these.
@@ -41,7 +41,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import RETRY_AFTER_MS, parse
 
 EARLY_S: Final = 0.05
-"""The pause before a call is sent again that has reached the scheduler before its input."""
+"""The delay before a call is sent again that has reached the scheduler before its input."""
 EARLY_REFUSALS: Final = 4
 """How often a call is sent again if its missing input is another client's.
 
@@ -78,18 +78,22 @@ class Sender:
 
     def send(self, call: PendingCall) -> None:
         """Send a call, unless it was cancelled. Raises NotRunningError."""
-        future, table = call.future, self._table
+        future = call.future
+        table = self._table
         if future not in table.unfinished:
             return
-        if call.dependencies.futures and not self._has_inputs(call):
-            return
+        if call.dependencies.futures:
+            if (results := inputs.split(call.dependencies, table, self._connection.host)) is None:
+                self._defer(call)
+                return
+            call.arguments += results
         self._large_arguments.prepare(call)
         call.sent_at = time.monotonic()
         call.apply("send")
         if not call.mode.wants_result:
             self._hand_over(call)
             return
-        table.sent[future.id] = call
+        table.sent[future.id] = call  # before the send, because the answer may come at once
         try:
             self._channel.send(call)
         except BaseException:
@@ -98,7 +102,8 @@ class Sender:
 
     def send_many(self, calls: list[PendingCall]) -> None:
         """Add new calls with small arguments to the table, and send them. Raises NotRunningError."""
-        now, table = time.monotonic(), self._table
+        now = time.monotonic()
+        table = self._table
         for call in calls:
             call.sent_at = now
             call.apply("send")
@@ -110,18 +115,12 @@ class Sender:
                 table.remove(call)
             raise
 
-    def _has_inputs(self, call: PendingCall) -> bool:
-        """Set the inputs of a call. If it has to wait here for them, return False, and send it later."""
-        needs = call.dependencies
-        results = inputs.split(needs, self._table, self._connection.host)
-        if results is None:
-            call.sent_at = 0.0
-            call.apply("defer")
-            fail = partial(self._table.fail, call)
-            inputs.when_done(needs, call.future.what, partial(self._resolve, call), fail)
-            return False
-        call.arguments += results
-        return True
+    def _defer(self, call: PendingCall) -> None:
+        """Let a call wait in the client until its futures are done."""
+        call.sent_at = 0.0
+        call.apply("defer")
+        fail = partial(self._table.fail, call)
+        inputs.when_done(call.dependencies, call.future.what, partial(self._resolve, call), fail)
 
     def _resolve(self, call: PendingCall) -> None:
         """Send a call whose futures are done, with those results that the scheduler may not have."""
@@ -273,14 +272,15 @@ class Sender:
         call.dependencies.must_wait = True
         self.send_later(call, 0.0, is_new=True)
 
-    def send_again(self, call: PendingCall) -> None:
-        """Send a call again now.
+    def send_again(self, call: PendingCall, *, may_batch: bool = False) -> None:
+        """Send a call again now. `may_batch` is for a call that the scheduler surely does not have.
 
         This is safe: the scheduler accepts an id or an idempotency key only once.
         """
         try:
             self.send(call)
-            self._channel.batches.send()  # before any confirmation, after which it would forget the id
+            if not may_batch:
+                self._channel.batches.send()  # before any confirmation, after which it would forget the id
         except RaySchedError as error:
             self._table.fail(call, error)
 
@@ -292,16 +292,10 @@ class Sender:
         if is_new:
             first, _, count = future.id.partition(".")
             id = f"{first}.{int(count or 0) + 1}"
-            future.id, future.key = id, id if future.key == future.id else future.key
+            future.key = id if future.key == future.id else future.key
+            future.id = id
             call.change_header(repetition=call.resends.count(Resend.FAILED))
-
-        def send() -> None:
-            try:
-                self.send(call)
-            except RaySchedError as error:
-                self._table.fail(call, error)
-
-        self._connection.call_later(delay_s, send)
+        self._connection.call_later(delay_s, partial(self.send_again, call, may_batch=True))
 
     def renew(self, call: PendingCall, *, is_new: bool) -> bool:
         """Register the call's function or DAG again, then send the call.
@@ -327,12 +321,12 @@ class Sender:
             else:
                 self.send_later(call, 0.0, is_new=is_new)
 
-        # This thread receives the replies to the registration.
+        # The registration blocks, and this thread has to receive its replies.
         threading.Thread(target=renew, name="renew", daemon=True).start()
         return True
 
     def _renew_limit(self, call: PendingCall) -> bool:
-        """Create a limit of this client again for a group that was started anew, and then send the call."""
+        """Create a limit of this client again for a group that was restarted, and then send the call."""
         message = self._renewals.limits.get(call.options.limit or "")
         if message is None or Resend.LIMIT_CREATED in call.resends:
             return False

@@ -89,14 +89,16 @@ class Follower:
     def _check(self) -> None:
         self._connection.call_later(CHECK_S, self._check)
         now = time.monotonic()
-        if self._is_silent(now) and not self._is_searching:
+        is_silent = self._take_silence(now)  # also during a search: it begins the next period
+        if is_silent and not self._is_searching:
             self._is_searching = True
             with contextlib.suppress(RuntimeError):  # the program ends
                 threading.Thread(target=self._search, name="follower", daemon=True).start()
         elif now >= self._greeted_at + GREET_PERIOD_S:
             self._greet_again()
 
-    def _is_silent(self, now: float) -> bool:
+    def _take_silence(self, now: float) -> bool:
+        """Return whether the scheduler or the store was silent since the last check, and reset that."""
         connection, waiting, timeouts = self._connection, self._waiting, self._timeouts
         has_heard = connection.heard_at >= self._checked_at
         self._waiting, self._timeouts, self._checked_at = connection.oldest_request, connection.timeouts, now
@@ -131,14 +133,13 @@ class Follower:
             liveness = liveness_of(route)
             if liveness is Liveness.UP:
                 self._follow_replacement(route)
-            elif liveness is Liveness.GONE or self._has_stalled_too_long(began):
+                return
+            if liveness is Liveness.STALLED:
+                self._stalled_since = min(self._stalled_since, began)
+            if liveness is Liveness.GONE or began >= self._stalled_since + PATIENCE_S:
                 self._leave(route, began)
         finally:
             self._is_searching = False
-
-    def _has_stalled_too_long(self, now: float) -> bool:
-        self._stalled_since = min(self._stalled_since, now)
-        return now >= self._stalled_since + PATIENCE_S
 
     def _follow_replacement(self, route: GroupRoute) -> None:
         """Connect again if another scheduler has this address now, as behind a service of Kubernetes."""

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ray_sched.client.transport import refusals
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
-from ray_sched.client.transport.replies import response_in
+from ray_sched.client.transport.replies import body_in
 from ray_sched.wire import ports
 from ray_sched.wire.authentication import ALL_USERS, Users
 from ray_sched.wire.codec import WANTS_REASON, parse_text
@@ -44,8 +44,7 @@ def catch_up(connection: Connection, timeout_s: float) -> None:
     """Return when a member knows all changes of functions and DAGs so far. Raises RaySchedError."""
     what = "wait for the latest functions and DAGs"
     reply = connection.request(ports.LIST, [CATCH_UP, WANTS_REASON], what, timeout_s, attempts=READ_ATTEMPTS)
-    if any(reply[1:]):
-        response_in(reply, what)
+    body_in(reply, what)
 
 
 def greet(connection: Connection, timeout_s: float) -> Greeting:

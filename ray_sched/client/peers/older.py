@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from ray_sched.client.calls.answer_stream import AnswerStream
-from ray_sched.client.calls.batches import Batches
 from ray_sched.client.calls.channel import Channel, Events
 from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.peers import in_program
@@ -96,14 +95,8 @@ class MixedPeer(Peer):
     Its scheduler decides for each call whether it needs values in the places of futures.
     """
 
-    splits_code = False
-    takes_stored_arguments = False
-
-    def stay_bytes(self, is_near: bool) -> int:
-        return super().stay_bytes(is_near) if is_near else 0
-
-    def ip_for_files(self, open_ip: str) -> str:
-        return ""
+    splits_code = takes_stored_arguments = fetches_files = False
+    far_stay_bytes = 0
 
     def send_with_futures(
         self, call: PendingCall, given: Given, table: PendingCalls, send: Callable[[PendingCall, Given], None]
@@ -112,19 +105,24 @@ class MixedPeer(Peer):
         super().send_with_futures(call, given, table, send)
 
 
+class _NoAnswers(AnswerStream):
+    """An answer stream that only checks that the scheduler still replies."""
+
+    def confirm(self, wait_s: float = 0.0) -> None:
+        """Do nothing: a confirmation would crash an original scheduler."""
+
+
 class OriginalChannel(Channel):
     """An original scheduler takes one call in each request, and then forgets it. Results are in the store."""
+
+    stream_type = _NoAnswers
+    can_cancel = False
 
     def __init__(
         self, connection: Connection, table: PendingCalls, events: Events, program: str, *, reports: bool,
         is_for_server: bool,
     ) -> None:  # fmt: skip
-        self.caller = ""
-        self.batches = Batches(connection, events.on_refused, is_for_server)
-        """Stays empty."""
-        self.answers = _NoAnswers(connection, "", table.sent, events.on_new_stream, table.fail_sent)
-        self._connection = connection
-        self._events = events
+        super().__init__(connection, table, events, "", reports=False, is_for_server=is_for_server)
 
     @property
     def reply_to(self) -> str:
@@ -154,9 +152,6 @@ class OriginalChannel(Channel):
         for call in calls:
             self.send(call)
 
-    def can_cancel(self) -> bool:
-        return False
-
     def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
         raise BadMessageError("an original scheduler cannot cancel calls")
 
@@ -169,24 +164,15 @@ class OriginalChannel(Channel):
     def keep_in_touch(self) -> None:
         """Do nothing: an original scheduler tracks no programs."""
 
-    def say_goodbye(self) -> None:
-        """Do nothing: an original scheduler tracks no programs."""
-
-
-class _NoAnswers(AnswerStream):
-    """An answer stream that only checks that the scheduler still replies."""
-
-    def confirm(self, wait_s: float = 0.0) -> None:
-        """Do nothing: a confirmation would crash an original scheduler."""
-
 
 class OriginalPeer(Peer):
     """A scheduler that speaks only the original protocol: Cloudburst's, or ours of version 0.2."""
 
     channel_type = OriginalChannel
-    takes_blocks = False
-    splits_code = False
-    takes_stored_arguments = False
+    takes_blocks = splits_code = tracks_programs = False
+    takes_stored_arguments = takes_body_from_store = reads_local_files = fetches_files = False
+    stores_results = True
+    far_stay_bytes = 0
 
     def __init__(self) -> None:
         super().__init__(ORIGINAL_OPTIONS)
@@ -202,27 +188,6 @@ class OriginalPeer(Peer):
 
     def needs_archive_in_store(self, name: str) -> bool:
         return sources.is_archive(name)  # it would list the archive as a function
-
-    def takes_body_from_store(self) -> bool:
-        return False
-
-    def owner_of_dags(self, program: str) -> str:
-        return ""
-
-    def is_near(self, connection: Connection) -> bool:
-        return False
-
-    def stay_bytes(self, is_near: bool) -> int:
-        return 0
-
-    def ip_for_files(self, open_ip: str) -> str:
-        return ""
-
-    def result_key(self, id: str) -> str | None:
-        return id
-
-    def result_keys(self, ids: Sequence[str]) -> Sequence[str | None]:
-        return ids
 
     def send_with_futures(
         self, call: PendingCall, given: Given, table: PendingCalls, send: Callable[[PendingCall, Given], None]

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from typing import ClassVar, Final
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.options import NAMES, Options
-from ray_sched.client.transport.connection import Connection
 from ray_sched.client.values.arguments import Given
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.runtime.remote_errors import title
@@ -59,6 +58,18 @@ class Peer:
     """Whether the scheduler knows `Client.pause`."""
     links_files = False
     """Whether the scheduler keeps the files of a call with an idempotency key, if they are on its machine."""
+    takes_body_from_store = True
+    """Whether the message that registers a function may name a store key in place of the body."""
+    tracks_programs = True
+    """Whether the scheduler removes the unnamed DAGs of a program that has exited."""
+    reads_local_files = True
+    """Whether large arguments can be files, if the scheduler is on this machine."""
+    fetches_files = True
+    """Whether executors fetch these files from a program on another machine."""
+    stores_results = False
+    """Whether each result is written to the store, at the id of its call, instead of being sent."""
+    far_stay_bytes = FAR_STAY_BYTES
+    """`CallHeader.stay_bytes` for a program on another machine."""
     max_message_bytes = MAX_MESSAGE_BYTES
     """The size above which the scheduler refuses a call."""
 
@@ -68,7 +79,8 @@ class Peer:
 
     def update(self, other: Peer) -> None:
         """Take over what a new greeting says about the options and the jobs."""
-        self.is_durable, self._options = other.is_durable, other._options
+        self.is_durable = other.is_durable
+        self._options = other._options
         self.has_pauses = other.has_pauses
 
     # --- refusing what it lacks ---
@@ -91,7 +103,7 @@ class Peer:
             raise BadMessageError(f"{title(name)!r}: {self._why_not_options(' or '.join(unknown))}")
 
     def _why_not_options(self, names: str) -> str:
-        return f"this group has an earlier version of ray_sched, without the option {names}: upgrade it"
+        return f"this group runs an earlier version of ray_sched, without the option {names}: upgrade it"
 
     # --- requests ---
 
@@ -103,35 +115,7 @@ class Peer:
         """Return whether this name is a source archive that must be written straight to the store."""
         return False
 
-    def takes_body_from_store(self) -> bool:
-        """Return whether the message that registers a function may name a store key in place of the body."""
-        return True
-
-    def owner_of_dags(self, program: str) -> str:
-        """Return `Dag.program` for an unnamed DAG that ends with this program."""
-        return program
-
     # --- calls ---
-
-    def is_near(self, connection: Connection) -> bool:
-        """Return whether large arguments can be files of this machine."""
-        return connection.is_near
-
-    def stay_bytes(self, is_near: bool) -> int:
-        """Return `CallHeader.stay_bytes`."""
-        return LARGE_BYTES if is_near else FAR_STAY_BYTES
-
-    def ip_for_files(self, open_ip: str) -> str:
-        """Return the address from which executors fetch large arguments; "" if they do not."""
-        return open_ip
-
-    def result_key(self, id: str) -> str | None:
-        """Return the default store key of a call's result; None if the result comes in an answer."""
-        return None
-
-    def result_keys(self, ids: Sequence[str]) -> Sequence[str | None]:
-        """Return the `result_key` of each of many calls."""
-        return [None] * len(ids)
 
     def send_with_futures(
         self, call: PendingCall, given: Given, table: PendingCalls, send: Callable[[PendingCall, Given], None]

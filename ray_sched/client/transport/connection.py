@@ -3,9 +3,7 @@
 Each thread sends its own requests. A thread that waits for a result also receives, for all threads: that
 saves a switch between threads for each call. While no thread waits, the connection's own thread receives.
 
-Usually there is a connection for each port of the scheduler, and the scheduler sends results to an address of
-this machine. If the scheduler runs on this machine, calls and their results share a local channel. With
-`relay_port`, everything goes over a single connection to the relay (see `link.py`).
+`sockets.py` has the sockets. This module matches replies to requests, and runs timeouts and callbacks.
 
 A connection can `move` to another scheduler. `peers/follower.py` decides when.
 """
@@ -34,32 +32,25 @@ import zmq
 
 from ray_sched.blobs.shared_memory import is_near
 from ray_sched.client.transport.deadlines import PRECISION_S, Deadlines
-from ray_sched.client.transport.link import Link
 from ray_sched.client.transport.port_sockets import (
-    LocalPortSocket,
-    PortSocket,
-    RelayedPortSocket,
-    ZeroMqPortSocket,
-    socket_for_requests,
-    socket_for_results,
     take_messages,
 )
 from ray_sched.client.transport.routes import GroupRoute
+from ray_sched.client.transport.sockets import Sockets
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
-from ray_sched.wire.authentication import ALL_USERS, Authenticator, Users
+from ray_sched.wire.authentication import ALL_USERS, Users
 from ray_sched.wire.codec import ACCEPTED, OK, WORKING
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.ports import FUNCTION_CALL, tcp
-from ray_sched.wire.readiness import READABLE, Readiness, Socket, Waker, has_epoll, has_message
-from ray_sched.wire.sockets import destroy_after, new_context
+from ray_sched.wire.readiness import READABLE, Socket, has_epoll, has_message
 
 log = logging.getLogger(__name__)
 
 READ_ATTEMPTS: Final = 3
 """How often a request that only reads may be sent."""
 IDLE_S: Final = 0.5
-"""The longest sleep of the connection's own thread. It need not be woken for time-outs that are due later."""
+"""The longest sleep of the connection's own thread. It need not be woken for timeouts that are due later."""
 STANDBY_SLEEP_S: Final = 0.05
 """The shortest sleep of the connection's own thread while another thread receives."""
 RESEND_S: Final = 0.01
@@ -142,25 +133,13 @@ class Connection:
         self.keys = keys
         self.users = ALL_USERS if relay_port else users
         """The Unix users who may connect to this client's ports."""
-        self._context = new_context()
-        self._authenticator = Authenticator(self._context, None if relay_port else keys, self.users)
-        self._link: Link | None = None
-        self._address = ""
-        own_sockets: list[Socket] = []
-        try:
-            if relay_port:
-                self._link = self._linked()
-                own_sockets += self._link.socket, self._link.events
-            else:
-                self._listen()
-        except BaseException as error:
-            self._authenticator.close()
-            destroy_after(error, self._context)
-            raise
+        self._sockets = Sockets(self.route, local_ip, keys, self.users, to_primary=to_primary)
+        self._link = self._sockets.link
+        self._ports = self._sockets.ports
+        self._readiness = self._sockets.readiness
+        self._wake = self._sockets.waker
         self._lock = threading.Lock()
-        self._ports: dict[int, PortSocket] = {}
-        self._local: LocalPortSocket
-        """Set if calls take a local channel."""
+        """Guards the sockets, the requests and the timers. No callback runs while it is held."""
         self._requests: dict[int, _Request] = {}
         self._numbers = itertools.count(1)
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
@@ -168,7 +147,7 @@ class Connection:
         self._after_move: list[Callable[[], None]] = []
         """Callbacks that come before those of all further messages."""
         self._deadlines = Deadlines(self._requests)
-        """Time-outs may be up to `IDLE_S` late."""
+        """Timeouts may be up to `IDLE_S` late."""
         self._checks_deadlines_at = 0.0
         self._next_due = self._sleeps_until = math.inf
         """When a timer or an unsent request is due, and until when the connection's own thread sleeps."""
@@ -178,8 +157,6 @@ class Connection:
         self._delivering = threading.Lock()
         self._thread_state = _CallbackState()
         self._pid = os.getpid()
-        self._wake = Waker()
-        self._readiness = Readiness(own_sockets, self._wake)
         self._reader_lock = threading.Lock()
         """Held by a thread that receives while it waits. Then the connection's own thread does not receive.
         """
@@ -196,7 +173,7 @@ class Connection:
     @property
     def reply_to(self) -> str:
         """The address to which results are sent. Through a relay, it is known after the first reply."""
-        return self._address if self._link is None else self._link.addresses[0]
+        return self._sockets.address if self._link is None else self._link.addresses[0]
 
     def address_of(self, port: int) -> str:
         """Return the address to which requests for a port of the scheduler are sent."""
@@ -246,11 +223,11 @@ class Connection:
             self._requests[number] = _Request(on_reply, port, what, timeout_s)
             self._deadlines.add(number, deadline)
             frames = [number.to_bytes(8, "little"), b"", *parts]
-            to = self._ports.get(port) or self._connect(port)
-            if to.unsent or not to.send(frames):
+            to = self._ports.get(port) or self._sockets.connect(self.route, port)
+            if to.unsent or not to.send(frames):  # it must not overtake the unsent ones
                 to.unsent[number] = frames
                 self._next_due = 0.0
-            elif timeout_s >= IDLE_S and not to.has_reply():
+            elif timeout_s >= IDLE_S and not to.has_reply():  # the receiver wakes in time by itself
                 return
             to.check()
             self._wake.wake()
@@ -354,7 +331,7 @@ class Connection:
         with self._lock:
             # Not earlier: until `admit_only`, anybody could send a reply to the greeting there.
             if self._link is None and not self._subscribers and not self._closed:
-                self._readiness.add(self._results)
+                self._readiness.add(self._sockets.results)
                 self._wake.wake()
             self._subscribers.append(_Subscriber(on_message, on_failure, on_moved))
 
@@ -461,9 +438,11 @@ class Connection:
                 now = time.monotonic()
                 for socket in self._readiness.take(polled)[0]:
                     for message in (
-                        self._local.take(socket) if type(socket) is LocalChannel else self._take(socket)
+                        self._sockets.local.take(socket)
+                        if type(socket) is LocalChannel
+                        else self._take(socket)
                     ):
-                        if len(message) == 2:
+                        if len(message) == 2:  # a kind and a body; replies have more parts
                             self._results_read.append(message)
                         else:
                             due += self._replies_in(message, now)
@@ -526,28 +505,12 @@ class Connection:
                 if True in taken:
                     self._delivering.release()
 
-    def _send_unsent(self) -> bool:
-        """Send the requests that wait for a connection. Return whether some are left."""
-        waiting = [port for port in self._ports.values() if port.unsent]
-        if waiting and (calls := self._ports.get(FUNCTION_CALL)) is not None and calls.is_replaced():
-            self._connect_over_tcp(FUNCTION_CALL).unsent = calls.unsent
-            waiting = [port for port in self._ports.values() if port.unsent]
-        blocked: set[PortSocket] = set()
-        while waiting:  # one request of each port at a time: they may share a connection
-            for port in waiting:
-                if port.send(next(iter(port.unsent.values()))):
-                    port.unsent.popitem(last=False)
-                    port.check()
-                else:
-                    blocked.add(port)
-            waiting = [port for port in waiting if port.unsent and port not in blocked]
-        return bool(blocked)
-
     def _replies_in(self, message: list[bytes], now: float) -> Iterable[_Callback]:
         """Take out the callbacks of the requests that a message answers, as the result is iterated."""
         if message[0] == WORKING:
             self._deadlines.on_heard(0, now)
             return ()
+        # An ACCEPTED message is the reply to all requests whose numbers it lists.
         raw, parts = (message[-1], [OK.body]) if message[0] == ACCEPTED else (message[0], message[2:])
         reply = parts if len(parts) in (1, 2) else BadMessageError(f"a reply of {len(parts)} parts")
         numbers = struct.unpack_from(f"<{len(raw) // len(ACCEPTED)}Q", raw)
@@ -557,8 +520,8 @@ class Connection:
         return zip(map(_on_reply_of, requests), itertools.repeat((reply,)))
 
     def _add_due(self, due: deque[_Callback], now: float) -> None:
-        """Send what waits for a connection, and add the callbacks of the due timers and time-outs."""
-        self._next_due = now + RESEND_S if self._send_unsent() else math.inf
+        """Send what waits for a connection, and add the callbacks of the due timers and timeouts."""
+        self._next_due = now + RESEND_S if self._sockets.send_unsent(self.route) else math.inf
         while self._timers and self._timers[0][0] <= now:
             due.append((self._timers[0][2], ()))
             heapq.heappop(self._timers)
@@ -666,50 +629,12 @@ class Connection:
 
     # --- opening and closing ---
 
-    def _listen(self) -> None:
-        self._results = socket_for_results(self._context, self._authenticator, self.local_ip)
-        address = self._results.getsockopt_string(zmq.LAST_ENDPOINT)
-        self._address = address if self.keys is None else self.keys.address_with_key(address)
-
     def admit_only(self, users: Users) -> None:
         """Receive results at a new port that admits only these users. Call this once, before any call."""
         with self._lock:
-            if self._link is not None or users == self.users:
-                return
-            if self._subscribers:
-                self._readiness.remove(self._results)
-            self._results.close()
-            self.users = users
-            self._authenticator.close()
-            self._authenticator = Authenticator(self._context, self.keys, users)
-            self._listen()
-            if self._subscribers:
-                self._readiness.add(self._results)
-
-    def _linked(self) -> Link:
-        try:
-            return Link(self._context, *self.route, self.keys)
-        except zmq.ZMQError as error:
-            raise NotRunningError(f"cannot connect to {self.address_of(0)}: {error}") from error
-
-    def _connect(self, port: int) -> PortSocket:
-        if self._link is not None:
-            relayed = self._ports[port] = RelayedPortSocket(
-                self._link, port, self._readiness, to_primary=self.to_primary
-            )
-            return relayed
-        if port == FUNCTION_CALL and self.keys is None:
-            local = LocalPortSocket(self.address_of(port), self._address, self._readiness)
-            if local.connect():
-                self._local = self._ports[port] = local
-                return local
-        return self._connect_over_tcp(port)
-
-    def _connect_over_tcp(self, port: int) -> PortSocket:
-        socket = socket_for_requests(self._context, self.keys, self.route.host, port)
-        connected = self._ports[port] = ZeroMqPortSocket(socket, self._readiness)
-        self._readiness.add(socket)
-        return connected
+            if self._link is None and users != self.users:
+                self.users = users
+                self._sockets.listen_again(users, is_watched=bool(self._subscribers))
 
     def close(self, timeout_s: float = 5.0) -> None:
         """End all requests without a reply with NotRunningError. Can be called again."""
@@ -726,16 +651,9 @@ class Connection:
             requests = self._requests.copy()
             self._requests.clear()
             self._timers.clear()
-            self._authenticator.close()
-            if self._link is not None:
-                self._link.close()
-            for port in self._ports.values():
-                port.close()
-            self._context.destroy(0)
-            self._readiness.close()
             if self._own_epoll is not None:
                 self._own_epoll.close()
-            self._wake.close()
+            self._sockets.close()
         for end_requests in self._after_move:
             end_requests()
         for request in requests.values():

@@ -141,7 +141,7 @@ def _probe(schedulers: Mapping[str, tuple[str, int]], relays: Mapping[str, tuple
         while waiting.get_map() and (ready := waiting.select(deadline - time.monotonic())):
             for key, _ in ready:
                 waiting.unregister(key.fileobj)
-                if not _greets(key.fileobj):
+                if not _receive_greeting(key.fileobj):
                     continue
                 if key.data in schedulers:
                     return str(key.data)
@@ -151,7 +151,7 @@ def _probe(schedulers: Mapping[str, tuple[str, int]], relays: Mapping[str, tuple
     return relay
 
 
-def _greets(probe: object) -> bool:
+def _receive_greeting(probe: object) -> bool:
     assert isinstance(probe, socket.socket)
     try:
         return probe.recv(len(GREETING)) == GREETING

@@ -39,7 +39,7 @@ class PortSocket(ABC):
 
     @abstractmethod
     def send(self, frames: list[bytes]) -> bool:
-        """Send a request. Returns False if there is no connection, or no room."""
+        """Send a request. Returns False if there is no connection, or its buffer is full."""
 
     def has_reply(self) -> bool:
         """Return whether a reply has come that a send has hidden from `Readiness`."""
@@ -48,8 +48,8 @@ class PortSocket(ABC):
     def check(self) -> None:  # noqa: B027  # a send hides nothing on a local channel
         """Let the next wait of `Readiness` look for replies."""
 
-    def is_replaced(self) -> bool:
-        """Return whether the scheduler that now has the port needs another kind of connection."""
+    def probe_replacement(self) -> bool:
+        """Try to reconnect. Return whether the scheduler that now has the port needs TCP instead."""
         return False
 
     @abstractmethod
@@ -131,7 +131,7 @@ class LocalPortSocket(PortSocket):
         channel.received.clear()
         return messages
 
-    def is_replaced(self) -> bool:
+    def probe_replacement(self) -> bool:
         if self._channel is not None or self.connect():
             return False
         now = time.monotonic()

@@ -91,11 +91,14 @@ def _is_notebook() -> bool:
 def _describe() -> str:
     """Return a name by which its user recognizes the program."""
     program = "notebook" if _is_notebook() else os.path.basename(sys.argv[0]) or "python"
+    return f"{program}, process {os.getpid()} of {user_name()}@{socket.gethostname()}"
+
+
+def user_name() -> str:
     try:
-        user = getpass.getuser()
+        return getpass.getuser()
     except (OSError, KeyError, ImportError):  # the user id has no name
-        user = str(os.getuid()) if hasattr(os, "getuid") else "somebody"
-    return f"{program}, process {os.getpid()} of {user}@{socket.gethostname()}"
+        return str(os.getuid()) if hasattr(os, "getuid") else "somebody"
 
 
 _scheduler_ports: set[tuple[str, int]] = set()

@@ -7,7 +7,6 @@ scheduler that is silent. Handshakes on connections of their own tell the two ap
 from __future__ import annotations
 
 import contextlib
-import getpass
 import socket
 import threading
 import time
@@ -18,6 +17,7 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.presence import user_name
 from ray_sched.client.transport.routes import GroupRoute
 from ray_sched.errors import AccessDeniedError, TimedOutError
 from ray_sched.wire.curve import KEYS_VARIABLE, Keys
@@ -104,7 +104,7 @@ def _why_refused(target: tuple[str, int], keys: Keys | None) -> str:
             "Or it is private, and its setting security.users does not name this user"
         )
     return (
-        f"is private, and does not admit the user {_user_name()}. Its owner can add that user to the setting "
+        f"is private, and does not admit the user {user_name()}. Its owner can add that user to the setting "
         "security.users. For a group of your own, use ray_sched.start(), or ray-sched up --host 127.0.0.2"
     )
 
@@ -139,10 +139,3 @@ def _handshake_with(target: tuple[str, int], keys: Keys | None) -> int | None:
                 return None
             readiness.wait(left_s)
         return int(parse_monitor_message(events.recv_multipart())["event"])
-
-
-def _user_name() -> str:
-    try:
-        return getpass.getuser()
-    except (OSError, KeyError, ImportError):  # the user id has no name
-        return "of this program"

@@ -42,6 +42,13 @@ def response_in(
     raise refusal(response.error, text, what, invalid)
 
 
+def body_in(reply: list[bytes], what: str) -> bytes:
+    """Return the first part of a reply that is no `GenericResponse`. Raises the error of a refusal."""
+    if any(reply[1:]):
+        response_in(reply, what)
+    return reply[0]
+
+
 def refusal(code: int, reason: str, what: str, invalid: type[RefusedError] = RefusedError) -> RefusedError:
     """Return the error for an error code of the scheduler."""
     kind = invalid if code == cb.EXECUTION_ERROR else ERRORS.get(code, RefusedError)

@@ -124,25 +124,23 @@ def when_done(
             fail(error)
 
     def on_done(_: concurrent.futures.Future[Any]) -> None:
-        if not next(unfinished):
-            _later(go_on, any(future.at_hand is None for future in futures))
+        if next(unfinished):
+            return
+        if all(future.at_hand is not None for future in futures):
+            go_on()
+        else:  # a thread may wait for the store or another machine, and ends the recursion of a long chain
+            in_new_thread(go_on, "inputs")
 
     for future in futures:
         future.add_done_callback(on_done)
 
 
-def _later(function: Callable[[], None], in_thread: bool) -> None:
-    """Call a function, in a new thread if `in_thread`.
-
-    A thread may wait for the store or for another machine. It also ends the recursion of a long chain.
-    """
-    if in_thread:
-        try:
-            threading.Thread(target=function, name="inputs", daemon=True).start()
-            return
-        except RuntimeError:  # the program ends
-            pass
-    function()
+def in_new_thread(function: Callable[[], None], name: str) -> None:
+    """Call a function in a new thread, or in this one if the interpreter is exiting."""
+    try:
+        threading.Thread(target=function, name=name, daemon=True).start()
+    except RuntimeError:
+        function()
 
 
 def _is_unwatched_job(future: Future[Any]) -> bool:

@@ -25,7 +25,7 @@ from ray_sched.blobs.transfers import Fetcher
 from ray_sched.client.future import LargeResult
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.presence import at_exit
-from ray_sched.client.transport.replies import response_in
+from ray_sched.client.transport.replies import body_in
 from ray_sched.client.unused import when_unused
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.errors import KvsError, NotRunningError, RaySchedError, TimedOutError
@@ -89,7 +89,7 @@ class LargeResults:
     def add(self, id: str, answer: bytes) -> LargeResult:
         """Return what stands for a result in its future. Raises BadMessageError."""
         ref = answer_forms.blob_in(answer)
-        result = self.held[id] = LargeResult(partial(self._read, id, ref), partial(self._is_done_with, id))
+        result = self.held[id] = LargeResult(partial(self._read, id, ref), partial(self._mark_read, id))
         when_unused(result, partial(self.release, id))
         with self._lock:
             for ip in ref.machines:
@@ -163,9 +163,7 @@ class LargeResults:
                 reply = connection.request(
                     ports.FUNCTION_CALL, parts, what, REQUEST_S, attempts=READ_ATTEMPTS
                 )
-                if any(reply[1:]):
-                    response_in(reply, what)
-                if not reply[0]:
+                if not body_in(reply, what):
                     time.sleep(pause_s)
                     pause_s = min(1.5 * pause_s, LONGEST_PAUSE_S)
                     continue
@@ -196,7 +194,7 @@ class LargeResults:
             self._released.append(id)
             if len(self._released) == 1:
                 self._connection.call_later(0.0, self._send_released)
-        self._is_done_with(id)
+        self._mark_read(id)
 
     def _send_released(self) -> None:
         with self._lock:
@@ -226,7 +224,7 @@ class LargeResults:
         else:
             self._free()
 
-    def _is_done_with(self, id: str) -> None:
+    def _mark_read(self, id: str) -> None:
         if self._unread is not None and id in self._unread and os.getpid() == self._pid:
             self._unread.discard(id)
             if not self._unread:
