@@ -63,7 +63,7 @@ class ResultFolder:
         Results go to a folder below `disk` while `memory_bytes` of shared memory are in use.
         """
         if not (path := _path_of(ip)):
-            raise FileNotFoundError("there is no shared memory")
+            raise FileNotFoundError("shared memory is not available")
         for other in glob.glob(f"{os.path.dirname(path)}/results-*"):
             with contextlib.suppress(OSError):
                 if other != path and time.time() - os.stat(f"{other}/{_USERS}").st_mtime > ABANDONED_S:

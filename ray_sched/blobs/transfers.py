@@ -209,7 +209,7 @@ class Fetcher:
     def _connect(self, context: zmq.Context[Socket], address: str) -> Socket:
         parts = LITERAL_ADDRESS.fullmatch(address)
         if parts is None or (self._keys is None) != (parts[3] is None):
-            raise ConnectionError(f"{address[:100]!r} is no address of a server of blobs")
+            raise ConnectionError(f"{address[:100]!r} is not a valid address of a blob server")
         socket = _new_socket(context, zmq.DEALER)
         # So the socket can send only while it has its first connection.
         socket.immediate, socket.reconnect_ivl = 1, -1
@@ -273,4 +273,4 @@ def _reply(socket: Socket) -> zmq.Frame:
             return socket.recv(copy=False)
         if not socket.poll(0, zmq.POLLIN | zmq.POLLOUT):
             raise ConnectionError("the connection was closed")
-    raise TimeoutError(f"no answer within {SILENT_S:g} s")
+    raise TimeoutError(f"no response within {SILENT_S:g} s")

@@ -269,7 +269,7 @@ MISTAKES: list[tuple[str, type[Exception], Callable[[Client], Any]]] = [
     ("requires multiexec", InvalidDagError, lambda c: c.register_dag("d", [NOT_MULTIEXEC])),
     ("result of 'f' cannot be pickled", InvalidDagError, lambda c: c.register_dag("d", [UNPICKLABLE_RESULT])),
     ("got None", InvalidArgumentError, lambda c: c.call_dag(None)),
-    ("function 'f': give arguments as a list", InvalidArgumentError, lambda c: c.call_dag("d", {"f": 1})),
+    ("function 'f': arguments must be a list", InvalidArgumentError, lambda c: c.call_dag("d", {"f": 1})),
     (
         "argument 2 cannot be pickled",
         InvalidArgumentError,
@@ -309,9 +309,9 @@ def test_what_original_programs_cannot_do_is_refused_in_words(
     client: Client, scheduler: FakeScheduler
 ) -> None:
     scheduler.reply(ports.FUNCTION_CREATE, OK)
-    with pytest.raises(BadMessageError, match="an original scheduler has no stream"):
+    with pytest.raises(BadMessageError, match="a Cloudburst scheduler does not support streams"):
         client.function(count).stream(None)
-    with pytest.raises(BadMessageError, match="an original scheduler has no option executor"):
+    with pytest.raises(BadMessageError, match="a Cloudburst scheduler does not support the option executor"):
         client.function(abs, executor="gpu")(1)
     for function in (count, wait_async):
         with pytest.raises(RuntimeError, match="a Cloudburst executor cannot run generators"):

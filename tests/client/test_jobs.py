@@ -165,7 +165,7 @@ def test_wrong_schedules_and_filters_are_refused_here(ingress: FakeIngress, mail
         client.schedule("a", lambda x: x, "* * * * *")
     with pytest.raises(BadMessageError, match="one of waiting, running"):
         client.jobs(state="lost")
-    with pytest.raises(BadMessageError, match="time zone"):
+    with pytest.raises(BadMessageError, match="timezone-aware"):
         client.jobs(since=datetime(2030, 1, 1))
 
 
@@ -173,5 +173,5 @@ def test_an_original_scheduler_refuses_jobs_in_words(client: Client) -> None:
     remote: Any = RemoteFunction(client, "mail")
     calls = [remote.options(delay_s=1), remote.options(limit="a"), remote.options(lock="a")]
     for refused in (*calls, remote.enqueue, client.jobs, client.schedules):
-        with pytest.raises(BadMessageError, match="an original scheduler"):
+        with pytest.raises(BadMessageError, match="a Cloudburst scheduler"):
             refused()

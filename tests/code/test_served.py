@@ -53,7 +53,7 @@ def test_wrong_settings_are_refused(function: Any, settings: dict[str, Any], tex
 
 def test_an_original_scheduler_is_refused() -> None:
     session: Any = SimpleNamespace(peer=OriginalPeer())
-    with pytest.raises(BadMessageError, match="an original scheduler knows neither batch_size nor setup"):
+    with pytest.raises(BadMessageError, match="a Cloudburst scheduler supports neither batch_size nor setup"):
         Registration(session, with_settings(lengths, batch_size=2), None, plain)
 
 

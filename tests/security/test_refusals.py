@@ -53,7 +53,7 @@ def test_a_refusal_says_what_is_missing(host: str, keys_folder: Path, tmp_path: 
     with pytest.raises(AccessDeniedError, match=r"requires access keys.*RAY_SCHED_KEYS=FOLDER"):
         connect(None)
     mallory = key_files.new("mallory", tmp_path)
-    with pytest.raises(AccessDeniedError, match=r"has another key than .*mallory/group\.key"):
+    with pytest.raises(AccessDeniedError, match=r"differs from .*mallory/group\.key"):
         connect(mallory)
     shutil.copy(keys_folder / "group.key", mallory)
     with pytest.raises(AccessDeniedError, match=r"does not admit the access key in .*mallory"):

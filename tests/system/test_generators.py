@@ -66,7 +66,7 @@ def test_an_error_comes_after_the_items_and_they_are_not_repeated(numbers):
     with pytest.raises(ZeroDivisionError):
         next(stream)
     assert list(stream) == []
-    with pytest.raises(ray_sched.BadMessageError, match="has no stream"):
+    with pytest.raises(ray_sched.BadMessageError, match="cannot be streamed"):
         numbers.options(key="once").stream(1)
 
 

@@ -192,6 +192,6 @@ class AnswerStream:
         elif self._missed * CHECK_S >= SILENT_S:
             host = self._connection.host
             self._on_silent(
-                f"the scheduler on {host} has not answered for {SILENT_S:g} s: is it still running?",
+                f"the scheduler on {host} has not responded for {SILENT_S:g} s: is it still running?",
                 NotRunningError,
             )

@@ -116,7 +116,7 @@ class Finder:
             raise _not_found(name)
         raise NotRunningError(
             f"the scheduler no longer knows this call of {call.future.what}, which may have run: its "
-            "scheduler was lost or started anew, or this program was out of reach for too long"
+            "scheduler failed or was restarted, or this program was unreachable for too long"
         )
 
     # --- jobs ---
@@ -259,6 +259,6 @@ class Finder:
 
 def _not_found(name: str) -> KeyMissingError:
     return KeyMissingError(
-        f"no call {name!r} waits or runs, and no result of it is kept. Results are kept if the function ran "
-        "for a second or longer, or if the call has the option `key` or `detached`"
+        f"call {name!r} is not pending, and has no retained result. Results are retained if the function "
+        "ran for a second or longer, or if the call has the option `key` or `detached`"
     )

@@ -32,11 +32,9 @@ class Selection:
         older_than: timedelta | None = None,
     ) -> None:
         if since is not None and (not isinstance(since, datetime) or since.utcoffset() is None):
-            raise InvalidArgumentError(f"since = {since!r} is not allowed: give a datetime with a time zone")
+            raise InvalidArgumentError(f"since must be a timezone-aware datetime, got {since!r}")
         if older_than is not None and (not isinstance(older_than, timedelta) or older_than < timedelta()):
-            raise InvalidArgumentError(
-                f"older_than = {older_than!r} is not allowed: give a positive timedelta"
-            )
+            raise InvalidArgumentError(f"older_than must be a timedelta >= 0, got {older_than!r}")
         attribute = "module_path" if is_django_task(function) else "title"
         name = function if isinstance(function, str) else getattr(function, attribute, None)
         self.state = None if state is None else check_name("a state", state)
@@ -67,5 +65,7 @@ def has_filters(id: str | None, filters: Mapping[str, Any]) -> bool:
     """
     is_filtered = any(value is not None for value in filters.values())
     if is_filtered == (id is not None):
-        raise InvalidArgumentError(f"give either an id, or some of {', '.join(JobFilters.__annotations__)}")
+        raise InvalidArgumentError(
+            f"pass either an id, or at least one of {', '.join(JobFilters.__annotations__)}"
+        )
     return is_filtered

@@ -62,7 +62,7 @@ from ray_sched.wire import calls_pb2 as pb
 
 
 def _without_functions(*given: Any) -> Future[Any]:
-    raise InvalidArgumentError("this client registers no functions: give the result in place of the future")
+    raise InvalidArgumentError("this client cannot register functions: pass the result instead of the future")
 
 
 class Calls:
@@ -249,4 +249,4 @@ class Calls:
         self.large_results.close(ends_group)
         self.channel.say_goodbye()
         for call in [*self.table.unfinished.values(), *self.table.sent.values()]:
-            self.table.fail(call, NotRunningError("the client was closed before the result came"))
+            self.table.fail(call, NotRunningError("the client was closed before the result arrived"))

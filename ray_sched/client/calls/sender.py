@@ -207,7 +207,7 @@ class Sender:
 
     def _on_moved(self, call: PendingCall, moved: MovedError) -> None:
         if moved.was_sent and not call.options.detached and call.options.key is None:
-            reason = "its scheduler was lost before it replied, so the call may have run"
+            reason = "its scheduler failed before it replied, so the call may have run"
             self._table.fail(call, NotRunningError(f"call {call.future.what}: {reason}"))
         else:
             if self._channel.reply_to:

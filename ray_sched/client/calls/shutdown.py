@@ -31,7 +31,9 @@ from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 PAUSE_S: Final = 0.05
 FOR_EVER_S: Final = 1e9
 TOO_LATE: Final = "the program is exiting, so its new calls may be lost unless it waits for their results"
-UNACCEPTED: Final = "the program ends, but the group has not accepted all its calls, so they may never run"
+UNACCEPTED: Final = (
+    "the program is exiting, but the group has not accepted all its calls, so they may never run"
+)
 
 
 class ClientShutdown:

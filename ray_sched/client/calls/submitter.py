@@ -100,14 +100,14 @@ class Submitter:
         self._peer.require(Feature.STREAMS, what)
         if call.options.key is not None or call.options.detached:
             raise InvalidArgumentError(
-                f"{what}: a call with `key` or `detached` has no stream; call it for a list of all items"
+                f"{what}: a call with `key` or `detached` cannot be streamed; a plain call returns all items"
             )
         call.items = items
         call.change_header(stream=True)
         self._begin_stream(call, items)
 
     def _begin_stream(self, call: PendingCall, items: Items) -> None:
-        closed = CallCancelledError(f"{call.future.what} was stopped, because its client was closed")
+        closed = CallCancelledError(f"{call.future.what} was cancelled, because its client was closed")
         items.move(self.connection)
         items.begin(call.future, partial(self.table.fail, call, closed), self.channel.batches.send)
 

@@ -206,7 +206,7 @@ class Follower:
         route = trial.route
         if membership.others and not route.relay_port:  # a load balancer would part the connections
             route = GroupRoute(membership.address)
-        log.info("The client of %s continues at %s.", self._connection.host, route)
+        log.info("The client of %s has failed over to %s.", self._connection.host, route)
         self._connection.move(route)
         self._adopt(greeting)
         return True

@@ -40,13 +40,13 @@ The client retries by itself. The scheduler has no queue to order, and keeps eve
 """
 
 _ORIGINAL_LACKS: Final = {
-    Feature.APPS: "has no apps: use `ray-sched up`",
-    Feature.JOBS: "has no jobs, schedules or limits: use `ray-sched up`",
-    Feature.KEYWORDS: "takes no keyword arguments",
-    Feature.KINDS: "knows no kind of executor but gpu",
-    Feature.SETTINGS: "knows neither batch_size nor setup; use DagFunction(batching=True), or a class with a "
-    "`run` method",
-    Feature.STREAMS: "has no stream; call it for a list of all items",
+    Feature.APPS: "does not support apps: use `ray-sched up`",
+    Feature.JOBS: "does not support jobs, schedules or limits: use `ray-sched up`",
+    Feature.KEYWORDS: "does not support keyword arguments",
+    Feature.KINDS: "supports no kind of executor except gpu",
+    Feature.SETTINGS: "supports neither batch_size nor setup; use DagFunction(batching=True), or a class "
+    "with a `run` method",
+    Feature.STREAMS: "does not support streams; a plain call returns all items",
 }
 
 
@@ -61,7 +61,7 @@ def peer_of(about: str) -> Peer:
     named = [word.removeprefix(OPTIONS).split(",") for word in words if word.startswith(OPTIONS)]
     if not named or BLOCKS not in words:
         raise ConfigError(
-            "this group has a version of ray_sched before 0.3.0: upgrade the group first, and then its "
+            "this group runs a version of ray_sched before 0.3.0: upgrade the group first, and then its "
             "clients (docs/upgrading.md)"
         )
     if ONLY_OURS in words:
@@ -153,7 +153,7 @@ class OriginalChannel(Channel):
             self.send(call)
 
     def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
-        raise BadMessageError("an original scheduler cannot cancel calls")
+        raise BadMessageError("a Cloudburst scheduler cannot cancel calls")
 
     def state_of(self, name: str, timeout_s: float, *, watch: bool = False) -> str:
         return ""
@@ -178,10 +178,10 @@ class OriginalPeer(Peer):
         super().__init__(ORIGINAL_OPTIONS)
 
     def why_not(self, feature: Feature) -> str:
-        return f"an original scheduler {_ORIGINAL_LACKS[feature]}"
+        return f"a Cloudburst scheduler {_ORIGINAL_LACKS[feature]}"
 
     def _why_not_options(self, names: str) -> str:
-        return f"an original scheduler has no option {names}: use `ray-sched up`"
+        return f"a Cloudburst scheduler does not support the option {names}: use `ray-sched up`"
 
     def request_parts(self, body: bytes) -> list[bytes]:
         return [body]  # a second part would crash it

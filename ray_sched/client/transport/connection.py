@@ -67,8 +67,8 @@ _on_reply_of: Final = attrgetter("on_reply")
 
 def primary_is_down(host: str) -> str:
     return (
-        f"The primary, {host}, does not answer, and only it has jobs, idempotency keys, locks, limits, "
-        "schedules and apps"
+        f"The primary, {host}, is not responding. Only the primary handles jobs, idempotency keys, locks, "
+        "limits, schedules and apps"
     )
 
 
@@ -512,7 +512,7 @@ class Connection:
             return ()
         # An ACCEPTED message is the reply to all requests whose numbers it lists.
         raw, parts = (message[-1], [OK.body]) if message[0] == ACCEPTED else (message[0], message[2:])
-        reply = parts if len(parts) in (1, 2) else BadMessageError(f"a reply of {len(parts)} parts")
+        reply = parts if len(parts) in (1, 2) else BadMessageError(f"invalid reply of {len(parts)} parts")
         numbers = struct.unpack_from(f"<{len(raw) // len(ACCEPTED)}Q", raw)
         if numbers:
             self._deadlines.on_heard(numbers[0], now)
@@ -619,8 +619,8 @@ class Connection:
                 self._run_callback(subscriber.on_moved)
             for number, request in requests.items():
                 error = MovedError(
-                    f"{request.what}: the scheduler was lost before it replied, and may have carried out the "
-                    f"request; the client continues at {self.route}"
+                    f"{request.what}: the scheduler failed before it replied, and may have executed the "
+                    f"request; the client has failed over to {self.route}"
                 )
                 error.was_sent = number not in unsent
                 self._run_callback(request.on_reply, error)

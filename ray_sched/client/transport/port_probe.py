@@ -107,7 +107,7 @@ def unless_down(host: str, others: Sequence[str] = (), title: str = "scheduler")
 
 def _still_down(host: str, title: str) -> NotRunningError:
     return NotRunningError(
-        f"the {title} on {host} did not answer before, and is still down, so nothing was sent: start it "
+        f"the {title} on {host} did not respond earlier, and is still down, so nothing was sent: start it "
         "with `ray-sched up`"
     )
 

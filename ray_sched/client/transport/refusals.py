@@ -100,7 +100,7 @@ def _why_refused(target: tuple[str, int], keys: Keys | None) -> str:
         return ""
     if keys is not None:
         return (
-            f"has another key than {keys.folder}/group.key, so ask its owner for new access keys. "
+            f"has a key that differs from {keys.folder}/group.key: ask its owner for new access keys. "
             "Or it is private, and its setting security.users does not name this user"
         )
     return (

@@ -11,10 +11,10 @@ from ray_sched.wire.codec import ERRORS, advised, parse
 
 _REASONS: Final[dict[int, str]] = {
     cb.FUNC_NOT_FOUND: "a function that it needs is not registered: register it first",
-    cb.NOT_PINNED: "the executor does not hold the function any more: try again",
+    cb.NOT_PINNED: "the function is no longer pinned on the executor: try again",
     cb.NO_SUCH_DAG: "no DAG of that name exists: register it first",
-    cb.NO_RESOURCES: "no executor can take it now: try again later, or start more executors",
-    cb.DAG_ALREADY_EXISTS: "a DAG of that name exists: delete it first",
+    cb.NO_RESOURCES: "no executor is available: try again later, or start more executors",
+    cb.DAG_ALREADY_EXISTS: "a DAG of that name already exists: delete it first",
 }
 """The reasons for the error codes of original schedulers, which send none."""
 

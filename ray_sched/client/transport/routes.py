@@ -59,5 +59,5 @@ def local_ip_for(host: str) -> str:
             return str(probe.getsockname()[0])
     except (OSError, ValueError) as error:
         raise NotRunningError(
-            f"{host!r} cannot be reached from here: {error}; give an IP address or a name, or HOST:PORT"
+            f"{host!r} cannot be reached from here: {error}; pass an IP address, a host name, or HOST:PORT"
         ) from error

@@ -110,7 +110,7 @@ def add_arguments(
     errors.
     """
     if not isinstance(given, (list, tuple)):
-        raise InvalidArgumentError(f"{what}: give arguments as a list, not a {type(given).__name__}")
+        raise InvalidArgumentError(f"{what}: arguments must be a list or tuple, got {type(given).__name__}")
     needs.by_name &= by_name
     token, files_token = placeholders.naming.set(needs.name_of), arrays.in_arguments.set(True)
     try:

@@ -104,7 +104,9 @@ def when_done(
     """Call `send` when all futures are done. An error of a future or of `send` goes to `fail`."""
     futures = [*needs.futures.values()]
     if any(future.number < Future.first_own and not future.done() for future in futures):
-        fail(NotRunningError(f"{what} needs a result from before a fork: only the parent process gets that"))
+        fail(
+            NotRunningError(f"{what} needs a result from before a fork: only the parent process receives it")
+        )
         return
     if not futures:
         send()

@@ -179,7 +179,7 @@ class LargeResults:
         if not self._connection.is_closed:
             yield self._connection, self._kvs
         elif self._reconnect is None:
-            raise NotRunningError("the group has stopped, and this result was not read before")
+            raise NotRunningError("this large result was not read before its group was stopped")
         else:
             with self._reconnect(min(timeout_s, 5 * LAST_REQUEST_S)) as connected:
                 yield connected
@@ -259,5 +259,5 @@ def stored_or(reply: bytes, id: str, kvs: KvsClient) -> bytes:
         return reply
     stored = kvs.get_bytes(key or ONCE + id)
     if stored is None and key:
-        raise KvsError(f"the result was stored at the store key {key!r}, which is no longer there")
+        raise KvsError(f"the result at the store key {key!r} has expired or was deleted")
     return stored or reply

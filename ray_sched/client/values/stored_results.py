@@ -35,7 +35,7 @@ class StoredResults:
         """Return the result at a store key. Raises KvsError, TimedOutError."""
         lattice = self._kvs.get(key)
         if lattice is None:
-            raise KvsError(f"the result was stored at the store key {key!r}, which is no longer there")
+            raise KvsError(f"the result at the store key {key!r} has expired or was deleted")
         return lattice
 
     def kept(self, name: str) -> Lattice | None:

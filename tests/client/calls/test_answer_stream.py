@@ -113,5 +113,5 @@ def test_calls_end_if_the_scheduler_is_gone(
     future = ingress.client.call_dag("pipeline")
     assert not future.done(timeout_s=0.5)
     scheduler.answers.clear()
-    with pytest.raises(NotRunningError, match=r"has not answered for 0\.3 s"):
+    with pytest.raises(NotRunningError, match=r"has not responded for 0\.3 s"):
         future.get(WAIT_S)
