@@ -177,7 +177,7 @@ class HttpCalls:
         """
         if options.key is not None or options.detached:
             return await self._respond_when_kept(call, bodies, timeout_s, options)
-        items = self._calls.new_items()
+        items = Items(self._connection)
         future = await self._send(call, bodies, options, items=items)
         watch = _Watch(receive, self.apps, _function_of(call), items.cancel_if_waiting)
         try:

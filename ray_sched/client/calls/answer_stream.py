@@ -23,13 +23,13 @@ from ray_sched.wire.codec import WANTS_REASON, parse
 from ray_sched.wire.message_types import CONFIRMATION
 
 CONFIRM_S: Final = 1.0
-"""While calls are open, a confirmation is sent this often."""
+"""While calls are pending, a confirmation is sent this often."""
 CONFIRM_BYTES: Final = 1 << 22
 """A confirmation is also sent after this many bytes."""
 CHECK_S: Final = 10.0
-"""While calls are open, the scheduler must answer a request in this time; then the next one is sent."""
+"""While calls are pending, the scheduler must answer a request in this time; then the next one is sent."""
 SILENT_S: Final = 60.0
-"""If the scheduler is silent for this time, the open calls fail. It is long enough for a restart."""
+"""If the scheduler is silent for this time, the pending calls fail. It is long enough for a restart."""
 
 
 class OpenMap(Protocol):
@@ -41,9 +41,9 @@ class AnswerStream:
 
     Args:
         caller: The client's id.
-        in_flight: The client's open calls.
-        on_new_stream: Is called when answers may have been lost for good, so that open calls are looked up.
-        on_silent: Gets the error for the open calls if the scheduler is gone.
+        in_flight: The client's pending calls.
+        on_new_stream: Is called when answers may have been lost, so that pending calls are looked up.
+        on_silent: Gets the error for the pending calls if the scheduler is gone.
         presence: Reports the program with each check.
         on_no_stream: Is called while the scheduler takes the program for dead, and sends it nothing.
     """

@@ -24,7 +24,7 @@ from ray_sched.client.request_builders import (
     small_dag_arguments,
 )
 from ray_sched.client.streams import Items
-from ray_sched.client.values.argument_files import ArgumentFiles
+from ray_sched.client.values.argument_files import ArgumentFiles, call_type
 from ray_sched.client.values.arguments import ArgumentDependencies, Bodies, Given
 from ray_sched.core.calls.programs import detached
 from ray_sched.core.placement.references import may_refer
@@ -135,9 +135,10 @@ class CallMaker:
         register: Register | None, function: bytes,
     ) -> BlockMaker | None:  # fmt: skip
         """Return a `BlockMaker` for a map; None if each item has to be a call of its own."""
+        # The items of a block share one header, so nothing may apply to a single item.
         counts_each = options.limit or options.lock or options.max_waiting or options.is_delayed
-        is_kept = options.key is not None or options.detached
-        if counts_each or is_kept or not self._peer.takes_blocks or spans.are_on() or nesting.held_locks():
+        is_durable = options.key is not None or options.detached
+        if counts_each or is_durable or not self._peer.takes_blocks or spans.are_on() or nesting.held_locks():
             return None
         # Any thread may send a block. So what depends on the caller's thread is read now.
         what = _function_named(name)
@@ -234,8 +235,7 @@ class CallMaker:
         call.mode = Mode(wants_result=wants_result, retries_if_full=False)
         call.dependencies = ArgumentDependencies()
         if bodies:
-            is_kept = options.detached or options.key is not None
-            call.dependencies.add_bodies(bodies, for_store=is_kept or not self._files.in_files)
+            call.dependencies.add_bodies(bodies, for_store=self._files.needs_store(call_type(options)))
         given = message if isinstance(message, cb.DagCall) else message.arguments
         return self._submitter.submit(call, given, options, items, has_span=bool(message.traceparent))
 

@@ -91,13 +91,13 @@ class Futures:
             self.cancel(future.id, force, call.timeout_s)
             return False
         # A result may arrive before the reply. It must not end the future if the cancellation succeeds.
-        call.cancel_buffer = buffer = []
+        call.cancel_buffer = []
         is_cancelled = False
         try:
             is_cancelled = not sent or self.cancel(future.id, force, call.timeout_s) or force
         finally:
             if not is_cancelled:
-                call.cancel_buffer = None
+                buffer, call.cancel_buffer = call.cancel_buffer, None
                 for result in buffer:
                     self._reader.deliver(call, result)
         return is_cancelled and self._table.remove(call)

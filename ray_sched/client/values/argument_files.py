@@ -28,7 +28,7 @@ _BESIDE_STORE: Final = Sharing(least_bytes=STORED_BYTES)
 """The store gets the arguments in any case. A file saves the executors of this machine the download."""
 
 
-def call_type(options: Options, *, has_result_key: bool) -> CallType:
+def call_type(options: Options, *, has_result_key: bool = False) -> CallType:
     if options.detached:
         return "job"
     return "idempotency key" if options.key is not None else "result key" if has_result_key else "plain"
@@ -57,18 +57,21 @@ class ArgumentFiles:
         self._sources: dict[str, weakref.ref[Any] | None] = {}
         """The source objects of the latest files that executors have requested, by the hash of a sample."""
 
+    def needs_store(self, call: CallType) -> bool:
+        """Return whether a new call will avoid files, unless its arguments are too large for other routes."""
+        return choose_route(call, self.access if self.in_files else "none", "now") == STORE
+
     def may_use_files(self, options: Options, has_result_key: bool) -> Sharing | Literal[False]:
         """Return how to pickle the large arguments of a call; False if they go into its message at first.
 
         This prepares the route that the call will probably take. `LargeArguments.prepare` decides.
         """
         call = call_type(options, has_result_key=has_result_key)
-        files = self.access if self.in_files else "none"
         # A shared value ends with this program, so calls for which other programs may wait use none.
         reuses = self.reuses and call == "plain"
-        if choose_route(call, files, "now") != STORE:
+        if not self.needs_store(call):
             return _REUSING if reuses else _SEPARATE
-        if call == "idempotency key" and files == "local":
+        if call == "idempotency key" and self.in_files and self.access == "local":
             return _BESIDE_STORE
         may_wait_for_store = running_loop() is None
         return _FOR_STORE if reuses and may_wait_for_store else False
