@@ -1,7 +1,7 @@
 """The files that hold a program's large arguments, with each content only once.
 
 An argument consists of parts: its pickle, and the buffers of its large arrays. A new argument is one file. If
-a file of an open call has one of its parts already, the argument only names that part (`Value.parts`).
+a file of a pending call has one of its parts already, the argument only names that part (`Value.parts`).
 
 - The bytes are compared for each call, so a changed array is a new part. A sample finds the candidates, so an
   argument that is sent once is not read twice.

@@ -116,7 +116,8 @@ class AppOutput:
             while not stopping.wait(POLL_S):
                 self._show()
 
-        if not self._client.calls.primary().peer.has_pauses:  # the same version has added the logs of apps
+        # The same version has added pauses and the logs of apps.
+        if not self._client.calls.router.primary().peer.has_pauses:
             click.echo(
                 "This group runs version 0.4 or earlier: see its output with `ray-sched logs`.", err=True
             )

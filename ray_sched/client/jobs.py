@@ -465,7 +465,7 @@ class Jobs(StoredValues):
 
     def _pause_requests(self) -> JobRequests:
         requests = self._job_requests()
-        if not self.calls.primary().peer.has_pauses:
+        if not self.calls.router.primary().peer.has_pauses:
             raise BadMessageError(
                 "this group runs version 0.4 or earlier, which does not support pausing: upgrade it"
             )

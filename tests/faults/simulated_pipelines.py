@@ -36,7 +36,7 @@ STAND_INS: Final = (
     (large_results, "REQUEST_S", 5.0),
     (large_results, "CHECK_S", 3.0),
     (results, "RESTORED_S", 30.0),
-    (inputs, "_later", lambda function, in_thread: function()),
+    (inputs, "in_new_thread", lambda function, name: function()),
 )
 """Without files and threads, and with shorter times."""
 FOLD_PARTS: Final = 10

@@ -49,26 +49,26 @@ BACKOFF: Final = "backoff"
 """The call was refused or has failed. It is sent again after a delay, or when its function is registered."""
 
 
-class Transition(NamedTuple):
+class CallTransition(NamedTuple):
     """The states in which an event is legal, and the state that follows."""
 
     before: tuple[State, ...]
     after: State
 
 
-TRANSITIONS: Final[dict[Event, Transition]] = {
+TRANSITIONS: Final[dict[Event, CallTransition]] = {
     # From SENT: it is resent at once, after a fail-over or with what a refusal has asked for.
     # From ACCEPTED: a restarted scheduler has lost it, and its idempotency key makes a resend safe.
-    "send": Transition((WAITING, SENT, ACCEPTED, BACKOFF), SENT),
+    "send": CallTransition((WAITING, SENT, ACCEPTED, BACKOFF), SENT),
     # The scheduler has replied, sent progress or an answer, or listed the call in a lookup.
     # From WAITING: the client has looked up an existing call, so it has nothing to send.
     # Not from BACKOFF: that reply is for an attempt that is over.
-    "accept": Transition((WAITING, SENT), ACCEPTED),
+    "accept": CallTransition((WAITING, SENT), ACCEPTED),
     # From SENT: the queue is full, or the scheduler lacks the DAG or an input.
     # From ACCEPTED: the answer was an error after which the client retries (see `Resend`).
-    "back off": Transition((SENT, ACCEPTED), BACKOFF),
+    "back off": CallTransition((SENT, ACCEPTED), BACKOFF),
     # The scheduler cannot get an input, so the client waits for that. Or only the primary takes the call.
-    "defer": Transition((SENT, ACCEPTED, BACKOFF), WAITING),
+    "defer": CallTransition((SENT, ACCEPTED, BACKOFF), WAITING),
 }
 
 

@@ -200,7 +200,7 @@ class Deployments(Jobs):
 
     def release_messages(self) -> builtins.list[AppRelease]:
         """Internal: return the releases as protobuf messages."""
-        with self.calls.unless_primary_down():
+        with self.calls.router.unless_primary_down():
             return self._ask_for_apps(AppRequest(), self._timeout_s)
 
     def _deploy_project(self, app: str, settings: ReleaseSettings, project: Project) -> Release:

@@ -59,21 +59,21 @@ def choose_route(call: CallType, files: Files, store: Store, size: Size = "fits"
 Event = Literal["release files", "accepted", "upload failed", "send inline"]
 
 
-class Transition(NamedTuple):
+class Fallback(NamedTuple):
     """The routes on which an event has an effect, and the route that follows."""
 
     before: tuple[Route, ...]
     after: Route
 
 
-TRANSITIONS: Final[dict[Event, Transition]] = {
+TRANSITIONS: Final[dict[Event, Fallback]] = {
     # An executor cannot read the files, or the client closes.
-    "release files": Transition((FILES, LINKED_FILES), STORE),
+    "release files": Fallback((FILES, LINKED_FILES), STORE),
     # The scheduler has accepted the job, and it has not ended yet.
-    "accepted": Transition((MESSAGE_THEN_STORE,), STORE),
+    "accepted": Fallback((MESSAGE_THEN_STORE,), STORE),
     # One of these two transitions has failed: the store is full or unavailable, or executors cannot read it.
-    "upload failed": Transition((FILES, LINKED_FILES, MESSAGE_THEN_STORE), MESSAGE),
+    "upload failed": Fallback((FILES, LINKED_FILES, MESSAGE_THEN_STORE), MESSAGE),
     # The executor cannot get the arguments from the store either, or is a Cloudburst executor.
-    "send inline": Transition((FILES, LINKED_FILES, STORE, MESSAGE_THEN_STORE), MESSAGE),
+    "send inline": Fallback((FILES, LINKED_FILES, STORE, MESSAGE_THEN_STORE), MESSAGE),
 }
 """The fallbacks, after a call was sent. Arguments that are too large for a message stay where they are."""
