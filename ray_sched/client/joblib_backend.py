@@ -23,7 +23,7 @@ from joblib.parallel import (
 )
 
 from ray_sched.blobs import own_files
-from ray_sched.client.calls.owner import Calls
+from ray_sched.client.calls.routing import RoutedCalls
 from ray_sched.client.functions import applying
 from ray_sched.client.future import Future
 from ray_sched.client.mapping import LEAST_AHEAD
@@ -50,7 +50,7 @@ Callback = Callable[[Future[Any]], None]
 class _Client(Protocol):
     """What this module uses of a `Client`."""
 
-    calls: Calls
+    calls: RoutedCalls
     peer: Peer
 
     def submit(self, fn: Callable[..., Any], /, *args: Any) -> Future[Any]: ...

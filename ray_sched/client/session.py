@@ -14,8 +14,8 @@ from functools import partial
 from typing import Any, Final, cast
 
 from ray_sched.blobs import shared_files
-from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.renewal import Renewals
+from ray_sched.client.calls.routing import RoutedCalls
 from ray_sched.client.future import Future
 from ray_sched.client.options import Options
 from ray_sched.client.peers.contact import Contact
@@ -95,7 +95,7 @@ class Session:
 
     _connection: Connection = cast(Any, OfProcess())
     _kvs: KvsClient = cast(Any, OfProcess())
-    calls: Calls = cast(Any, OfProcess())
+    calls: RoutedCalls = cast(Any, OfProcess())
 
     def __init__(self, contact: Contact, *, timeout_s: float, shows_prints: bool) -> None:
         self._timeout_s = timeout_s
@@ -119,7 +119,7 @@ class Session:
         """Make the attributes that belong to this process."""
         self._contact, self.peer = contact, contact.peer
         self._connection, self._kvs = contact.connection, contact.kvs
-        self.calls = Calls(
+        self.calls = RoutedCalls(
             contact, shows_prints=self._shows_prints, renewals=renewals, keys_in_use=self._keys_in_use,
             before_exit=self._before_exit, submit=self._submit_with,
         )  # fmt: skip

@@ -20,7 +20,7 @@ from starlette.types import Receive
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.declared_options import DeclaredOptions
-from ray_sched.client.calls.owner import Calls
+from ray_sched.client.calls.routing import RoutedCalls
 from ray_sched.client.connecting import contact_of_actor
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import JobRequests
@@ -131,7 +131,7 @@ class HttpCalls:
         peer.takes_stored_arguments = config.kvs.host == "embedded"
         contact = contact_of_actor(config, self._kvs, peer, serves_files=True)
         self._connection = contact.connection
-        self._calls = Calls(contact, is_for_server=True)
+        self._calls = RoutedCalls(contact, is_for_server=True)
         self._declared = DeclaredOptions(self._kvs, config.kvs_host)
         self._signatures = WatchedValues(self._kvs, config.kvs_host, signature_in)
         self.apps = AppHealth(self._releases)

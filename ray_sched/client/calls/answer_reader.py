@@ -73,15 +73,24 @@ class AnswerReader:
         answers = parse(pb.Answers, body)
         progress = deque(answers.progress[:])
         results = deque(zip(answers.ids[:], answers.values[:], strict=True))
-        if self._channel.answers.take(answers, len(body)):
-            self._handle(progress, results)
-
-    def _handle(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
-        try:
+        if not self._channel.answers.take(answers, len(body)):
+            return
+        try:  # no call may come before it: Ctrl-C would lose the answers, which now count as received
             self._on_answers(progress, results)
         except BaseException:  # Ctrl-C, or a callback's SystemExit. The scheduler does not send them again.
-            self._connection.call_later(0.0, partial(self._handle, progress, results))
+            self._go_on_later(progress, results)
             raise
+
+    def _go_on_later(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
+        def go_on() -> None:
+            try:
+                self._on_answers(progress, results)
+            except BaseException:
+                if progress or results:
+                    self._connection.call_later(0.0, go_on)
+                raise
+
+        self._connection.call_later(0.0, go_on)
 
     def _on_answers(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
         table = self._table

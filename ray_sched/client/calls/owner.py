@@ -5,7 +5,6 @@ A call goes out through `maker`, `submitter`, `encoder`, `sender` and `channel`.
 
 | part | subject |
 | --- | --- |
-| `router` | chooses the scheduler, if there are several |
 | `maker` | gives a new call its id, future, header and arguments |
 | `submitter` | adds it to the table, with the stream, the span and the locks of its caller |
 | `encoder` | serializes its arguments |
@@ -21,7 +20,7 @@ A call goes out through `maker`, `submitter`, `encoder`, `sender` and `channel`.
 A part gets only parts from lower rows. To reach a higher one, it gets a callback. Other modules use the parts
 directly: `client.calls.maker.call_function(...)`.
 
-A `Calls` belongs to one scheduler. The router opens further ones on demand, and then replaces `maker`.
+A `Calls` belongs to one scheduler. `routing.py` chooses between several.
 """
 
 from __future__ import annotations
@@ -42,9 +41,8 @@ from ray_sched.client.calls.futures import Futures
 from ray_sched.client.calls.headers import Headers
 from ray_sched.client.calls.idempotency_keys import KeyedCalls, Submit
 from ray_sched.client.calls.job_calls import JobNeeds
-from ray_sched.client.calls.pending_call import PendingCalls
+from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.calls.renewal import Renewals
-from ray_sched.client.calls.routing import Router
 from ray_sched.client.calls.sender import Sender
 from ray_sched.client.calls.shutdown import ClientShutdown
 from ray_sched.client.calls.submitter import Submitter
@@ -77,6 +75,8 @@ class Calls:
         before_exit: Runs at the program's normal end, and may still make calls.
         submit: Calls a Python function. Only calls that have futures among their arguments need it.
         beside: The `Calls` of the client's own member, if this one is for the primary.
+        on_not_primary: See `Router.on_not_primary`.
+        await_inputs: See `Router.await_inputs`.
     """
 
     def __init__(
@@ -91,6 +91,8 @@ class Calls:
         before_exit: Callable[[], None] = lambda: None,
         submit: Submit = _without_functions,
         beside: Calls | None = None,
+        on_not_primary: Callable[[PendingCall], None] = lambda call: None,
+        await_inputs: Callable[[PendingCall], None] = lambda call: None,
     ) -> None:
         self.program = program or uuid.uuid4().hex[:ID_LENGTH]
         """The program's id, unless a function makes the call: see `core/calls/programs.py`."""
@@ -102,28 +104,18 @@ class Calls:
         self.table = PendingCalls()
         self.renewals: Renewals = beside.renewals if beside else Renewals(renewals)
         self.needs: JobNeeds = beside.needs if beside else JobNeeds(keys_in_use)
-        open_calls = partial(
-            Calls,
-            shows_prints=shows_prints,
-            is_for_server=is_for_server,
-            program=self.program,
-            before_exit=before_exit,
-            submit=submit,
-            beside=self,
-        )
-        self.router: Router = Router(self, contact, open_calls, beside)
-        self._build_sending(contact, is_for_server)
+        self._build_sending(contact, is_for_server, on_not_primary)
         self._build_receiving(contact)
         self.shutdown = ClientShutdown(
             connection, self.table, self.channel, self.large_arguments, before_exit
         )
-        self._build_maker(contact, shows_prints, submit)
-        if beside is None:
-            self.router.start()
+        self._build_maker(contact, shows_prints, submit, await_inputs)
         # This comes last, because another thread may then deliver messages.
         connection.subscribe(self.reader.on_message, self.table.fail_sent, self.channel.answers.on_moved)
 
-    def _build_sending(self, contact: Contact, is_for_server: bool) -> None:
+    def _build_sending(
+        self, contact: Contact, is_for_server: bool, on_not_primary: Callable[[PendingCall], None]
+    ) -> None:
         # The lambdas reach parts that do not exist yet.
         events = Events(
             on_refused=lambda call, reply: self.sender.on_refused(call, reply),  # noqa: PLW0108
@@ -155,7 +147,7 @@ class Calls:
             self.renewals,
             self.large_arguments,
             lambda call, advice: self.encoder.follow(call, advice),  # noqa: PLW0108
-            self.router.on_not_primary,
+            on_not_primary,
         )
 
     def _build_receiving(self, contact: Contact) -> None:
@@ -190,7 +182,13 @@ class Calls:
             self.large_results,
         )
 
-    def _build_maker(self, contact: Contact, shows_prints: bool, submit: Submit) -> None:
+    def _build_maker(
+        self,
+        contact: Contact,
+        shows_prints: bool,
+        submit: Submit,
+        await_inputs: Callable[[PendingCall], None],
+    ) -> None:
         in_each_header = pb.CallHeader(
             caller=self.channel.caller,
             caller_reports=contact.is_program,
@@ -213,7 +211,7 @@ class Calls:
             self.futures,
             self.shutdown,
             self.encoder,
-            self.router.await_inputs,
+            await_inputs,
             shows_prints=shows_prints,
         )
         self.maker = self.own_maker = CallMaker(
@@ -233,16 +231,8 @@ class Calls:
         self.large_arguments.check_held()
         self.sender.offer_again()
 
-    # --- for the client ---
-
-    def unfinished(self) -> list[Future[Any]]:
-        """Return the futures of this client's calls that are not done, without delayed jobs."""
-        calls = [item for each in self.router.opened() for item in each.table.unfinished.copy().items()]
-        return [future for future, call in calls if not call.options.is_delayed]
-
     def close(self, *, ends_group: bool = False) -> None:
         """Fail all unfinished calls with NotRunningError. They continue in the group, unless `ends_group`."""
-        self.router.close()
         self.shutdown.close_streams()
         self.shutdown.leave(waits_for_room=False)
         self.large_arguments.close()  # only now: `leave` copies from its files

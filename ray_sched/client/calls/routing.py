@@ -12,10 +12,12 @@ import contextlib
 import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from ray_sched.client.calls.call_maker import CallMaker
+from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.pending_call import PendingCall
+from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.greeting import catch_up
@@ -26,11 +28,41 @@ from ray_sched.core.calls.programs import DETACHED, is_program, program_of
 from ray_sched.errors import NotRunningError, RaySchedError
 from ray_sched.runtime import nesting
 
-if TYPE_CHECKING:
-    from ray_sched.client.calls.owner import Calls
-
 REQUEST_S: Final = 5.0
 """The timeout of a request for a member's state."""
+
+
+class RoutedCalls(Calls):
+    """The `Calls` for one scheduler, with a `router` that finds those for the others.
+
+    `member` is the one for the client's own member, if this is for another. For `settings` see `Calls`.
+    """
+
+    def __init__(self, contact: Contact, member: RoutedCalls | None = None, **settings: Any) -> None:
+        self.router = Router(
+            self,
+            contact,
+            lambda other: RoutedCalls(other, self, **settings | {"program": self.program}),
+            member,
+        )
+        super().__init__(
+            contact,
+            beside=member,
+            on_not_primary=self.router.on_not_primary,
+            await_inputs=self.router.await_inputs,
+            **settings,
+        )
+        if member is None:
+            self.router.start()
+
+    def unfinished(self) -> list[Future[Any]]:
+        """Return the futures of this client's calls that are not done, without delayed jobs."""
+        calls = [item for each in self.router.opened() for item in each.table.unfinished.copy().items()]
+        return [future for future, call in calls if not call.options.is_delayed]
+
+    def close(self, *, ends_group: bool = False) -> None:
+        self.router.close()
+        super().close(ends_group=ends_group)
 
 
 class Router:
@@ -46,7 +78,7 @@ class Router:
     """
 
     def __init__(
-        self, own: Calls, contact: Contact, open_calls: Callable[[Contact], Calls], member: Calls | None
+        self, own: Calls, contact: Contact, open_calls: Callable[[Contact], Calls], member: RoutedCalls | None
     ) -> None:
         self._own = own
         self._contact = contact
