@@ -155,7 +155,7 @@ def up(file: str | None, detach: bool, **options: Any) -> None:
     "--timeout-s",
     metavar="SECONDS",
     type=click.FloatRange(min=1),
-    help="Timeout for the shutdown, after which all processes are killed.  [default: stop_timeout_s + 60]",
+    help="Timeout for the shutdown, after which all processes are killed. Default: stop_timeout_s + 60.",
 )
 def down(host: str | None, address: str | None, now: bool, timeout_s: float | None) -> None:
     """Stop a group, and the Ray cluster that `up` started for it.
