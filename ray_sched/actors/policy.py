@@ -48,6 +48,7 @@ from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.cluster.pin_log_file import PinLog
 from ray_sched.cluster.reservations import Reservations
 from ray_sched.config import Config
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.pins.events import (
     Effect,
     Forget,
@@ -115,7 +116,7 @@ class PolicyActor:
         )
         self._needed_by_calls: Needed = {}
         self._supply: Supply = {kind: SupplyOfKind(to_add=self._table.to_add[kind]) for kind in config.kinds}
-        self._died: dict[Address, float] = {}
+        self._died = BoundedDict[Address, float](DEPARTED_KEPT)
         """When Ray reported that executors died; their earlier statuses do not count any more."""
         self._retired: frozenset[tuple[Address, str]] | None = None if was_restarted() else frozenset()
         """The value of `Pinning.retired` that the Ingress has; None if that is not known."""
@@ -331,26 +332,26 @@ class PolicyActor:
                     self._carry_out(self._pinning.on_gone(status.address, now))
             case PinAnswered(success, name, reason):
                 self._carry_out(self._pinning.on_answer(success, name, now, reason))
-            case ExecutorTimedOut(address, at):
-                known = self._table.executors.get(address)
-                if known is not None and at >= known.last_seen:
-                    self._table.remove(address)
-                    self._carry_out(self._pinning.on_gone(address, at))
-            case ExecutorEnded(address, at):
-                known = self._table.executors.get(address)
-                if known is not None and at >= known.last_seen:
-                    self._table.died(address)
-                    self._carry_out(self._pinning.on_gone(address, now, returns=True))
-            case ExecutorBusy(address, at):
-                known = self._table.executors.get(address)
-                if known is not None and at >= known.last_seen and not self._config.standalone:
-                    self._table.book(known)
+            case ExecutorTimedOut(address, at) if self._is_unseen_since(address, at):
+                self._table.remove(address)
+                self._carry_out(self._pinning.on_gone(address, at))
+            case ExecutorEnded(address, at) if self._is_unseen_since(address, at):
+                self._table.died(address)
+                self._carry_out(self._pinning.on_gone(address, now, returns=True))
+            case ExecutorBusy(address, at) if self._is_unseen_since(address, at):
+                if not self._config.standalone:
+                    self._table.book(self._table.executors[address])
             case CallsWaiting(needed):
                 self._needed_by_calls = needed
             case SendsBlocked(address):
                 self._table.suspect(address)
             case SendsResumed(address):
                 self._table.relieve(address)
+
+    def _is_unseen_since(self, address: Address, at: float) -> bool:
+        """Return whether the executor is known, and has sent no status after this time."""
+        known = self._table.executors.get(address)
+        return known is not None and at >= known.last_seen
 
     def _carry_out(self, effects: list[Effect]) -> None:
         sends: list[Send] = []
@@ -423,8 +424,6 @@ class PolicyActor:
         with self._lock:
             now = time.monotonic()
             self._died[address] = now
-            if len(self._died) > DEPARTED_KEPT:
-                del self._died[next(iter(self._died))]
             forget = self._table.died if returns else self._table.remove
             forget(address)
             self._carry_out(self._pinning.on_gone(address, now, returns=returns))

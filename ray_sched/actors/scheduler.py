@@ -1,6 +1,6 @@
 """The Scheduler actor, which owns the functions, DAGs and apps of a group.
 
-The Ingress forwards the requests of clients to it (`request_function` etc.). The parts in `scheduler/` do the
+The Ingress forwards the requests of clients to it (`request`). The parts in `scheduler/` do the
 work. They wait in the caller's thread. Python programs can also call the actor through its handle: see
 `scheduler/handle_methods.py`.
 
@@ -18,12 +18,13 @@ import os
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import ray
+import zmq
 
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Threads, Worker
@@ -39,13 +40,13 @@ from ray_sched.core.catalog.updates import Update
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
 from ray_sched.observe.metrics import Sample
-from ray_sched.scheduler.other_members import await_catch_up
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.apps_pb2 import AppRequest
-from ray_sched.wire.codec import OK, Reply, check_texts, parse, parse_text, refusal
+from ray_sched.wire.codec import OK, WANTS_REASON, Reply, check_texts, parse, parse_text, refusal
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.message_types import CATCH_UP
+from ray_sched.wire.sockets import new_context
 
 if TYPE_CHECKING:
     from ray_sched.scheduler.handle_methods import HandleMethods
@@ -54,9 +55,18 @@ log = logging.getLogger(__name__)
 
 LOAD_RETRY_S: Final = 1.0
 _THREADS: Final = {"functions": 8, "lists": 8, "dags": 32, "deletes": 8, "peers": 8, "apps": 8}
-"""The number of threads for each kind of request."""
+"""The number of threads for each kind of request, so that slow ones do not delay other kinds."""
+_KIND_OF_PORT: Final = {
+    ports.FUNCTION_CREATE: "functions",
+    ports.LIST: "lists",
+    ports.DAG_CREATE: "dags",
+    ports.DAG_DELETE: "deletes",
+    ports.FUNCTION_CALL: "apps",
+}
 MAX_OPEN: Final = 1_000_000
 """The most open calls of methods in each event loop. Further ones wait in Ray."""
+CATCH_UP_S: Final = 1.0
+"""A dead member delays each change by this time, until it has missed its gossip."""
 
 
 def _direct(method: str) -> Any:
@@ -150,20 +160,11 @@ class SchedulerActor:
 
     # --- requests from clients, forwarded by the Ingress ---
 
-    async def request_function(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
-        return await self._requests.run("functions", self._handle_request, port, body, deadline, request)
-
-    async def request_list(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
-        return await self._requests.run("lists", self._handle_request, port, body, deadline, request)
-
-    async def request_dag(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
-        return await self._requests.run("dags", self._handle_request, port, body, deadline, request)
-
-    async def request_delete(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
-        return await self._requests.run("deletes", self._handle_request, port, body, deadline, request)
-
-    async def request_apps(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
-        return await self._requests.run("apps", self._handle_request, port, body, deadline, request)
+    async def request(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
+        """Answer a client's request that the Ingress has forwarded."""
+        return await self._requests.run(
+            _KIND_OF_PORT[port], self._handle_request, port, body, deadline, request
+        )
 
     def _handle_request(self, port: int, body: bytes, deadline: float, request: str) -> Reply:
         """Carry out a request, and return its reply. `request` is its id.
@@ -226,7 +227,7 @@ class SchedulerActor:
         return OK
 
     def _await_members(self) -> None:
-        await_catch_up(self._catalog.roster.members, Keys.of_group(self._config.security.curve))
+        _await_catch_up(self._catalog.roster.members, Keys.of_group(self._config.security.curve))
 
     # --- for Python programs that have the actor handle ---
 
@@ -336,3 +337,24 @@ def _logged_if_failed() -> Iterator[None]:
         yield
     except RaySchedError as error:
         log.warning("the functions and DAGs may be out of date: %s", error)
+
+
+def _await_catch_up(members: Sequence[str], keys: Keys | None) -> None:
+    """Return when each of these members has read the store's changes, or after `CATCH_UP_S`.
+
+    So a program can register a function at one member, and another one can call it at any member right away,
+    as behind a load balancer. A member that does not answer in time catches up later, through Gossip.
+    """
+    if not members:
+        return
+    deadline = time.monotonic() + CATCH_UP_S
+    with new_context() as context, ExitStack() as opened, suppress(zmq.ZMQError):
+        sockets = [opened.enter_context(context.socket(zmq.REQ)) for _ in members]
+        for member, socket in zip(members, sockets, strict=True):
+            socket.linger = 0
+            if keys is not None:
+                keys.connect(socket, ports.LIST)
+            socket.connect(ports.tcp(member, ports.LIST))
+            socket.send_multipart([CATCH_UP, WANTS_REASON])
+        for socket in sockets:
+            socket.poll(max(0, int(1000 * (deadline - time.monotonic()))))

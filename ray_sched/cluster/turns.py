@@ -13,6 +13,8 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Final, NamedTuple
 
+from ray_sched.core.bounded_dict import BoundedDict
+
 GAP_S: Final = 2.0
 """Time to wait for an earlier request to arrive. It may have been cancelled, or have gone to the process
 before a restart."""
@@ -59,15 +61,13 @@ class Turns:
     """Orders the requests of each sender. Only the thread of an event loop may use it."""
 
     def __init__(self) -> None:
-        self._senders: dict[str, _Sender] = {}
+        self._senders = BoundedDict[str, _Sender](MAX_SENDERS)
 
     @contextlib.asynccontextmanager
     async def take(self, turn: Turn) -> AsyncIterator[None]:
         """Enter the block when the sender's earlier requests have left it."""
         sender = self._senders.pop(turn.sender) if turn.sender in self._senders else _Sender()
         self._senders[turn.sender] = sender
-        if len(self._senders) > MAX_SENDERS:
-            del self._senders[next(iter(self._senders))]
         await sender.wait_for(turn.after)
         sender.on_arrived(turn.after + turn.is_counted)
         async with sender.lock:

@@ -37,14 +37,8 @@ MAX_EVENTS: Final = 50_000
 """The most events that wait while the Policy does not answer. The oldest are dropped."""
 REQUEST_THREADS: Final = 32
 """Threads for each kind of request, so that slow ones do not delay other kinds."""
-METHODS: Final = {
-    ports.FUNCTION_CREATE: "request_function",
-    ports.LIST: "request_list",
-    ports.DAG_CREATE: "request_dag",
-    ports.DAG_DELETE: "request_delete",
-    ports.FUNCTION_CALL: "request_apps",
-}
-"""The Scheduler's method for the requests of each port."""
+PORTS: Final = (ports.FUNCTION_CREATE, ports.LIST, ports.DAG_CREATE, ports.DAG_DELETE, ports.FUNCTION_CALL)
+"""The ports whose requests the Scheduler answers."""
 
 LoopMailbox = Mailbox[Callable[[float], None]]
 
@@ -59,12 +53,11 @@ class Forwarded:
     """The request's id, for `ray-sched why`."""
 
 
-class _Method:
-    """The requests that a method of the Scheduler has not answered, including those that timed out."""
+class _PortRequests:
+    """The requests of one port that the Scheduler has not answered, including those that timed out."""
 
-    def __init__(self, method: str, threads: int) -> None:
-        self.method = method
-        self.worker = Worker(method, threads)
+    def __init__(self, port: int) -> None:
+        self.worker = Worker(f"request-{port}", REQUEST_THREADS)
         self.unanswered = 0
         self.bytes = 0
 
@@ -92,7 +85,7 @@ class RequestForwarding:
         self._mailbox = mailbox
         self._counts = counts
         self._answer = answer
-        self._kinds = {port: _Method(method, REQUEST_THREADS) for port, method in METHODS.items()}
+        self._kinds = {port: _PortRequests(port) for port in PORTS}
         self._history = history
         self._on_registered = on_registered
         self._ids = RequestIds()
@@ -121,7 +114,7 @@ class RequestForwarding:
             self._mailbox.put(lambda now: self._answered(request, kind, size, reply, error, now))
 
         # The worker always has room, because `MAX_FORWARDED` is smaller than its limit.
-        kind.worker.ask(self._scheduler, kind.method, (port, body, request.deadline, request.id), answered)
+        kind.worker.ask(self._scheduler, "request", (port, body, request.deadline, request.id), answered)
 
     def sweep(self, now: float) -> None:
         """Refuse the requests that have waited too long."""
@@ -137,7 +130,7 @@ class RequestForwarding:
     def _answered(
         self,
         request: Forwarded,
-        kind: _Method,
+        kind: _PortRequests,
         size: int,
         reply: Reply | None,
         error: BaseException | None,

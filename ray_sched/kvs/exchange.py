@@ -19,11 +19,11 @@ from __future__ import annotations
 
 import heapq
 import random
-from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar
 
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError, TimedOutError
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice, type_name
 from ray_sched.kvs.value_parts import NoTransferError
@@ -201,7 +201,7 @@ class Exchange:
         self._timeout_s = timeout_s
         self._retries = retries
         self._rng = rng
-        self._servers: OrderedDict[str, tuple[str, ...]] = OrderedDict()
+        self._servers = BoundedDict[str, tuple[str, ...]](MAX_CACHED_KEYS)
         """The known servers by key; the key that was used last is at the end."""
         self._servers_of_all: tuple[str, ...] = ()
         """Servers that hold every key, as our own server does."""
@@ -468,8 +468,6 @@ class Exchange:
     def _remember(self, key: str, servers: tuple[str, ...]) -> None:
         self._servers[key] = servers
         self._servers.move_to_end(key)
-        if len(self._servers) > MAX_CACHED_KEYS:
-            self._servers.popitem(last=False)
 
     def _new_request_id(self, operation: Operation) -> str:
         self._numbers += 1

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.errors import BadMessageError
 from ray_sched.kvs.large_values import LargeValues
 from ray_sched.kvs.lattices import LWW, Lattice
@@ -44,7 +45,7 @@ class Uploads:
         self._store = store
         self._uploads: OrderedDict[str, _Upload] = OrderedDict()
         """The one that was used last is at the end."""
-        self._finished: OrderedDict[str, None] = OrderedDict()
+        self._finished = BoundedDict[str, None](MAX_FINISHED)
         self._bytes = 0
 
     def add(self, id: str, key: str, part: int, content: bytes) -> None:
@@ -99,8 +100,6 @@ class Uploads:
         """Recognize a finished transfer if its client asks again."""
         self._finished[id] = None
         self._store.on_failure(lambda: self._finished.pop(id, None))
-        if len(self._finished) > MAX_FINISHED:
-            self._finished.popitem(last=False)
 
     def drop(self, id: str) -> None:
         """Discard the parts of a transfer."""

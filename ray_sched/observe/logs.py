@@ -15,11 +15,11 @@ import logging
 import re
 import sys
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Any, Final
 
 from ray_sched.config import Config
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.stats.history import REQUEST, Entry
 
 BURST: Final = 5
@@ -36,7 +36,7 @@ class RateLimiter:
     def __init__(self, burst: int = BURST, period_s: float = PERIOD_S) -> None:
         self._burst = burst
         self._period_s = period_s
-        self._causes: OrderedDict[Hashable, tuple[float, int, int]] = OrderedDict()
+        self._causes = BoundedDict[Hashable, tuple[float, int, int]](MAX_CAUSES)
         """By cause: start of its period in seconds, lines admitted in it, lines suppressed since then."""
 
     def admit(self, cause: Hashable, now: float) -> int | None:
@@ -48,8 +48,6 @@ class RateLimiter:
         admitted += is_admitted
         self._causes[cause] = (started, admitted, 0 if is_admitted else suppressed + 1)
         self._causes.move_to_end(cause)
-        if len(self._causes) > MAX_CAUSES:
-            self._causes.popitem(last=False)
         return suppressed if is_admitted else None
 
 

@@ -6,10 +6,10 @@ It takes the bytes that a scheduler sends, and reports as a real executor does.
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.cloudburst.original_messages import CALL, TRIGGER
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.placement.references import references_of
@@ -29,8 +29,7 @@ class Cache:
     """The keys that a node has cached. The least recently read one is replaced."""
 
     def __init__(self, capacity: int) -> None:
-        self._capacity = capacity
-        self._keys: OrderedDict[str, None] = OrderedDict()
+        self._keys = BoundedDict[str, None](capacity)
 
     def read(self, keys: Iterable[str]) -> tuple[int, int]:
         """Return how many of the keys were cached (hits), and how many were not (misses)."""
@@ -42,8 +41,6 @@ class Cache:
             else:
                 misses += 1
                 self._keys[key] = None
-                if len(self._keys) > self._capacity:
-                    self._keys.popitem(last=False)
         return hits, misses
 
     def keys(self) -> tuple[str, ...]:

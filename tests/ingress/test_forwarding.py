@@ -119,7 +119,7 @@ def test_each_request_gets_one_reply_and_has_an_id_under_which_its_end_is_found(
     for _ in range(4):
         ingress.forward()
     ingress.forwarded(4)
-    assert {call[0] for call in ingress.calls} == {"request_dag"}
+    assert {call[0] for call in ingress.calls} == {"request"}
     assert [call[1][:3] for call in ingress.calls] == [(PORT, b"a request", 100.0 + REQUEST_TIMEOUT_S)] * 4
     ids = [arguments[3] for _, arguments in ingress.calls]
     assert len(set(ids)) == 4

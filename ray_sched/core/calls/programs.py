@@ -16,10 +16,10 @@ call makes a program known, too. Without a report in `GONE_S`, it has died if it
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.call import Call, count_of
 from ray_sched.wire.codec import check_names
 from ray_sched.wire.sizes import MAX_NAME_BYTES
@@ -123,9 +123,9 @@ class Programs:
         self._last_number = max((known.number for known in self._known.values()), default=0)
         self._connections: dict[int, str] = {}
         """The program of each open connection."""
-        self.names: OrderedDict[str, str] = OrderedDict()
+        self.names = BoundedDict[str, str](MAX_NAMES)
         """The names of the latest programs, also of ended ones, by their ids without the last character."""
-        self._goodbyes: OrderedDict[str, None] = OrderedDict()
+        self._goodbyes = BoundedDict[str, None](MAX_GOODBYES)
 
     def has_said_goodbye(self, id: str) -> bool:
         return id in self._goodbyes
@@ -146,8 +146,6 @@ class Programs:
         known = self._known[id]
         if known.connection < 0:
             self.names[id[:-1]] = name[:MAX_NAME_BYTES]
-            if len(self.names) > MAX_NAMES:
-                self.names.popitem(last=False)
         if known.program.closed_at:
             self._save(known, 0.0)
         known.connection, known.heard_at, known.rounds = connection, now, 0
@@ -158,8 +156,6 @@ class Programs:
         known = self._known.pop(id, None)
         if known is not None:
             self._goodbyes[id] = None
-            if len(self._goodbyes) > MAX_GOODBYES:
-                self._goodbyes.popitem(last=False)
             self._connections.pop(known.connection, None)
             self._file.remove(known.number)
 

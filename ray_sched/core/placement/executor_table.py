@@ -22,6 +22,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 
 from ray_sched.config import Config
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.placement.availability import Availability
 from ray_sched.core.placement.cached_keys import CachedKeys
 from ray_sched.core.placement.executor import Address, Executor, Status
@@ -74,8 +75,8 @@ class ExecutorTable(Availability):
         """When functions have lost their last pin, because the process of an original executor has ended."""
         self.retired: frozenset[tuple[Address, str]] = frozenset()
         """The functions that original executors hold only for deleted DAGs. Their code may be outdated."""
-        self._departed: dict[Address, None] = {}
-        self._replaced: dict[Address, int] = {}
+        self._departed = BoundedDict[Address, None](DEPARTED_KEPT)
+        self._replaced = BoundedDict[Address, int](DEPARTED_KEPT)
         """The last process of each restarted executor that has ended."""
         self._checked_at = math.inf
 
@@ -108,8 +109,6 @@ class ExecutorTable(Availability):
                 return False
             if executor.process != status.process:
                 self._replaced[address] = executor.process
-                if len(self._replaced) > DEPARTED_KEPT:
-                    del self._replaced[next(iter(self._replaced))]
             self.remove(address)
             return True
         changed = executor is None or executor.awaiting_status
@@ -350,8 +349,6 @@ class ExecutorTable(Availability):
             calls.pop(executor, None)
         self._backing_off.pop(executor, None)
         self._departed[address] = None
-        if len(self._departed) > DEPARTED_KEPT:
-            del self._departed[next(iter(self._departed))]
         if not any(ip == executor.ip for ip, _ in self.executors):
             self.cached_keys.set(executor.ip, ())
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any, Final
 
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.stats.arrivals import MAX_NAME
 from ray_sched.wire.calls_pb2 import MapState
 
@@ -18,7 +18,7 @@ SILENT_S: Final = 10.0
 
 class OpenMaps:
     def __init__(self) -> None:
-        self._by_client: OrderedDict[str, tuple[float, list[dict[str, Any]]]] = OrderedDict()
+        self._by_client = BoundedDict[str, tuple[float, list[dict[str, Any]]]](MAX_CLIENTS)
 
     def on_report(self, client: str, maps: Sequence[MapState], now: float) -> None:
         """Record a client's report of all its open maps."""
@@ -26,8 +26,6 @@ class OpenMaps:
             self._by_client.pop(client, None)
             return
         self._by_client[client] = now, [_described(each) for each in maps[:MAX_MAPS]]
-        if len(self._by_client) > MAX_CLIENTS:
-            self._by_client.popitem(last=False)
 
     def shown(self, now: float) -> list[dict[str, Any]]:
         """Return the maps for `status`."""

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
 from typing import Final
 
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.numbering import Outgoing
@@ -73,7 +73,7 @@ class Callers:
         self._streams: dict[str, _Stream] = {}
         self.unsent: Final[dict[_Stream, None]] = {}
         """The streams for which `flush` has something to send."""
-        self._departed: OrderedDict[str, None] = OrderedDict()
+        self._departed = BoundedDict[str, None](MAX_DEPARTED)
 
     def answer(
         self, to: Recipient, ids: Iterable[str], values: list[bytes], now: float, calls: Sequence[Call] = ()
@@ -132,8 +132,6 @@ class Callers:
     def depart(self, caller: str, now: float) -> None:
         """Note that a client has ended. It gets no further answers."""
         self._departed[caller] = None
-        if len(self._departed) > MAX_DEPARTED:
-            self._departed.popitem(last=False)
         if (stream := self._streams.get(caller)) is not None:
             self._close(stream, now)
 

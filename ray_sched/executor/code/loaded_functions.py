@@ -27,6 +27,7 @@ from ray_sched.code import sources
 from ray_sched.code.function_code import UNAVAILABLE
 from ray_sched.code.served import Served
 from ray_sched.code.source_lines import lines_at, with_lines
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.registry import RUN, is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
@@ -134,7 +135,7 @@ class Functions:
         self._unpinned_limit = unpinned_limit
         self._pinned: dict[str, _Loaded] = {}
         self._others: OrderedDict[str, _Loaded] = OrderedDict()
-        self._removed: OrderedDict[str, None] = OrderedDict()
+        self._removed = BoundedDict[str, None](MAX_UNPINNED)
         """The latest functions for which there was no room."""
         self._used_s: dict[str, float] = {}
         """When a function of each run was last called, on the monotonic clock."""
@@ -267,8 +268,6 @@ class Functions:
             removed, oldest = self._others.popitem(last=False)
             size -= len(oldest.body) + oldest.data_bytes
             self._removed[removed] = None
-            if len(self._removed) > MAX_UNPINNED:
-                self._removed.popitem(last=False)
 
     def _remove_earlier_runs(self, new: _Loaded) -> None:
         """Free what earlier runs from the same folder have loaded, such as a model in a cache."""
