@@ -49,6 +49,11 @@ REPLICAS: Final = (10, 50, 100, 200)
 TICK_S: Final = 1 / os.sysconf("SC_CLK_TCK")
 
 
+def group_state() -> dict[str, Any]:
+    with group_status.attached(Config(host=IP)) as group:
+        return group_status.of_group(group)
+
+
 class Work:
     """How long the processes of a group have worked, by the kernel's word, in steps of 10 ms."""
 
@@ -134,7 +139,7 @@ class Statuses:
 
 
 def _status_counts() -> int:
-    counts: dict[str, int] = group_status.read(Config(host=IP))["counts"]
+    counts: dict[str, int] = group_state()["counts"]
     return counts.get("statuses", 0)
 
 
@@ -223,7 +228,7 @@ def measure() -> dict[str, Any]:
         scheduler = running.enter_context(Scheduler(IP))
         running.enter_context(Helper("executors", EXECUTORS_IP, IP, str(payloads.EXECUTORS)))
         scheduler.fill()
-        actors = group_status.read(Config(host=IP))["actors"]
+        actors = group_state()["actors"]
         work = Work({role: actors[role]["pid"] for role in ("ingress", "policy")})
         calls = call_costs(work)
         context = running.enter_context(zmq.Context())

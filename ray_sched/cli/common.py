@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import os
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -56,3 +58,18 @@ def connect_to(host: str | None, keys: Path | None, timeout_s: float = CONNECT_S
     import ray_sched
 
     return ray_sched.connect(given_host(host), timeout_s=min(timeout_s, CONNECT_S), keys=keys)
+
+
+def table_lines(
+    head: Sequence[str], rows: Iterable[Sequence[str]], *, if_empty: str = "", measured: int | None = None
+) -> Iterator[str]:
+    """Yield the lines of a table. The first `measured` rows (by default all) set the column widths."""
+    # Functions that were registered with a Cloudburst scheduler may have newlines in their names.
+    shown = ([cell if cell.isprintable() else repr(cell) for cell in row] for row in rows)
+    first = [*itertools.islice(shown, measured)]
+    if not first:
+        yield if_empty
+        return
+    widths = [max(map(len, column)) for column in zip(head, *first, strict=True)]
+    for row in itertools.chain([head], first, shown):
+        yield "  ".join(map(str.ljust, row, widths)).rstrip()

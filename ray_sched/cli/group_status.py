@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from ray_sched.cli.common import table_lines
 from ray_sched.cluster import names
 from ray_sched.cluster.launch import running_groups
 from ray_sched.config import Config
@@ -43,12 +44,6 @@ def attached(config: Config) -> Iterator[Group]:
         yield Group.attach(entry.group if entry else config.group_name)
     finally:
         disconnect()
-
-
-def read(config: Config) -> dict[str, Any]:
-    """Return the state of the group on the configured host. Raises NotRunningError, as `attached` does."""
-    with attached(config) as group:
-        return of_group(group)
 
 
 def of_group(group: Group | RemoteGroup) -> dict[str, Any]:
@@ -187,16 +182,8 @@ def as_tables(state: dict[str, Any]) -> str:
     heading = f"Group {state['group']}: {sizes}\nQueue: {waiting}\nCounts: {counted or 'none'}"
     if url := state["actors"].get("web", {}).get("url"):
         heading += f"\nWeb page: {url}"
-    return "\n\n".join([heading, *(_table(head, rows) for head, rows in tables if rows)])
+    return "\n\n".join([heading, *("\n".join(table_lines(head, rows)) for head, rows in tables if rows)])
 
 
 def _amount(number: int, item: str) -> str:
     return f"{number} {item}" if number == 1 else f"{number} {item}s"
-
-
-def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    # Functions that were registered with a Cloudburst scheduler may have newlines in their names.
-    rows = [[cell if cell.isprintable() else repr(cell) for cell in row] for row in rows]
-    widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]
-    lines = ("  ".join(map(str.ljust, row, widths)) for row in [head, *rows])
-    return "\n".join(line.rstrip() for line in lines)

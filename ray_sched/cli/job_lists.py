@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import itertools
 import json
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import datetime
-from typing import Final, TypeVar
+from typing import Final
 
+from ray_sched.cli.common import table_lines
 from ray_sched.client.jobs import Job, Schedule
 from ray_sched.client.uploads.deployments import Release
-
-T = TypeVar("T", Job, Schedule, Release)
 
 MEASURED_ROWS: Final = 1000
 """The first rows decide the widths of the columns. The others are printed as they come."""
@@ -21,17 +19,17 @@ MAX_ERROR: Final = 200
 
 def of_jobs(jobs: Iterable[Job], as_json: bool) -> Iterator[str]:
     head = "JOB", "FUNCTION", "STATE", "ATTEMPTS", "ACCEPTED", "DUE", "ENDED", "ERROR"
-    return map(_json, jobs) if as_json else _table("jobs", head, _job_row, jobs)
+    return map(_json, jobs) if as_json else _table("jobs", head, map(_job_row, jobs))
 
 
 def of_schedules(schedules: Iterable[Schedule], as_json: bool) -> Iterator[str]:
     head = "SCHEDULE", "FUNCTION", "CRON", "TIME ZONE", "NEXT", "LAST", "LAST JOB", "SKIPPED"
-    return map(_json, schedules) if as_json else _table("schedules", head, _schedule_row, schedules)
+    return map(_json, schedules) if as_json else _table("schedules", head, map(_schedule_row, schedules))
 
 
 def of_releases(releases: Iterable[Release], as_json: bool) -> Iterator[str]:
     head = "APP", "RELEASE", "STATE", "EXECUTORS", "FUNCTIONS", "CREATED", "ERROR"
-    return map(_json, releases) if as_json else _table("apps", head, _release_row, releases)
+    return map(_json, releases) if as_json else _table("apps", head, map(_release_row, releases))
 
 
 def _release_row(each: Release) -> Sequence[str]:
@@ -62,16 +60,5 @@ def _json(item: Job | Schedule | Release) -> str:
     return json.dumps(asdict(item), default=datetime.isoformat)
 
 
-def _table(
-    what: str, head: Sequence[str], row_of: Callable[[T], Sequence[str]], items: Iterable[T]
-) -> Iterator[str]:
-    rows: Iterator[list[str]] = (
-        [cell if cell.isprintable() else repr(cell) for cell in row] for row in map(row_of, items)
-    )
-    first = [*itertools.islice(rows, MEASURED_ROWS)]
-    if not first:
-        yield f"No {what}."
-        return
-    widths = [max(map(len, column)) for column in zip(head, *first, strict=True)]
-    for row in itertools.chain([head], first, rows):
-        yield "  ".join(map(str.ljust, row, widths)).rstrip()
+def _table(what: str, head: Sequence[str], rows: Iterable[Sequence[str]]) -> Iterator[str]:
+    return table_lines(head, rows, if_empty=f"No {what}.", measured=MEASURED_ROWS)

@@ -263,7 +263,7 @@ def logs(
 
     With the ID of a call, print only that call's output and log records.
     """
-    from ray_sched.cli import log_lines, reading
+    from ray_sched.cli import reading
 
     if id is not None:
         if follow:
@@ -274,7 +274,7 @@ def logs(
         click.echo("\n".join(lines))
         return
 
-    for line in log_lines.read(host, address, keys, last, follow):
+    for line in reading.log_lines(host, address, keys, last, follow):
         click.echo(line)
 
 

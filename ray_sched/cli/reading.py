@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import re
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
 
 from ray_sched.cli import group_status
 from ray_sched.cli.common import CONNECT_S, given_host, load_config
@@ -21,6 +24,7 @@ from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.cluster.remote_group import RemoteGroup
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
+from ray_sched.observe import log_files
 from ray_sched.wire.curve import Keys
 
 if TYPE_CHECKING:
@@ -30,6 +34,10 @@ T = TypeVar("T")
 
 REPLY_S: Final = 10.0
 """Time for which the group may be silent."""
+_POLL_S: Final = 0.5
+
+_Read = Callable[[Any, "int | None"], tuple[list[str], Any, list[str]]]
+"""As `Group.logs`."""
 
 
 def local_group(host: str | None) -> RunningGroup | None:
@@ -99,3 +107,36 @@ def _check_listens(loopback: str) -> None:
         raise NotRunningError(
             f"no scheduler group is running on {loopback}; {running_groups.advice_for(loopback)}"
         )
+
+
+def log_lines(
+    host: str | None, address: str | None, keys: Path | None, last: int, follow: bool
+) -> Iterator[str]:
+    """Yield the last lines that actors log and functions print, sorted by time.
+
+    With `follow`, also yield the lines that come from then on.
+    """
+    entry = local_group(host)
+    if entry is None or not entry.folder:
+        with group_at(host, address, keys) as group:
+            yield from _lines(group.logs, last, follow)
+        return
+
+    def read_folder(offsets: log_files.Offsets, last: int | None) -> tuple[list[str], Any, list[str]]:
+        lines, ends = log_files.read(Path(entry.folder).rglob("worker-*.???"), offsets, last)
+        return [text for _, text in lines], ends, []
+
+    yield from _lines(read_folder, last, follow)  # its Ray cluster has only this machine, and only this group
+
+
+def _lines(read_more: _Read, last: int | None, follow: bool) -> Iterator[str]:
+    offsets: Any = {}
+    while True:
+        lines, offsets, silent = read_more(offsets, last)
+        yield from lines
+        if silent:
+            click.echo(f"ray-sched: warning: the logs of {', '.join(silent)} are missing", err=True)
+        if not follow:
+            return
+        last = None
+        time.sleep(_POLL_S)

@@ -11,7 +11,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from types import FrameType
 from typing import Any, BinaryIO, Final
 
 import click
@@ -87,10 +86,7 @@ def _watch(
 def signals_interrupt() -> Iterator[None]:
     """Raise KeyboardInterrupt for signals that end a process, even for a SIGINT that the shell ignores."""
 
-    def interrupt(number: int, frame: FrameType | None) -> None:
-        raise KeyboardInterrupt
-
-    before = {number: signal.signal(number, interrupt) for number in _SIGNALS}
+    before = {number: signal.signal(number, signal.default_int_handler) for number in _SIGNALS}
     try:
         yield
     finally:

@@ -221,8 +221,7 @@ class Executors:
             is_drained = watched.info is not None and watched.info.node in draining
             if is_drained and name.startswith(own) and not watched.is_leaving:
                 log.info("actor=%s is removed, because Ray is draining its node", name)
-                watched.is_leaving = True
-                watched.handle.depart.remote(False)
+                watched.depart()
         is_own_cluster = not self._config.ray_address
         for state in self._kinds.values():
             if state.most and self._most and (self._supply is None or not is_own_cluster):
@@ -299,8 +298,7 @@ class Executors:
         for watched in own.values():
             assert watched.partner is not None
             if watched.info and not watched.is_leaving and self._watched.is_lost(watched.partner):
-                watched.is_leaving = True
-                watched.handle.depart.remote(False)
+                watched.depart()
         placed = {name: self._described(each, False)._replace(kind=EXTRA) for name, each in own.items()}
         change = state.extras.change(self._demand.calls.get(of_extra(kind), 0), placed, now)
         self._end_surplus(change)
@@ -427,8 +425,7 @@ class Executors:
             elif watched.is_extra:
                 continue
             elif ready[watched.kind] >= self._kinds[watched.kind].most:  # frees capacity for the next release
-                watched.is_leaving = True
-                watched.handle.depart.remote(False)
+                watched.depart()
             else:
                 ready[watched.kind] += 1
 
@@ -476,8 +473,7 @@ class Executors:
             self._kill(name)
             return False
         if is_lost or (has_failed and (not is_alone or now - watched.since >= FAILED_S)):
-            watched.is_leaving = True
-            watched.handle.depart.remote(False)
+            watched.depart()
             return False
         if state and state.release and watched.info and watched.told != (state.release.functions, is_alone):
             watched.told = state.release.functions, is_alone

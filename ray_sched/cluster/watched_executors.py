@@ -59,6 +59,11 @@ class Watched:
         """Whether the executor of a release may have calls."""
         return self.phase in (ReleasePhase.READY, ReleasePhase.FAILED)
 
+    def depart(self) -> None:
+        """Tell the executor to leave, without retiring it at the Ingress first."""
+        self.is_leaving = True
+        self.handle.depart.remote(False)
+
 
 class WatchedExecutors(dict[str, Watched]):
     """All executors of the Ray cluster, by the names of their actors."""

@@ -18,7 +18,7 @@ from collections import abc
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from ray_sched.code.served import Served
+from ray_sched.code.served import Served, is_generator_function
 from ray_sched.serialization.lazy_annotations import read_signature
 
 EMPTY: Final = inspect.Parameter.empty
@@ -112,8 +112,7 @@ def _with_type(parameter: inspect.Parameter, annotation: Any) -> inspect.Paramet
 
 def is_generator(function: Any) -> bool:
     """Return whether what executors call was written with `yield`."""
-    written = _written(function).function
-    return inspect.isgeneratorfunction(written) or inspect.isasyncgenfunction(written)
+    return is_generator_function(_written(function).function)
 
 
 def alternatives_of(annotation: Any) -> list[Any]:

@@ -21,7 +21,7 @@ from contextlib import (
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, TypeVar
 
-from ray_sched.code.served import Served, check_takes_no_arguments
+from ray_sched.code.served import Served, check_takes_no_arguments, is_generator_function
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.runtime import nesting
 
@@ -68,7 +68,7 @@ def _within(function: Any, around: Around) -> Any:
 
 
 def _check(around: Any) -> None:
-    if inspect.isgeneratorfunction(around) or inspect.isasyncgenfunction(around):
+    if is_generator_function(around):
         raise InvalidArgumentError(
             "around is a generator: decorate it with contextmanager or asynccontextmanager"
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dis
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from types import CodeType
 from typing import Final, NamedTuple
 
@@ -53,10 +53,10 @@ def uses_of(code: CodeType) -> Uses:
             kind = step.opname
             stores |= kind in _STORES
             if kind in _GLOBAL:
-                _add(global_paths, step.argval, _attributes(steps, index))
+                _add(global_paths, step.argval, attributes_after(steps, index))
             elif "LOAD_FAST" in kind or kind in ("LOAD_DEREF", "LOAD_CLASSDEREF"):
-                *others, last = _names(step)
-                _add(local_paths, last, _attributes(steps, index))
+                *others, last = names_of(step)
+                _add(local_paths, last, attributes_after(steps, index))
                 for name in others if kind.startswith("LOAD") else ():
                     _add(local_paths, name, ())
             elif kind == "IMPORT_NAME":
@@ -95,17 +95,18 @@ def _add(paths: dict[str, frozenset[Path]], name: str, path: Path) -> None:
     paths[name] = paths.get(name, frozenset()) | {path}
 
 
-def _attributes(steps: list[dis.Instruction], index: int) -> Path:
+def attributes_after(steps: Sequence[dis.Instruction], index: int) -> Path:
+    """Return the chain of attributes that is read from the value that this instruction loads."""
     end = index + 1
     while steps[end].opname in _ATTRIBUTE:
         end += 1
     return tuple(step.argval for step in steps[index + 1 : end])
 
 
-def _names(step: dis.Instruction) -> tuple[str, ...]:
+def names_of(step: dis.Instruction) -> tuple[str, ...]:
     """Return the variables of an instruction. Since Python 3.13, it may have two."""
     return step.argval if isinstance(step.argval, tuple) else (step.argval,)
 
 
 def _stored_in(step: dis.Instruction) -> str:
-    return _names(step)[0] if step.opname.startswith(("STORE_FAST", "STORE_DEREF")) else ""
+    return names_of(step)[0] if step.opname.startswith(("STORE_FAST", "STORE_DEREF")) else ""

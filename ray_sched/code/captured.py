@@ -8,13 +8,12 @@ If code uses a module in another way than `module.name`, all variables of that m
 from __future__ import annotations
 
 import abc
-import functools
 import importlib.util
 import operator
 import sys
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial, singledispatch
 from types import (
     BuiltinFunctionType,
     CellType,
@@ -37,8 +36,8 @@ from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.pickler import Pickler
 
 MISSING: Final = object()
-CACHED: Final[Any] = type(functools.cache(len))
-_GENERIC: Final[Any] = functools.singledispatch(len)
+CACHED: Final[Any] = type(cache(len))
+_GENERIC: Final[Any] = singledispatch(len)
 LARGE_ITEMS: Final = 100_000
 LARGE_PICKLE_BYTES: Final = 500_000
 _WHOLE: Final[Collection[Path]] = ((),)

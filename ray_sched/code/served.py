@@ -180,12 +180,13 @@ def _check_number(name: str, value: Any, kind: Any, least: int, most: int) -> No
         raise InvalidArgumentError(f"{name} must be {number} between {least} and {most}, got {value!r}")
 
 
-def _is_generator(function: Any) -> bool:
+def is_generator_function(function: Any) -> bool:
+    """Return whether a sync or async function is written with `yield`."""
     return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
 def _check_takes_batches(function: Callable[..., Any]) -> None:
-    if _is_generator(function):
+    if is_generator_function(function):
         raise InvalidArgumentError(
             "a generator cannot have batch_size: return a list with a result for each item"
         )
@@ -201,7 +202,7 @@ def _check_takes_batches(function: Callable[..., Any]) -> None:
 
 
 def _check_setup(setup: Any) -> None:
-    if _is_generator(setup):
+    if is_generator_function(setup):
         raise InvalidArgumentError(
             "setup must not be a generator, because its code would not run: pass a function without yield"
         )

@@ -7,10 +7,9 @@ import copy
 import inspect
 import json
 import sys
-import typing
 from collections.abc import Callable, Mapping
 from types import GenericAlias
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 from ray_sched.code.annotations import (
     EMPTY,
@@ -159,7 +158,7 @@ def _as_shown(parameter: inspect.Parameter) -> inspect.Parameter:
     if (field := field_of(parameter)) is None:
         return parameter
     default = field.default if field.default is None or is_json_constant(field.default) else ...
-    return parameter.replace(annotation=typing.get_args(parameter.annotation)[0], default=default)
+    return parameter.replace(annotation=get_args(parameter.annotation)[0], default=default)
 
 
 def _described(parameter: inspect.Parameter) -> dict[str, Any]:

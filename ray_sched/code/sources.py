@@ -29,6 +29,7 @@ from ray_sched.core.catalog.registry import GENERATED_MARK, LASTING_PROGRAM, PRO
 from ray_sched.errors import BadMessageError
 from ray_sched.serialization import own_modules
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.versions import PYTHON
 
 MAX_OTHER_BYTES: Final = 10_000_000
 """The files of a package that are not Python travel, too, up to this sum."""
@@ -193,8 +194,7 @@ def _collect(folder: str) -> Sources:
         origins = {UNKNOWN_MODULE: folder}
     _collected.clear()
     _collected.update({file: _stamp_of(file) for file in files.values() if file.suffix == ".py"})
-    python = "{}.{}".format(*sys.version_info)
-    packed = pack(Manifest(folder, origins, [*own_path()], python), files)
+    packed = pack(Manifest(folder, origins, [*own_path()], PYTHON), files)
     return packed._replace(left_out=tuple(sorted(left_out)))
 
 

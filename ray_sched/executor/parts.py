@@ -27,7 +27,6 @@ from ray_sched.executor.io.program_notices import ProgramNotices
 from ray_sched.executor.io.receiver import Receiver
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.process import alarm, memory_guard, previous_process
-from ray_sched.executor.process.left_threads import left_running
 from ray_sched.executor.process.thread_settings import ThreadSettings
 from ray_sched.executor.run.argument_reader import ArgumentReader
 from ray_sched.executor.run.async_calls import AsyncCalls
@@ -38,7 +37,7 @@ from ray_sched.executor.run.event_loop import EventLoop
 from ray_sched.executor.run.function_runner import FunctionRunner
 from ray_sched.executor.run.generators import Generators
 from ray_sched.executor.run.missing_keys import MissingKeys
-from ray_sched.executor.run.occupancy import Occupancy
+from ray_sched.executor.run.occupancy import Occupancy, threads_left_running
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.user_library import OriginalLibrary, UserLibrary
 from ray_sched.executor.state.value_cache import ValueCache
@@ -286,7 +285,7 @@ class Components:
                 previous_process.take_over(self._guarded_path)
 
     def _left_running(self) -> list[str]:
-        return left_running(self.loop.tasks(), [each.thread for each in self.stack.all.copy()])
+        return threads_left_running(self.loop.tasks(), [each.thread for each in self.stack.all.copy()])
 
     def _set_alarm(self, limits: list[float]) -> None:
         """Set the alarm for the times at which the limits of the plain functions are over."""

@@ -36,7 +36,7 @@ from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_ALL, KVS_ROUTING, KVS_ROUTING_THREADS, KVS_STORAGE, tcp
 from ray_sched.wire.readiness import Readiness, Waker, has_message
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
-from ray_sched.wire.sockets import Channels, bind_pull, make_room, new_context, receive
+from ray_sched.wire.sockets import Channels, bind_pull, make_room, new_context, receive_batch
 
 logger = logging.getLogger(__name__)
 
@@ -402,12 +402,7 @@ class KvsServer:
 
 def _receive(socket: zmq.Socket[bytes], readiness: Readiness) -> list[bytes]:
     """Return a batch of requests. If more are waiting, the next turn gets them."""
-    messages: list[bytes] = []
-    size = 0
-    while has_message(socket):
-        if len(messages) == BATCH or size >= BATCH_BYTES:
-            readiness.check(socket)
-            break
-        messages.append(receive(socket)[-1])
-        size += len(messages[-1])
+    messages = receive_batch(socket, BATCH, BATCH_BYTES)
+    if has_message(socket):
+        readiness.check(socket)
     return messages

@@ -7,12 +7,11 @@ an executor. A call from outside for which a function waits becomes deeper: see 
 
 from __future__ import annotations
 
-import contextlib
 import math
 import threading
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
@@ -121,10 +120,10 @@ def disregard(requests: Sequence[Any]) -> None:
 
 def work_for_no_function() -> None:
     """Let the present context call and print as a program does, whichever function runs in this process."""
-    caller.set(Caller(-1, contextlib.nullcontext))
+    caller.set(Caller(-1, nullcontext))
 
 
-@contextlib.contextmanager
+@contextmanager
 def importing() -> Iterator[None]:
     """Refuse calls in this thread: they would wait for this executor, which imports the same modules."""
     _thread.imports = True
@@ -223,7 +222,7 @@ def held_locks() -> dict[str, tuple[str, bool]]:
     return locks
 
 
-_NO_ROOM_NEEDED = contextlib.nullcontext()
+_NO_ROOM_NEEDED = nullcontext()
 
 
 def waiting() -> AbstractContextManager[None]:
@@ -232,14 +231,14 @@ def waiting() -> AbstractContextManager[None]:
     return _NO_ROOM_NEEDED if function is None else function.make_room()
 
 
-@contextlib.contextmanager
+@contextmanager
 def keeping_executor() -> Iterator[None]:
     """Return a context in which this thread's waits make no room: it waits for the group, not for a call."""
     function = current()
     if function is None or function.is_async:
         yield
         return
-    before = caller.set(replace(function, make_room=contextlib.nullcontext))
+    before = caller.set(replace(function, make_room=nullcontext))
     try:
         yield
     finally:
@@ -267,7 +266,7 @@ def pause_for_polling() -> float:
     return ROOM_S
 
 
-_awaiting: set[contextlib.ExitStack] = set()
+_awaiting: set[ExitStack] = set()
 """The open waits. Garbage collection must not end them: it may run with the executor's lock held."""
 
 
@@ -281,7 +280,7 @@ class Awaited(Generic[T]):
         function = current()
         if function is None or function.is_async:
             return (yield from self._work.__await__())
-        with contextlib.ExitStack() as room:
+        with ExitStack() as room:
             room.enter_context(function.make_room())
             _awaiting.add(room)
             try:

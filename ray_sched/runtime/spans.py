@@ -6,12 +6,11 @@ sent in nanoseconds of Unix time.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Final
 
 from ray_sched.runtime.remote_errors import title
@@ -55,10 +54,10 @@ def of_run(function: str, context: str, is_first: bool) -> AbstractContextManage
 
     The span takes an error that the function raised. There is none for a call without a context.
     """
-    return _run(function, context, is_first) if context and are_on() else contextlib.nullcontext()
+    return _run(function, context, is_first) if context and are_on() else nullcontext()
 
 
-@contextlib.contextmanager
+@contextmanager
 def _run(function: str, context: str, is_first: bool) -> Iterator[OnError]:
     traceparent, _, sent_ns = context.partition(" ")
     parent = TraceContextTextMapPropagator().extract({"traceparent": traceparent})

@@ -9,8 +9,9 @@ import logging
 import random
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
+from functools import partial
 from typing import Any
 
 from ray_sched.cluster import names
@@ -92,17 +93,16 @@ class Catalog:
 
     def publish(self, pins: tuple[Pin, ...] = ()) -> None:
         """Send the changes since the last update, and wait until the Ingress has applied them."""
-        if self.is_loaded.is_set():
-            with self.lock:
-                sent = self.ingress.ask("learn", self.updates.next_update(pins))
-            wait([sent], self._answer_timeout_s)
-            self._on_sent(sent)
+        self._send(partial(self.updates.next_update, pins))
 
     def publish_snapshot(self) -> None:
         """Send the Ingress a snapshot, and wait until it is applied."""
+        self._send(self.updates.snapshot)
+
+    def _send(self, make_update: Callable[[], Update]) -> None:
         if self.is_loaded.is_set():
             with self.lock:
-                sent = self.ingress.ask("learn", self.updates.snapshot())
+                sent = self.ingress.ask("learn", make_update())
             wait([sent], self._answer_timeout_s)
             self._on_sent(sent)
 

@@ -200,12 +200,11 @@ class Setups:
                 self._kvs.remove(key_of_code(self._key, release, function))
 
     def _ended_programs(self) -> set[str]:
-        ended: set[str] = set()
         if programs := self._table.programs():
             with suppress(RaySchedError):  # the Ingress restarts
                 timeout_s = self._config.constants.answer_timeout_s
-                ended = self._ingress.get("ended_programs", programs, timeout_s=timeout_s)
-        return ended
+                return set(self._ingress.get("ended_programs", programs, timeout_s=timeout_s))
+        return set()
 
 
 def _loaded(supply: ReleaseSupply) -> list[str]:

@@ -5,9 +5,8 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
-import typing
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, get_type_hints
 
 import click
 
@@ -72,7 +71,7 @@ def _flag(name: str) -> str:
 
 
 def _type(name: str) -> click.ParamType[Any]:
-    allowed, kind = _FIELDS[name].metadata, typing.get_type_hints(Scenario)[name]
+    allowed, kind = _FIELDS[name].metadata, get_type_hints(Scenario)[name]
     if allowed["choices"]:
         return click.Choice(allowed["choices"])
     if kind is int:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import math
 import re
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from dataclasses import asdict
+from collections.abc import AsyncIterator, Iterable, Mapping
+from dataclasses import asdict, fields
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import Message
 from starlette.applications import Starlette
@@ -22,18 +23,20 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
+from ray_sched.client.jobs import JobRequests
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.values.arguments import Bodies
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import program_of
+from ray_sched.core.stats.tallies import Tally
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError
 from ray_sched.ingress.call_reports import HANDED_OVER, RUNNING, WAITING
 from ray_sched.observe.metrics import GAUGE, METRICS, Sample
 from ray_sched.runtime import spans
 from ray_sched.runtime.current_call import progress_in
 from ray_sched.runtime.remote_errors import title
-from ray_sched.web import history, large_bodies, recent_calls
+from ray_sched.web import large_bodies, recent_calls
 from ray_sched.web.access import HEADERS, HEALTH, Access
 from ray_sched.web.arguments import CallReader, RequestParts
 from ray_sched.web.event_streams import EVENTS, event, event_stream
@@ -64,9 +67,13 @@ _COMPRESSIONS: Final = ("gzip", "deflate", "br", "zstd", "compress")
 _PREFIX: Final = re.compile(r"(/[\w.~%@:+-]+)+", re.ASCII)
 """A path that a client cannot take for the address of another host."""
 
-T = TypeVar("T")
 
 PROMETHEUS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+_WEEK_MINUTES: Final = 7 * 24 * 60
+_CHART_POINTS: Final = 180
+"""A chart has at most about this many points."""
+_STEPS_MINUTES: Final = (1, 2, 5, 10, 30, 60)
+_COUNTS: Final = [each.name for each in fields(Tally)]
 
 
 def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
@@ -171,7 +178,7 @@ class _Pages:
 
     async def _state(self, call_id: str) -> dict[str, Any]:
         """Return the state of a call. Raises ProblemError if it is unknown, and NotRunningError."""
-        call = await self._ask(self._view.one_call, call_id)
+        call = await asyncio.to_thread(self._view.one_call, call_id)
         if call is None:  # it has left the table long ago, or before a restart
             value = await self._calls.result(call_id)
             state = {} if value is None else state_of(call_id, value)
@@ -244,7 +251,7 @@ class _Pages:
 
     async def retry(self, request: Request) -> Response:
         call_id = request.path_params["id"]
-        await self._ask(self._calls.jobs.retry, call_id)
+        await asyncio.to_thread(self._calls.jobs.retry, call_id)
         return _accepted(request, call_id)
 
     async def health(self, request: Request) -> Response:
@@ -252,16 +259,16 @@ class _Pages:
         return JSONResponse(answer, 200 if answer["takes_calls"] else 503)
 
     async def metrics(self, request: Request) -> Response:
-        found = await self._ask(self._view.samples)
+        found = await asyncio.to_thread(self._view.samples)
         samples = [sample for own in found.values() for sample in own]
         return Response(prometheus_text(self._view.name, samples), media_type=PROMETHEUS_TYPE)
 
     async def openapi(self, request: Request) -> Response:
-        text = await self._ask(lambda: json.dumps(self._described()))  # it escapes lone surrogates
+        text = await asyncio.to_thread(lambda: json.dumps(self._described()))  # it escapes lone surrogates
         return Response(text, media_type="application/json")
 
     async def docs(self, request: Request) -> Response:
-        page = await self._ask(lambda: as_page(self._described(), self._address))
+        page = await asyncio.to_thread(lambda: as_page(self._described(), self._address))
         return HTMLResponse(page.encode(errors="replace"))
 
     def _described(self) -> dict[str, Any]:
@@ -291,7 +298,7 @@ class _Pages:
         """Return an event with the overview. All open pages share one report each second."""
         async with self._lock:
             if time.monotonic() - self._reported_at > 0.9 * _PERIOD_S:
-                self._report = event(json.dumps(await self._ask(self._live.report)).encode())
+                self._report = event(json.dumps(await asyncio.to_thread(self._live.report)).encode())
                 self._reported_at = time.monotonic()
             return self._report
 
@@ -299,10 +306,12 @@ class _Pages:
         query = request.query_params
         limit = int(_number(query.get("limit", "100"), "limit", 1, _LIMIT))
         wanted = query.get("search", ""), query.get("name", ""), limit, query.get("state", "")
-        return JSONResponse({"calls": await self._ask(recent_calls.latest, self._view, *wanted)})
+        return JSONResponse({"calls": await asyncio.to_thread(recent_calls.latest, self._view, *wanted)})
 
     async def recent_call(self, request: Request) -> Response:
-        found = await self._ask(recent_calls.one, self._view, self._calls.jobs, request.path_params["id"])
+        found = await asyncio.to_thread(
+            recent_calls.one, self._view, self._calls.jobs, request.path_params["id"]
+        )
         if found is None:
             raise ProblemError(404, f"call {request.path_params['id']!r} is not in the recent history")
         return JSONResponse(found)
@@ -316,41 +325,39 @@ class _Pages:
             _number(query.get("since", "0"), "since", 0, 1e11),
         )
         try:
-            page = await self._ask(self._calls.jobs.page, wanted)
+            page = await asyncio.to_thread(self._calls.jobs.page, wanted)
         except BadMessageError as error:
             raise ProblemError(422, str(error)) from None
         return JSONResponse({"jobs": [*map(_fields, page.jobs)], "has_more": bool(page.next_page)})
 
     async def history(self, request: Request) -> Response:
         query = request.query_params
-        minutes = int(_number(query.get("minutes", "60"), "minutes", 1, history.WEEK_MINUTES))
+        minutes = int(_number(query.get("minutes", "60"), "minutes", 1, _WEEK_MINUTES))
         return JSONResponse(
-            await self._ask(history.read, self._calls.jobs, minutes, query.get("function", ""))
+            await asyncio.to_thread(_history, self._calls.jobs, minutes, query.get("function", ""))
         )
 
     async def schedules(self, request: Request) -> Response:
-        return JSONResponse({"schedules": [*map(_fields, await self._ask(self._calls.jobs.schedules))]})
+        return JSONResponse(
+            {"schedules": [*map(_fields, await asyncio.to_thread(self._calls.jobs.schedules))]}
+        )
 
     async def pauses(self, request: Request) -> Response:
-        found = await self._ask(self._calls.jobs.pauses)
+        found = await asyncio.to_thread(self._calls.jobs.pauses)
         return JSONResponse({"pauses": [{"name": name, "held": held} for name, held in found.items()]})
 
     async def pause(self, request: Request) -> Response:
-        await self._ask(self._calls.jobs.pause, request.path_params["name"])
+        await asyncio.to_thread(self._calls.jobs.pause, request.path_params["name"])
         return Response(status_code=204)
 
     async def resume(self, request: Request) -> Response:
-        if not await self._ask(self._calls.jobs.resume, name := request.path_params["name"]):
+        if not await asyncio.to_thread(self._calls.jobs.resume, name := request.path_params["name"]):
             raise ProblemError(404, f"not paused: {name[:100]!r}")
         return Response(status_code=204)
 
     async def delete_dag(self, request: Request) -> Response:
         await self._calls.delete_dag(request.path_params["name"])
         return Response(status_code=204)
-
-    async def _ask(self, function: Callable[..., T], *args: Any) -> T:
-        """Run a function that waits for other actors in a thread of its own."""
-        return await asyncio.to_thread(function, *args)
 
     async def _body(self, request: Request) -> bytes:
         """Return the whole body. Raises ProblemError: a call with a part of it would get wrong arguments."""
@@ -493,3 +500,23 @@ def prometheus_text(group: str, samples: Iterable[Sample]) -> str:
 
 def _escaped(text: str) -> str:
     return text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
+
+
+def _history(jobs: JobRequests, minutes: int, function: str) -> dict[str, Any]:
+    """Return the counts of the last minutes, of one function or of all. Waits for the Ingress."""
+    step_minutes = next(each for each in _STEPS_MINUTES if each >= math.ceil(minutes / _CHART_POINTS))
+    history = jobs.history(
+        jobs_pb2.ReadHistory(minutes=minutes, step_minutes=step_minutes, function=function)
+    )
+    by_time = {each.at: each for each in history.by_time}
+    times = range(history.since, int(history.until) + 1, history.step_s)
+    return {
+        "since": history.since,
+        "step_s": history.step_s,
+        "steps": [{"time": at} | _counts(by_time.get(at, jobs_pb2.History.Counts())) for at in times],
+        "functions": [{"name": each.function} | _counts(each) for each in history.by_function],
+    }
+
+
+def _counts(counts: jobs_pb2.History.Counts) -> dict[str, Any]:
+    return {name: getattr(counts, name) for name in _COUNTS}

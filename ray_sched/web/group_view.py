@@ -126,11 +126,7 @@ class GroupView:
         with self._lock:
             now = time.monotonic()
             if self._group is None or now - self._attached_at > _ATTACH_S:
-                try:
-                    self._group = Group.attach(self.name)
-                except NotRunningError:
-                    self._group = None
-                    raise
+                self._group = Group.attach(self.name)
                 self._attached_at = now
             return self._group
 

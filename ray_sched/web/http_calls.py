@@ -125,22 +125,18 @@ class HttpCalls:
     """Sends calls, and returns their results. Only the thread of the event loop may use it."""
 
     def __init__(self, config: Config) -> None:
-        self._kvs = KvsClient.of_group(config)
+        self.kvs = KvsClient.of_group(config)
         peer = own_peer(config)
         # Original executors cannot read HTTP arguments anyway.
         peer.takes_stored_arguments = config.kvs.host == "embedded"
-        contact = contact_of_actor(config, self._kvs, peer, serves_files=True)
+        contact = contact_of_actor(config, self.kvs, peer, serves_files=True)
         self._connection = contact.connection
         self._calls = RoutedCalls(contact, is_for_server=True)
-        self._declared = DeclaredOptions(self._kvs, config.kvs_host)
-        self._signatures = WatchedValues(self._kvs, config.kvs_host, signature_in)
+        self._declared = DeclaredOptions(self.kvs, config.kvs_host)
+        self._signatures = WatchedValues(self.kvs, config.kvs_host, signature_in)
         self.apps = AppHealth(self._releases)
         self.jobs = JobRequests(self.to_primary, _REQUEST_S)
         """Requests about jobs. They block, so the thread of the event loop must not make them."""
-
-    @property
-    def kvs(self) -> KvsClient:
-        return self._kvs
 
     def to_primary(self) -> Connection:
         """Return the connection for jobs and apps. This may block. Raises NotRunningError, TimedOutError."""
@@ -259,7 +255,7 @@ class HttpCalls:
 
     async def stored(self, key: str) -> cb.Value | None:
         """Return the result that a Cloudburst executor has stored. Raises ProblemError."""
-        lattice = await _in_thread(self._kvs.get, key)
+        lattice = await _in_thread(self.kvs.get, key)
         try:
             return None if lattice is None else parse(cb.Value, payload_of(lattice))
         except BadMessageError:  # a set
@@ -283,7 +279,7 @@ class HttpCalls:
     def close(self) -> None:
         self._calls.close()
         self._connection.close()
-        self._kvs.close()
+        self.kvs.close()
 
     def _releases(self) -> list[AppRelease]:
         what, parts = (

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from ray_sched.cli.group_status import _table
+from ray_sched.cli.common import table_lines
 
 
 def test_each_row_of_a_table_is_one_line() -> None:
-    assert _table(("FUNCTION", "X"), [("a\nb", "é"), ("c", "d")]).splitlines() == [
+    assert list(table_lines(("FUNCTION", "X"), [("a\nb", "é"), ("c", "d")])) == [
         "FUNCTION  X",
         r"'a\nb'    é",
         "c         d",

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import os
 import tempfile
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -58,7 +57,7 @@ class Node:
     def save(self, file: Path) -> None:
         """Replace a file at once. Only this user can read it, because variables may be secret."""
         with tempfile.NamedTemporaryFile("w", dir=file.parent, delete=False) as draft:
-            json.dump(dataclasses.asdict(self), draft)
+            json.dump(asdict(self), draft)
             draft.flush()
             os.fsync(draft.fileno())
         os.replace(draft.name, file)

@@ -15,12 +15,11 @@ import os
 import re
 import socket
 import sys
-import typing
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, get_origin, get_type_hints
 
 from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import processes
@@ -123,7 +122,7 @@ def fields_of_kind(name: str) -> Iterator[Field]:
 
 
 def _fields(tree: type[Any], prefix: str) -> Iterator[Field]:
-    types = typing.get_type_hints(tree)
+    types = get_type_hints(tree)
     for field in dataclasses.fields(tree):
         kind = types[field.name]
         if field.metadata:
@@ -206,11 +205,11 @@ def _converted(field: Field, value: Any, source: str) -> Any:
     try:
         if field.name == "executor.kinds":
             return {name: _kind(name, given, source) for name, given in _mapping(value).items()}
-        if typing.get_origin(field.type) is Mapping:
+        if get_origin(field.type) is Mapping:
             return _mapping(value)
         if field.kind == "size":
             return bytes_in(value)
-        if typing.get_origin(field.type) is not tuple:
+        if get_origin(field.type) is not tuple:
             return _checked(field, _parsed(field.type, value))
         items = value.split(",") if isinstance(value, str) else value
         if not isinstance(items, (list, tuple)):

@@ -7,7 +7,6 @@ the supervisor left behind. Containers and machines may share the folder. They l
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import hashlib
 import json
 import os
@@ -16,7 +15,7 @@ import secrets
 import shutil
 import socket
 import time
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Final
 
@@ -142,12 +141,12 @@ def claim(entry: RunningGroup) -> None:
 
 
 def set_ray_address(entry: RunningGroup, ray_address: str) -> None:
-    _write_draft(dataclasses.replace(entry, ray_address=ray_address)).replace(_file(entry.host))
+    _write_draft(replace(entry, ray_address=ray_address)).replace(_file(entry.host))
 
 
 def detach(entry: RunningGroup) -> RunningGroup:
     """Write that the group runs without the process that started it, in an existing Ray cluster."""
-    detached = dataclasses.replace(entry, pid=0, pid_started=int(time.time()), machine="")
+    detached = replace(entry, pid=0, pid_started=int(time.time()), machine="")
     _write_draft(detached).replace(_file(entry.host))
     return detached
 
@@ -221,7 +220,7 @@ def _older_folders() -> list[Path]:
 def _write_draft(entry: RunningGroup) -> Path:
     draft = state_folder() / f".{entry.host}.{secrets.token_hex(8)}"  # containers have equal process ids
     with open(os.open(draft, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600), "w") as file:
-        json.dump(dataclasses.asdict(entry), file)
+        json.dump(asdict(entry), file)
     return draft
 
 
@@ -229,7 +228,7 @@ def _read(file: Path) -> RunningGroup | None:
     try:
         found = json.loads(file.read_text())
         # Later versions may add fields.
-        names = (field.name for field in dataclasses.fields(RunningGroup))
+        names = (field.name for field in fields(RunningGroup))
         return RunningGroup(**{name: found[name] for name in names if name in found})
     except FileNotFoundError:
         return None

@@ -23,6 +23,7 @@ from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 from ray_sched.code.byte_code import codes_in, uses_of
+from ray_sched.code.captured import parts_of
 
 PURE_MODULES: Final = frozenset((
     "base64", "bisect", "cmath", "collections", "datetime", "fractions", "functools", "hashlib", "heapq",
@@ -132,12 +133,6 @@ def _names_container(names: set[str]) -> bool:
 
 def _values_of(function: FunctionType) -> Iterator[Any]:
     """Yield the objects that all calls of a function share."""
-    yield from function.__defaults__ or ()
-    yield from (function.__kwdefaults__ or {}).values()
-    for cell in function.__closure__ or ():
-        try:
-            yield cell.cell_contents
-        except ValueError:  # it is empty, and no code here fills it
-            continue
+    yield from parts_of(function).values()
     variables = function.__globals__
     yield from (variables[name] for name in uses_of(function.__code__).global_paths if name in variables)

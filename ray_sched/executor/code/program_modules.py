@@ -38,10 +38,10 @@ from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.journal.runtime_folder import make_again
 from ray_sched.serialization import cloudpickle_internals, own_modules, unpickling
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.versions import PYTHON
 
 logger = logging.getLogger(__name__)
 
-PYTHON: Final = "{}.{}".format(*sys.version_info)
 _names_argv: Final = re.compile(rb"argv|parse_(known_)?args|absl|docopt").search
 
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import CodeType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
-from ray_sched.code.byte_code import codes_in, uses_of
+from ray_sched.code.byte_code import attributes_after, codes_in, names_of, uses_of
 from ray_sched.code.captured import CONSTANTS, MISSING, parts_of
 
 LEAST_ITEMS: Final = 1000
@@ -176,7 +176,7 @@ def _uses_by_variable(code: CodeType) -> Mapping[str, set[_Use]]:
             if step.opcode not in _VARIABLE_OPCODES or "LOAD" not in step.opname:
                 continue
             # Since Python 3.13, an instruction may load two variables.
-            names = step.argval if isinstance(step.argval, tuple) else (step.argval,)
+            names = names_of(step)
             for position, name in enumerate(names, 1):
                 if name not in cells or "DEREF" in step.opname:  # otherwise it only builds a closure
                     uses[name].add(_use_at(steps, index) if position == len(names) else _Use(()))
@@ -185,10 +185,8 @@ def _uses_by_variable(code: CodeType) -> Mapping[str, set[_Use]]:
 
 def _use_at(steps: Sequence[dis.Instruction], index: int) -> _Use:
     """Return what the following instructions do with the value that this one loads."""
-    end = index + 1
-    while steps[end].opname in ("LOAD_ATTR", "LOAD_METHOD"):
-        end += 1
-    attributes = tuple(step.argval for step in steps[index + 1 : end])
+    attributes = attributes_after(steps, index)
+    end = index + 1 + len(attributes)
     following = steps[end]
     if following.opname in ("STORE_FAST", "STORE_DEREF"):
         return _Use(attributes, following.argval)

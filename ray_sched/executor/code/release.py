@@ -13,7 +13,6 @@ import mmap
 import os
 import re
 import resource
-import sys
 import threading
 import time
 import traceback
@@ -37,6 +36,7 @@ from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.runtime import nesting
+from ray_sched.runtime.remote_errors import PACKAGE_FOLDER
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.apps_pb2 import DeployedFunction, ReleaseFiles, ReleaseSettings
 from ray_sched.wire.calls_pb2 import CallOptions
@@ -248,8 +248,7 @@ def explained(error: BaseException, env: Mapping[str, str]) -> str:
     if isinstance(error, DeployError):
         return str(error)
     trace = traceback.TracebackException.from_exception(error)
-    ours = os.path.dirname(sys.modules["ray_sched"].__file__ or "") + os.sep
-    hidden = (ours, "<frozen importlib", importlib.__file__)
+    hidden = (PACKAGE_FOLDER, "<frozen importlib", importlib.__file__)
     trace.stack[:] = [frame for frame in trace.stack if not frame.filename.startswith(hidden)]
     text = "".join(trace.format()).rstrip()
     names = {value: name for name, value in env.items() if len(value) >= SHORTEST_SECRET}

@@ -239,9 +239,6 @@ class ReleaseCopy:
 
 @contextlib.contextmanager
 def _locked(folder: Path, flags: int = 0) -> Iterator[None]:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
+    with release_files.opened(str(folder)) as descriptor:
         fcntl.flock(descriptor, fcntl.LOCK_EX | flags)
         yield
-    finally:
-        os.close(descriptor)

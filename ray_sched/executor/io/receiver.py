@@ -97,7 +97,8 @@ class Receiver:
         self._stands_in = False
         """Whether another thread handles the events meanwhile."""
         self._reading_messages = threading.Lock()
-        self._closed = False
+        self.closed = False
+        """Whether the ports are closed."""
         self._wake = Waker()
         self._takers: dict[Socket, Callable[[bytes], None]] = {}
         self._calls: list[Socket] = []
@@ -156,11 +157,6 @@ class Receiver:
             self.close()
             raise
 
-    @property
-    def closed(self) -> bool:
-        """Whether the ports are closed."""
-        return self._closed
-
     def add_channel(self, channel: LocalChannel) -> None:
         """Receive the messages of an Ingress from a local channel. Any thread may call this."""
         with contextlib.suppress(ValueError, OSError):  # the ports are closed
@@ -214,12 +210,12 @@ class Receiver:
             return
         with self._reading_messages:
             # This takes a fifth of the time of asking the socket.
-            if not self._closed and (self._has_user_messages or self._messages_changed.poll(0)):
+            if not self.closed and (self._has_user_messages or self._messages_changed.poll(0)):
                 with contextlib.suppress(zmq.ContextTerminated):
                     self._has_user_messages = not self._receive_user_messages(MAX_USER_MESSAGES)
 
     def _receive(self, timeout_s: float, calls: bool, control: bool) -> None:
-        if self._closed:
+        if self.closed:
             return
         unwanted = () if calls and control else self._calls if control else self._work
         if self._left:
@@ -324,9 +320,9 @@ class Receiver:
         """Close the ports, also if the context is ending. May be called again."""
         self.wake()
         with self._receiving, self._reading_messages:
-            if self._closed:
+            if self.closed:
                 return
-            self._closed = True
+            self.closed = True
             for socket in self._takers:
                 socket.close(0)
             self._readiness.close()

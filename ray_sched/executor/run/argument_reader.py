@@ -22,9 +22,8 @@ from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.run.invocation import Failed, Prepared, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
-from ray_sched.executor.state.lattice_values import clock_of, revealed
 from ray_sched.executor.state.machine_blobs import MachineBlobs
-from ray_sched.executor.state.value_cache import CachedValue, ValueCache
+from ray_sched.executor.state.value_cache import CachedValue, ValueCache, clock_of, revealed
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.reference import CloudburstReference

@@ -10,14 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import contextlib
 import contextvars
 import math
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -187,7 +186,7 @@ class AsyncCalls:
 
     def _context(self) -> tuple[nesting.Caller, contextvars.Context]:
         """Return the caller and the context for a task of the present function."""
-        function = nesting.current() or nesting.Caller(0, contextlib.nullcontext)
+        function = nesting.current() or nesting.Caller(0, nullcontext)
         caller = replace(function, make_room=self._refuse_blocking, is_async=True)
         context = contextvars.copy_context()
         context.run(nesting.caller.set, caller)
@@ -199,7 +198,7 @@ class AsyncCalls:
                 "an async function must not block while it waits for another call: use await or async for, "
                 "or wait in asyncio.to_thread"
             )
-        return contextlib.nullcontext()
+        return nullcontext()
 
     # --- in the loop's thread ---
 

@@ -9,11 +9,10 @@ Handlers may be slow, because they send mails. So the event loop and the I/O thr
 from __future__ import annotations
 
 import concurrent.futures
-import contextlib
 import contextvars
 import sys
 import types
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Final
 
 from ray_sched.core.runs.requests import RunRequest
@@ -68,13 +67,13 @@ def _log(request: RunRequest, error: BaseException) -> None:
     id = request.id.partition("/")[0] if request.header.is_step else request.id
     facts = {"job_id": id, "job_function": title(request.function), "job_attempts": request.attempt}
     if error is not request.logged_error:
-        with contextlib.suppress(BaseException):  # handlers are the user's code
+        with suppress(BaseException):  # handlers are the user's code
             logger_of_jobs().error(
                 "Job %s of %s failed", id, facts["job_function"], exc_info=error, extra=facts
             )
     # Version 3 of Sentry's SDK makes no events of records by default. It ignores a repeated exception.
     if (sentry := sys.modules.get("sentry_sdk")) is not None:
-        with contextlib.suppress(Exception):
+        with suppress(Exception):
             sentry.capture_exception(error, tags=facts)
 
 

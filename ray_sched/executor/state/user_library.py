@@ -12,8 +12,7 @@ from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.core.catalog.releases import DEPLOYED
 from ray_sched.errors import BadMessageError, InvalidArgumentError, KeyMissingError
-from ray_sched.executor.state.lattice_values import revealed
-from ray_sched.executor.state.value_cache import ValueCache
+from ray_sched.executor.state.value_cache import ValueCache, revealed
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime.anna_client import AnnaClient, keys_in, put_as_original

@@ -23,7 +23,8 @@ from ray_sched.blobs.machine_cache import MachineCache
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.lattices import LWW, Lattice
+from ray_sched.kvs.lattices import LWW, Lattice, MultiCausal, SetLattice, SingleCausal
+from ray_sched.kvs.objects import object_in, payload_of
 from ray_sched.kvs.timestamps import timestamp_of
 
 SMALL_BYTES: Final = 1 << 12
@@ -189,3 +190,23 @@ class ValueCache:
             return time.time() - os.stat(path).st_mtime < self._max_age_s
         except FileNotFoundError:
             return False
+
+
+def revealed(lattice: Lattice | CachedValue, deserialize: bool, as_original: bool = False) -> Any:
+    """Return the object in a lattice, or its bytes. For a set, returns a sorted list.
+
+    With `as_original`, the bytes of an unordered set are a Python set.
+    Raises BadMessageError if a value does not load.
+    """
+    if isinstance(lattice, CachedValue):
+        return lattice.load()
+    if deserialize:
+        return object_in(lattice)
+    if as_original and type(lattice) is SetLattice:
+        return set(lattice.values)
+    return sorted(lattice.values) if isinstance(lattice, SetLattice) else payload_of(lattice)
+
+
+def clock_of(lattice: Lattice | CachedValue) -> dict[str, int]:
+    """Return the vector clock of a causal lattice; {} for other lattices."""
+    return dict(lattice.vector_clock) if isinstance(lattice, (SingleCausal, MultiCausal)) else {}

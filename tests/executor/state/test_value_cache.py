@@ -11,8 +11,7 @@ import numpy as np
 import pytest
 
 from ray_sched.blobs.machine_cache import MachineCache
-from ray_sched.executor.state.lattice_values import revealed
-from ray_sched.executor.state.value_cache import CachedValue, ValueCache
+from ray_sched.executor.state.value_cache import CachedValue, ValueCache, revealed
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
