@@ -65,7 +65,18 @@ reworded:
   "use those of the DAG": "set the options on the DAG"
   '"cannot have the name"': '"a token name must have"'
   "there is no parameter 'topk'": "unknown parameter 'topk'"
+  "no option 'retry': use .*": "unknown option 'retry': expected one of .*"
+  "give its arguments as a list": "pass its arguments as a list"
+  "give the Python function": "requires? the Python function"
+  'match="cannot be called"': 'match="is not callable"'
+  "a store key needs a name that is a string": "a store key needs a name that is a non-empty string"
+  "no kind of executor '": "unknown executor kind '"
+  'match="has no stream"': 'match="cannot be streamed"'
+  "had other arguments": "had different arguments"
+  "These exist:": "Existing limits:"
   # Output of commands
+  "Sent 20 B that the store did not have": "Uploaded 20 B of new data"
+  "its function {gone} is gone:": "its function {gone} was removed:"
   "Release 1 of billing serves:": "billing release 1 is live:"
   "Release 1 of flowers serves:": "flowers release 1 is live:"
   "Release 2 of flowers serves:": "flowers release 2 is live:"
@@ -80,6 +91,13 @@ reworded:
   "ended while it loaded": "exited while loading"
   "its setup has ended": "its setup has killed"
   "versions.greet runs with other code": "versions.greet runs different code"
+  "takes the place of one executor": "replaces one executor"
+  "does not see the file": "cannot access the file"
+  "ran for longer than its time limit, ": "exceeded its time limit of "
+  "a batch of 3 requests gave": "a batch of 3 requests returned"
+  "lines? left out": "lines? omitted"
+  'ExecutionError, match="ended"': 'ExecutionError, match="executor exited"'
+  'all("ended" in job.error': 'all(" while " in job.error'
   # The web page
   'name="Run again"': 'name="Retry"'
   'name="Keep it"': 'name="Cancel"'
