@@ -183,7 +183,7 @@ def test_a_call_with_futures_waits_in_a_group_that_has_both_kinds_of_executors(
 
 def test_arguments_that_an_original_executor_would_misread_are_refused(neighbours: Neighbours) -> None:
     executor = neighbours.original_executor()
-    with pytest.raises(ray_sched.RaySchedError, match="takes no keyword arguments"):
+    with pytest.raises(ray_sched.RaySchedError, match="does not support keyword arguments"):
         neighbours.client.submit(lambda **keywords: keywords, b=5).result(WAIT_S)
     with LegacyClient(HOST) as client:
         assert not client.call("f", [m.Value(body=b"1", type=m.JSON)]).success
