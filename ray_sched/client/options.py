@@ -131,7 +131,7 @@ class Options:
         Name(),
         "key",
         Where.NOWHERE,
-        "An [idempotency key](#idempotency-keys). Calls of a function with the same key run only once.",
+        "An [idempotency key](#idempotency-keys). Calls of a function with the same key are deduplicated.",
     )
     fingerprint: str = ""
     """Internal: with an idempotency key, the function's hash (see `uploads/fingerprints.py`)."""

@@ -7,14 +7,15 @@
                      BACKOFF <------------+
 
 That is the usual path, and a retry. `TRANSITIONS` is complete. The state says who is responsible for the
-call: the client until it is ACCEPTED, and the scheduler from then on. So a program does not exit while a call
-is in another state (`shutdown.py`).
+call: the scheduler while it is ACCEPTED, and the client in all other states. So a program does not exit while
+a call is in another state (`shutdown.py`).
 
 There is no final state. A result, an error or a cancellation can end a call in any state, and removes it from
 `PendingCalls`. From then on, only its future exists.
 
 Events come from several threads: the caller's, the one that receives, and timers. An event that is not legal
-in the current state is stale, and is ignored. So a transition is a single assignment, and needs no lock.
+in the current state is stale, and is ignored. Transitions take no lock, because each reply or timer belongs
+to an attempt, and a call has only one attempt at a time.
 """
 
 from __future__ import annotations
@@ -46,7 +47,9 @@ SENT: Final = "sent"
 ACCEPTED: Final = "accepted"
 """The scheduler has the call. The client only waits for its result."""
 BACKOFF: Final = "backoff"
-"""The call was refused or has failed. It is sent again after a delay, or when its function is registered."""
+"""The call was refused or has failed. It is sent again after a delay, or when its function is registered.
+
+`Resend` has the reasons that apply only a limited number of times. A full queue is not one of them."""
 
 
 class CallTransition(NamedTuple):
@@ -236,6 +239,7 @@ class PendingCalls:
             call.future.set_result(result)
 
     def end(self, call: PendingCall, result: Outcome) -> None:
+        """End a call with its result, without its `check`."""
         if self.remove(call):
             call.future.set_result(result)
 

@@ -7,7 +7,9 @@ the bytes, and `core/values/arguments.py` is the scheduler's side.
                            +--> STORE --> MESSAGE
     MESSAGE_THEN_STORE ----+
 
-A fallback only leads to the right: to a route that needs less of the program and of the executor.
+A fallback only leads to the right: to a route that needs less of the program and of the executor. The route
+changes only when the bytes have moved. If an upload fails, "upload failed" applies to the old route.
+docs/large-values.md has the size limits. `kvs.path` is the setting that makes the store persistent.
 """
 
 from __future__ import annotations
@@ -18,9 +20,10 @@ Route = Literal["files", "linked files", "store", "message, then store", "messag
 
 FILES: Final = "files"
 """The program's files in shared memory. Another machine fetches them from the program. This is the fastest
-route, but it ends with the program. So does a call without an idempotency key."""
+route, but it ends with the program. So do calls that are not jobs and have no idempotency key."""
 LINKED_FILES: Final = "linked files"
-"""The same, but the scheduler makes hard links before it accepts the call. So they outlive the program."""
+"""The same, but the scheduler makes hard links before it accepts the call. So they outlive the program.
+They would not survive a reboot, so jobs do not take this route."""
 STORE: Final = "store"
 """The key-value store. The caller blocks until the upload is complete."""
 MESSAGE_THEN_STORE: Final = "message, then store"
@@ -76,4 +79,4 @@ TRANSITIONS: Final[dict[Event, Fallback]] = {
     # The executor cannot get the arguments from the store either, or is a Cloudburst executor.
     "send inline": Fallback((FILES, LINKED_FILES, STORE, MESSAGE_THEN_STORE), MESSAGE),
 }
-"""The fallbacks, after a call was sent. Arguments that are too large for a message stay where they are."""
+"""The fallbacks, after a call was sent. For arguments that exceed a message, the last one raises an error."""

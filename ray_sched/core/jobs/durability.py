@@ -10,7 +10,7 @@ commits. One commit is in flight at a time, and calls go on changing meanwhile. 
 
 Two rules explain the states:
 
-1. A row must not point to a result that the store lacks. So the row of an ended call waits for the store.
+1. A row should not report a result that the store lacks. So the row of an ended call waits for the store.
 2. An *urgent* row does not wait for the store, because a reply or a later row depends on it. A row is urgent
    if it is new, if its call has become a job, if the end of its call has freed a lock or an idempotency key,
    or if the reply to a cancel has waited too long. It stays urgent until its latest change is on disk.
@@ -22,6 +22,7 @@ Two rules explain the states:
 | is an end that the store lacks     | UNSTORED  | UNSTORED_URGENT |
 | is such an end, and is in flight   |           | WRITING_EARLY   |
 | is on disk                         | PERSISTED |                 |
+| is on disk, and is not due soon    | SHELVED   |                 |
 
 This module only tracks states. The `Ledger` reports the events, builds the rows, and acts on the outcome.
 """
@@ -61,7 +62,7 @@ WRITING_EARLY: Final = "writing early"
 # --- events ---
 
 ACCEPT: Final = "accept"
-"""A call has no row yet."""
+"""A call has no row yet. CHANGE or END follows at once, and puts the call into the queue."""
 LOAD: Final = "load"
 """A pending call was read from its row, or from the journal after a restart."""
 CHANGE: Final = "change"
