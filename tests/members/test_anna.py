@@ -13,7 +13,7 @@ from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import FakeAnna, Pusher
 from tests.wire.fakes import messages as m
 
-ANNA, A, B = (f"127.0.18.{number}" for number in (1, 2, 3))
+ANNA, A, B = (f"127.0.70.{number}" for number in (1, 2, 3))
 ON_ANNA = {"kvs.host": ANNA}
 
 

@@ -25,7 +25,7 @@ from tests.waiting import WAIT_S, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
-PRIMARY, MEMBER = "127.0.16.1", "127.0.16.2"
+PRIMARY, MEMBER = "127.0.72.1", "127.0.16.2"
 APP = """
 import ray_sched
 

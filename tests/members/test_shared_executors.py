@@ -14,7 +14,7 @@ from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*kvs-path")
 
-A, B, STRANGER = (f"127.0.17.{number}" for number in (1, 2, 3))
+A, B, STRANGER = (f"127.0.71.{number}" for number in (1, 2, 3))
 
 
 @pytest.fixture(scope="module")

@@ -30,7 +30,7 @@ def rows(folder: Path, *arguments: str) -> tuple[str, list[dict[str, str]]]:
 
 def test_all_installed_policies_are_compared(tmp_path: Path) -> None:
     output, policies = rows(tmp_path, "--references", "1")
-    assert output.startswith("6 executors on 2 nodes, 1 scheduler group, 30 calls/s, 6 s of which")
+    assert output.startswith("6 executors on 2 nodes, 1 scheduler group, 30 calls/s, 6 s including")
     assert [row["policy"] for row in policies] == ["locality", "random", "round-robin"]
     for row in policies:
         assert int(row["arrivals"]) == int(row["completed"]) + int(row["refused"])
@@ -41,7 +41,7 @@ def test_all_installed_policies_are_compared(tmp_path: Path) -> None:
 
 def test_a_field_of_the_scenario_or_a_setting_can_vary(tmp_path: Path) -> None:
     output, (idle, busy) = rows(tmp_path, "--policy", "random", "--vary", "load=0.2, 0.4")
-    assert "1 scheduler group, 12 to 24 calls/s, 6 s of which" in output
+    assert "1 scheduler group, 12 to 24 calls/s, 6 s including" in output
     assert (idle["load"], busy["load"]) == ("0.2", "0.4")
     assert float(idle["utilization"]) < float(busy["utilization"])
     _, (refuse, keep) = rows(
