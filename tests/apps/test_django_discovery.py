@@ -42,5 +42,6 @@ def test_the_app_has_the_tasks_of_all_installed_apps(
         *RAY_SCHED[1:], "deploy", "--django=mysite.settings", PYTHONPATH=str(packages.folder)
     )
     modules = ["blog.tasks.mail", "cms.tasks", "home.views"]
-    assert printed.split()[3:] == ["mysite", "is live:", *(f"{module}.work" for module in modules)]
+    assert printed.startswith("mysite release 1 is live:")
+    assert printed.split()[5:] == [f"{module}.work" for module in modules]
     assert [client.function(f"{module}.work").enqueue().result() for module in modules] == modules

@@ -82,7 +82,7 @@ reworded:
   "Release 2 of flowers serves:": "flowers release 2 is live:"
   "Release 3 of flowers serves.": "flowers release 3 is live."
   '"of shop serves:': '" is live:'
-  '"serves:"': '"is live:"'
+  '[3:] == ["mysite", "serves:"': '[2:] == ["1", "is", "live:"'
   "shop is removed.": "Removed shop."
   "often is removed.": "Removed often."
   "{unfit.id} runs again": "{unfit.id} is requeued"
