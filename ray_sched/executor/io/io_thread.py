@@ -116,7 +116,9 @@ class IoThread:
         ]
         is_new = not parts.load.is_late and any(not each.waiting_threads for each in late)
         is_stuck = late or parts.load.required_depth or parts.queue.has_late_block(now - LATE_BLOCK_S)
-        has_queued = is_stuck and (parts.queue.queued or parts.events.queued)
+        # A thread that has just received a call queues it itself, and starts it if it is deep enough.
+        is_receiving = self._run_thread.busy_since is None
+        has_queued = is_stuck and (parts.queue.queued or (parts.events.queued and not is_receiving))
         if (is_new or has_queued) and parts.lock.acquire(blocking=False):
             try:
                 parts.load.is_late = any(not each.waiting_threads and each in running.all for each in late)
