@@ -37,7 +37,7 @@ HASH_SEED: Final = "PYTHONHASHSEED"
 """Python reads it when a process starts. All processes of a group get the same value."""
 
 _STARTS_AT_ONCE: Final = "RAY_worker_maximum_startup_concurrency"
-_IN_ADVANCE: Final = "RAY_prestart_worker_first_driver"
+_IN_ADVANCE: Final = "RAY_enable_worker_prestart"
 _ACTORS_FOR_CALLS: Final = 5
 """The actors that start first, with one executor."""
 _CONTROL_ACTORS: Final = 7
@@ -74,7 +74,7 @@ OWN_CLUSTER: Final = {
     # By default Ray starts one process for each core at a time, and cores are idle in between.
     _STARTS_AT_ONCE: str(_ACTORS_FOR_CALLS),
     # By default Ray starts a worker for each core, and `ray.init` waits for them. See `for_own_cluster`.
-    _IN_ADVANCE: "0",
+    "RAY_prestart_worker_first_driver": "0",
     "RAY_USAGE_STATS_ENABLED": "0",
     # With a limit, Ray's control store allocates all these requests in advance.
     "RAY_gcs_max_active_rpcs_per_handler": "-1",
@@ -100,7 +100,7 @@ def for_own_cluster(inherited: Mapping[str, str], executors: int = 0) -> dict[st
     """Return the whole environment of a process that starts a Ray cluster for a group.
 
     Ray starts a worker for each core in advance if all of them become actors: others would stay for ever.
-    They start while `ray.init` waits for the node, for which it looks only once a second.
+    They start as soon as the node is up, which `ray.init` notices up to a second later.
     """
     kept = {
         name: value

@@ -48,7 +48,7 @@ def test_ray_starts_workers_in_advance_only_if_all_become_actors(
     cores: int, executors: int, starts: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ray_environment, "usable_cores", lambda: cores)
-    assert ray_environment.for_own_cluster({}, executors)["RAY_prestart_worker_first_driver"] == starts
+    assert ray_environment.for_own_cluster({}, executors)["RAY_enable_worker_prestart"] == starts
 
 
 def test_each_own_cluster_gets_a_hash_seed_of_its_own() -> None:
