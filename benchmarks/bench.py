@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+import psutil
 import zmq
 
 from benchmarks import load
@@ -21,6 +22,10 @@ from ray_sched.wire.ports import tcp
 
 ARRIVAL_S: Final = 5.0
 """How long the last messages of a load may be on their way to the executors."""
+IDLE_POLL_S: Final = 0.25
+IDLE_CORES: Final = 0.6
+"""Several idle clusters together stay below this load."""
+MAX_IDLE_POLLS: Final = 40
 
 
 @dataclass(frozen=True)
@@ -206,6 +211,19 @@ class Bench:
 def _turned(names: Sequence[str], number: int) -> list[str]:
     start = number % len(names)
     return [*names[start:], *names[:start]]
+
+
+def await_idle(quiet_s: float = IDLE_POLL_S) -> None:
+    """Wait until the machine has been idle for this time, so that no contender pays for the one before it.
+
+    On a busy machine, this gives up after `MAX_IDLE_POLLS`.
+    """
+    idle_s = 0.0
+    for _ in range(MAX_IDLE_POLLS):
+        is_idle = sum(psutil.cpu_percent(IDLE_POLL_S, percpu=True)) < 100 * IDLE_CORES
+        idle_s = idle_s + IDLE_POLL_S if is_idle else 0.0
+        if idle_s >= quiet_s:
+            return
 
 
 def is_chosen(row: str, only: str) -> bool:

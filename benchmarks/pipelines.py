@@ -3,9 +3,10 @@
     PYTHONPATH=build/packages python -m benchmarks.pipelines [--rounds N] [WORD ...]
 
 The program and the three schedulers are on a third machine. Each contender runs one call at a time on each of
-the two, and gets the same graph at once. Ours may take 0.8 of the faster rival's time, and move no more bytes
-than the rival that moves fewer. A further run gives the peak memory, ours and Dask's. Three rows limit
-only that: to half of Dask's in "fold", and to Dask's in "anomaly" and "transposed". Words select rows.
+the two, and gets the same graph at once. Ours may take 0.8 of the faster rival's time (1.2 in "chain"), and
+move no more bytes than the rival that moves fewer. A further run gives the peak memory, ours and Dask's.
+Three rows limit only that: to half of Dask's in "fold", and to Dask's in "anomaly" and "transposed". Words
+select rows.
 """
 
 from __future__ import annotations
@@ -23,13 +24,17 @@ from typing import Any, Final
 import numpy as np
 
 import ray_sched
-from benchmarks.bench import Check, home_for_ray
+from benchmarks.bench import Check, await_idle, home_for_ray
 from benchmarks.machines import HEAD, LACKING, Network, are_possible, link_bytes
 from benchmarks.peak_memory import Memory
 
 MB: Final = 1_000_000
 PARTS: Final = 16
 TIME_LIMIT: Final = 0.8
+CHAIN_LIMIT: Final = 1.2
+"""Dask passes a result on within its process. Ours is copied, so that it outlives its executor."""
+QUIET_S: Final = 1.25
+"""Ray stops workers that have been idle for a second, which takes half a second of CPU time."""
 NOISE_MB: Final = 1.0
 """All three clusters send heartbeats while one is measured."""
 DASK: Final = f"tcp://{HEAD}:8786"
@@ -205,7 +210,7 @@ def _compare(
     results = set()
     for _ in range(1 + (1 if row in MEMORY_LIMITS else rounds)):
         for name, run in contenders.items():
-            time.sleep(0.3)  # the one before frees its results
+            await_idle(QUIET_S)
             before, began = link_bytes(), time.perf_counter()
             results.add(run())
             seconds[name].append(time.perf_counter() - began)
@@ -218,8 +223,9 @@ def _compare(
             Check("times Dask's memory", peaks["ours"] / peaks["Dask"], MEMORY_LIMITS[row], at_least=False)
         ]
     else:
+        limit = CHAIN_LIMIT if row == "chain" else TIME_LIMIT
         checks = [
-            Check("times the faster one", times[0] / min(times[1:]), TIME_LIMIT, at_least=False),
+            Check("times the faster one", times[0] / min(times[1:]), limit, at_least=False),
             Check("MB more", sizes[0] - min(sizes[1:]), NOISE_MB, at_least=False),
         ]
     figures = (

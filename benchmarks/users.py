@@ -21,7 +21,7 @@ import numpy as np
 
 import ray_sched
 from benchmarks import http_rates
-from benchmarks.bench import Check, Result, is_chosen
+from benchmarks.bench import Check, Result, await_idle, is_chosen
 from benchmarks.scheduler import Scheduler, status_of
 from ray_sched.client.client import Client
 from ray_sched.cluster.ray_environment import OWN_CLUSTER
@@ -76,7 +76,11 @@ Limits = dict[str, float]
 def compare(row: str, contenders: Contenders, limits: Limits | None = None, rounds: int = ROUNDS) -> Result:
     """Measure all contenders in turns. The first one is ours."""
     ours, *_ = contenders
-    measured = [{name: measure() for name, measure in contenders.items()} for _ in range(rounds)]
+    measured: list[dict[str, float]] = [{} for _ in range(rounds)]
+    for each in measured:
+        for name, measure in contenders.items():
+            await_idle()
+            each[name] = measure()
     medians = {name: statistics.median(each[name] for each in measured) for name in contenders}
     checks = [
         Check(
