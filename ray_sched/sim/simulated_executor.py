@@ -130,7 +130,8 @@ class SimulatedExecutor:
                 self._world.on_report(group, status, None)
             return
         load = ThreadStatus(running=self.is_there, busy=utilization)
-        self._load.fill(load, lambda: self._queue.queued + self._busy, self._clock.now)
+        self._load.fill_state(load)
+        load.MergeFromString(self._load.take_runs(self._queue.queued + self._busy, self._clock.now))
         for group, of_session in self._outcomes.take(self._clock.now):
             self._world.on_report(
                 group, status, ThreadStatus.FromString(load.SerializeToString() + of_session)

@@ -191,9 +191,8 @@ class Executor(_AnyExecutor):
         self._load.fill_state(status)
         if not of_blobs and self.pid % 3:  # some processes do without the number, as those of 0.3 do
             status.state_number = zlib.crc32(status.SerializeToString()) + 1
-        self._load.fill_runs(
-            status, self.queue.queued_from(self._load.least_depth) + len(self._busy), world.now
-        )
+        open_runs = self.queue.queued_from(self._load.least_depth) + len(self._busy)
+        status.MergeFromString(self._load.take_runs(open_runs, world.now))
         for _, of_session in self.outcomes.take(world.now):
             self.send(world.ingress, world.ingress.on_status, self, status.SerializeToString() + of_session)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -138,14 +137,6 @@ class ExecutorLoad:
     def state(self) -> tuple[object, ...]:
         """All that `fill_state` reads. If this is unchanged, so is its result."""
         return self.waits[:], self.required_depth, self.is_late, self.occupancy
-
-    def fill(self, status: internal.ThreadStatus, runs: Callable[[], int], now: float) -> None:
-        """Put the load into a status. `runs` returns how many functions run or are ready to run."""
-        self.fill_state(status)
-        self.fill_runs(status, runs(), now)
-
-    def fill_runs(self, status: internal.ThreadStatus, open_runs: int, now: float) -> None:
-        status.MergeFromString(self.take_runs(open_runs, now))
 
     def fill_state(self, status: internal.ThreadStatus) -> None:
         """Put the part of the load into a status that rarely changes."""

@@ -29,7 +29,7 @@ def test_unfinished_work_counts_in_each_period() -> None:
 def report(load: ExecutorLoad, now: float, runs: int = 0) -> dict[str, int]:
     """Return the run times of the next report."""
     status = internal.ThreadStatus()
-    load.fill(status, lambda: runs, now)
+    status.MergeFromString(load.take_runs(runs, now))
     return {each.function: each.microseconds for each in status.run_times}
 
 
