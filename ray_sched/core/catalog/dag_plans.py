@@ -47,15 +47,13 @@ LIMITS = Limits()
 
 
 class PlannedFunction(NamedTuple):
-    """A function of a DAG. A tuple, because each call unpacks it."""
+    """A function of a DAG."""
 
     name: str
     schedule: bytes
     """The constant part of its `DagSchedule`: the DAG, the target and its triggers."""
     key: bytes
     """The beginning of its entry in a schedule's map of arguments."""
-    request: Request
-    """The policy's request for a call without references."""
     kind: str
 
 
@@ -63,10 +61,8 @@ class Plan(NamedTuple):
     name: str
     functions: tuple[PlannedFunction, ...]
     names: tuple[str, ...]
-    schedules: tuple[bytes, ...]
-    """The constant part of each function's schedule..."""
     requests: tuple[tuple[str, Request], ...]
-    """...and its name and request, for loops that run for each call."""
+    """Each function's name, and the policy's request for a call without references."""
     sources: tuple[tuple[int, bytes], ...]
     """The functions that begin the DAG: the position of each, and the constant part of its `DagTrigger`."""
     is_chain: bool
@@ -94,7 +90,6 @@ def plan_of(dag: cb.Dag) -> Plan:
                 dag=dag, target_function=function.name, triggers=upstream[function.name] or [BEGIN]
             ).SerializeToString(deterministic=True),
             delimited(1, function.name.encode()),
-            Request(function.name),
             kinds.of_function(function),
         )
         for function in dag.functions
@@ -115,8 +110,7 @@ def plan_of(dag: cb.Dag) -> Plan:
         name=dag.name,
         functions=functions,
         names=tuple(upstream),
-        schedules=tuple(function.schedule for function in functions),
-        requests=tuple((function.name, function.request) for function in functions),
+        requests=tuple((function.name, Request(function.name)) for function in functions),
         sources=tuple(
             (position, cb.DagTrigger(target_function=name, source=BEGIN).SerializeToString())
             for position, (name, sources) in enumerate(upstream.items())

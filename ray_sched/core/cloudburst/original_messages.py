@@ -187,7 +187,7 @@ class DagMessages:
         self._names_key = header.is_kept and not header.to.key
         places = map(_location, plan.names, [executor.address for executor in picked])
         self._common = b"".join((_schedule_fields(header), *places))
-        self._schedules = [*zip(picked, plan.schedules, strict=True)]
+        self._schedules = [*zip(picked, [function.schedule for function in plan.functions], strict=True)]
         self._triggers = [(picked[position], trigger) for position, trigger in plan.sources]
         self._keys = {function.name: function.key for function in plan.functions}
         self._max_bytes = MAX_CALL_BYTES // len(picked)
