@@ -184,8 +184,7 @@ class Sessions:
     def tick(self, now: float) -> Iterator[tuple[ExecutorSession, str]]:
         """Send what is due. Yield the sessions of executors that are gone, each with the reason."""
         pause_s, self._checked_at = now - self._checked_at, now
-        if self._deaths:
-            self._deaths = {process: at for process, at in self._deaths.items() if now < at}
+        self._deaths = {process: at for process, at in self._deaths.items() if now < at}
         for session in [*self.by_address.values()]:
             if pause_s > MAX_PAUSE_S:  # this process was suspended or busy, and has not read their messages
                 session.alive_at = min(session.alive_at + pause_s, now)

@@ -53,9 +53,8 @@ class Plans(dict[str, Plan]):
 
     def of_continuation(self, before: Header | None, name: str) -> Plan | None:
         """Return the plan of a continuation. `before` is the header of its call, if that is known."""
-        if before is None:
-            return self.of(name, self.generations.get(name, 0))
-        return self.of(name, before.fields.generations.get(name, 0))
+        generations = self.generations if before is None else before.fields.generations
+        return self.of(name, generations.get(name, 0))
 
     def check_not_deleted(self, header: Header) -> None:
         """Raise NoSuchDagError if a new call needs a DAG that only drains."""

@@ -45,6 +45,7 @@ class Cron:
     def __init__(self, expression: str, timezone: str) -> None:
         """Parse the expression, and look up the time zone. Raises InvalidArgumentError."""
         self._expression = _spelled_out(expression)
+        self._six_fields = ["0", *self._expression.split()][-6:]
         try:
             self._zone = _zone(timezone or "UTC")
         except (LookupError, ValueError, OSError):
@@ -76,10 +77,6 @@ class Cron:
                         f"{term!r} cannot mean every {step} {name}, because its range has only {most}: "
                         "use a larger unit, as in '0 */2 * * *', or several schedules"
                     )
-
-    @property
-    def _six_fields(self) -> list[str]:
-        return ["0", *self._expression.split()][-6:]
 
     def after(self, unix_s: float) -> float:
         """Return the first time after this one; 0 if there is none."""

@@ -236,7 +236,7 @@ class Admission:
     @property
     def due_at(self) -> float:
         """When `release_due` has something to do."""
-        if self._inputs.is_due or self._depths.needed:
+        if any(self._inputs.pending) or self._depths.needed:
             return -math.inf
         if not self._table.held.calls:  # no call waits for a pause, a lock or a limit
             return self._pacing.due_at

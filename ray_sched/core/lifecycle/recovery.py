@@ -126,9 +126,7 @@ class Recovery:
 
     def _wait_again(self, call: Call, now: float) -> None:
         match call.state:
-            case Queued() if call.queue is None:
-                self._admission.admit(call, now)
-            case NeedsRules():
+            case Queued() | NeedsRules() if call.queue is None:
                 self._admission.admit(call, now)
             case NeedsInputs():
                 self._inputs.due.append(call)

@@ -119,10 +119,8 @@ class Pinning:
         If an executor may hold any number of functions, only new DAGs need an executor. The calls of other
         DAGs can run anywhere.
         """
-        number: Counter[str] = Counter()
-        for dag in self._pins.dags() if self._capacity else self._creations:
-            for pin in self._pins.of(dag):
-                number[pin.request.kind] += 1
+        dags = self._pins.dags() if self._capacity else self._creations
+        number = Counter(pin.request.kind for pin in self._pins.of(*dags))
         if not self._capacity:
             return dict.fromkeys(number, 1)
         for executor in self._executors.executors.values():
@@ -132,10 +130,8 @@ class Pinning:
 
     def holders(self) -> set[Address]:
         """Return the executors that must not leave, because their pins or the pins' state would be lost."""
-        return {pin.address for pin in self._pins.of(*PLACED) if self._would_be_lost(pin)}
-
-    def _would_be_lost(self, pin: TrackedPin) -> bool:
-        return bool(self._capacity) or pin.request.traits.keeps_state
+        placed = self._pins.of(*PLACED)
+        return {pin.address for pin in placed if self._capacity or pin.request.traits.keeps_state}
 
     # --- DAGs ---
 

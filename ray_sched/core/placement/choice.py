@@ -99,10 +99,7 @@ class Choice:
 
     def by_policy(self, request: Request, candidates: Iterable[Executor]) -> Executor | None:
         """Return the executor that the policy picks among a few."""
-        pool = ExecutorPool()
-        for executor in candidates:
-            pool.add(executor)
-        return self._policy.pick(pool, request, self._table, self._rng)
+        return self._policy.pick(ExecutorPool().only(candidates), request, self._table, self._rng)
 
     def last_executor(self, name: str) -> Executor | None:
         return self._last_executors.get(name)

@@ -109,7 +109,7 @@ class ExecutorQueue:
         self._orphan_count = 0
         self._without_keys = 0
         """The number of requests that wait for `KeysExist`."""
-        self._departing = False
+        self.departing = False
         self._now = self._leaves_at = 0.0
 
     @property
@@ -124,11 +124,7 @@ class ExecutorQueue:
     @property
     def has_other_work(self) -> object:
         """True if `next_work` may have something besides the `ready` requests."""
-        return self._pins or self._departing
-
-    @property
-    def departing(self) -> bool:
-        return self._departing
+        return self._pins or self.departing
 
     @property
     def queued(self) -> int:
@@ -188,9 +184,9 @@ class ExecutorQueue:
             case UnpinArrived(function):
                 return self._on_unpin(function)
             case DepartArrived(is_last):
-                if self._departing:
+                if self.departing:
                     return []
-                self._departing = True
+                self.departing = True
                 self._leaves_at = now + (0.0 if is_last else self._depart_linger_s)
                 refused: list[Effect] = [AnswerPin(pin, False) for pin in self._pins]
                 self._pins.clear()
@@ -272,7 +268,7 @@ class ExecutorQueue:
             if first.header.is_step and self._is_batching(first):
                 return Run((first, *self._more_for(first)), True)
             return Run((first,), False)
-        if self._departing and not self.waiting and self._now >= self._leaves_at:
+        if self.departing and not self.waiting and self._now >= self._leaves_at:
             return Leave()
         return None
 
@@ -300,11 +296,8 @@ class ExecutorQueue:
         waiting = self._waiting.get(key)
         if waiting is not None:
             return self._join(key, waiting, trigger)
-        orphan = self._orphans.get(key)
-        if orphan is None:
-            self._orphans[key] = (now, [trigger])
-        else:
-            orphan[1].append(trigger)
+        _, triggers = self._orphans.setdefault(key, (now, []))
+        triggers.append(trigger)
         self._orphan_count += 1
         if self._orphan_count <= self._limit:
             return []
@@ -371,7 +364,7 @@ class ExecutorQueue:
     def _on_pin(self, pin: internal.PinFunction) -> list[Effect]:
         taken = {*self._pinned, *(waiting.name for waiting in self._pins)} - {pin.name}
         full = len(self._pins) >= MAX_QUEUED_PINS or 0 < self._max_functions <= len(taken)
-        if self._departing or full:
+        if self.departing or full:
             return [ReportPins(), AnswerPin(pin, False, cb.NO_RESOURCES)]
         self._pins.append(pin)
         return []
@@ -387,14 +380,14 @@ class ExecutorQueue:
         return [ReportPins(), *(AnswerPin(pin, False) for pin in recalled)]
 
     def _on_loaded(self, pin: internal.PinFunction, error: cb.CloudburstError, reason: str) -> list[Effect]:
-        if error or self._departing:
+        if error or self.departing:
             return [ReportPins(), AnswerPin(pin, False, error, reason)]
         self._pinned[pin.name] = pin.batching
         return [ReportPins(), AnswerPin(pin, True)]
 
     def _expire(self, now: float) -> Iterator[Effect]:
         timeout_s = self._schedule_timeout_s
-        if self._departing:
+        if self.departing:
             timeout_s = min(timeout_s, self._depart_timeout_s)
         while self._waiting:
             key, oldest = next(iter(self._waiting.items()))

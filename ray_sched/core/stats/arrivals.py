@@ -48,11 +48,9 @@ class Arrivals:
         """Count calls of a DAG, which came at these ascending times."""
         self._dag_calls[functions] = self._dag_calls.get(functions, 0) + len(times)
         dags = self._batch.dags
-        gaps = dags.get(name)
-        if gaps is None:
-            if len(dags) >= MAX_NAMES:
-                return
-            gaps = dags[name] = []
+        if name not in dags and len(dags) >= MAX_NAMES:
+            return
+        gaps = dags.setdefault(name, [])
         if name in self._last_call:
             times = self._last_call[name], *times
         self._last_call[name] = times[-1]

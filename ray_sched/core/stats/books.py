@@ -11,6 +11,7 @@ from itertools import chain, repeat
 from operator import attrgetter
 from typing import Final
 
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.call import Target
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Sent
@@ -107,14 +108,12 @@ class CallCounts:
     """All versions of a function without a public name count together."""
 
     def __init__(self) -> None:
-        self._ended: dict[str, tuple[int, int]] = {}
+        self._ended = BoundedDict[str, tuple[int, int]](MAX_FUNCTIONS)
 
     def add(self, function: str, done: int, failed: int) -> None:
         name = function[:MAX_NAME].partition(GENERATED_MARK)[0]
         done_before, failed_before = self._ended.get(name, (0, 0))
         self._ended[name] = done_before + done, failed_before + failed
-        if len(self._ended) > MAX_FUNCTIONS:
-            del self._ended[next(iter(self._ended))]
 
     def by_function(self, waiting: WaitingCalls) -> dict[str, dict[str, int]]:
         counts = {
