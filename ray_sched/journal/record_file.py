@@ -46,9 +46,9 @@ class RecordFile:
         """Return whether the next process would miss the file. `replaced_by` makes it again."""
         return not os.path.exists(self.path)
 
-    def content(self, start: int = LENGTH_BYTES) -> bytes:
-        """Return a copy of the records from this position on, for `read`."""
-        return self._map[start - LENGTH_BYTES : self._map.tell() - LENGTH_BYTES]
+    def content(self) -> bytes:
+        """Return a copy of the records, for `read`."""
+        return self._map[: self._map.tell() - LENGTH_BYTES]
 
     def append(self, record: bytes) -> int | None:
         """Add a record that `marshal` made. Returns its position, or None if there is no room for it."""

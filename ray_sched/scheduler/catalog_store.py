@@ -33,6 +33,7 @@ from ray_sched.core.catalog.function_settings import (
 from ray_sched.core.catalog.members import catalog_name
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, KINDS, KnownDag, kinds_in
 from ray_sched.core.catalog.releases import DEPLOYED, REMOVED
+from ray_sched.core.slices import in_slices
 from ray_sched.errors import (
     BadMessageError,
     InvalidArgumentError,
@@ -170,7 +171,7 @@ class CatalogStore:
         return records
 
     def _read_all(self, prefix: str, names: Sequence[str]) -> Iterator[tuple[str, Lattice | None]]:
-        for some in _in_parts([prefix + name for name in names]):
+        for some in in_slices([prefix + name for name in names], KEYS_AT_ONCE):
             yield from ((key.removeprefix(prefix), each) for key, each in self._kvs.get_many(some).items())
 
     def kinds(self) -> dict[str, str]:
@@ -260,7 +261,7 @@ class CatalogStore:
         return [name for name in names if name not in removed]
 
     def _with_key(self, prefix: str, names: Collection[str]) -> list[str]:
-        parts = _in_parts([prefix + name for name in names])
+        parts = in_slices([prefix + name for name in names], KEYS_AT_ONCE)
         return [key.removeprefix(prefix) for part in parts for key in self._kvs.existing(part)]
 
     def has_function(self, name: str) -> bool:
@@ -314,7 +315,7 @@ class CatalogStore:
 
     def erased(self, names: Sequence[str]) -> set[str]:
         """Return which of these DAGs were deleted. A DAG that the store has lost is not among them."""
-        return {name for some in _in_parts(names) for name in self._kvs.deleted(some)}
+        return {name for some in in_slices(names, KEYS_AT_ONCE) for name in self._kvs.deleted(some)}
 
     def changed_dags(self, dags: Mapping[str, cb.Dag]) -> list[str]:
         """Return which of these DAGs the store does not have as they are.
@@ -375,10 +376,6 @@ class CatalogStore:
                 yield name, int(number)
             else:
                 log.warning("key=%s has an entry that names no DAG, or too many replicas", key)
-
-
-def _in_parts(keys: Sequence[str]) -> Iterator[Sequence[str]]:
-    return (keys[start : start + KEYS_AT_ONCE] for start in range(0, len(keys), KEYS_AT_ONCE))
 
 
 def _bytes_in(lattice: Lattice) -> bytes:

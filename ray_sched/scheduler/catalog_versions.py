@@ -18,7 +18,6 @@ An idle group reads one small key in each period.
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 import zlib
@@ -29,8 +28,6 @@ from typing import Final, NamedTuple
 from ray_sched.errors import LatticeMismatchError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice, SingleCausal
-
-log = logging.getLogger(__name__)
 
 VERSIONS: Final = "ray_sched/catalog/versions"
 PARTS: Final = 64

@@ -87,14 +87,10 @@ class DrainingDags:
             self._catalog.updates.set_dag(name, None)
             self._set_update()
         self._catalog.publish()
-        try:
-            if known.is_pinned_here:
-                requests = pin_requests(known.dag, 1, self._catalog.updates.traits)
-                requests = [request for request in requests if request.function in unused]
-                arguments = name, known.id.when_deleted, REQUEST.get(), requests
-                self._policy.get("retire_dag", *arguments, timeout_s=self._timeout_s)
-        except RaySchedError as error:  # `reconcile` repeats it
-            log.warning("dag=%s is deleted, but its cleanup is incomplete: %s", name, error)
+        if known.is_pinned_here:
+            requests = pin_requests(known.dag, 1, self._catalog.updates.traits)
+            requests = [request for request in requests if request.function in unused]
+            self._ask_policy(name, "retire_dag", name, known.id.when_deleted, REQUEST.get(), requests)
         self._drains[known.id] = _Drain()
 
     def forget(self, id: DagId) -> None:
@@ -105,13 +101,14 @@ class DrainingDags:
             unused = sorted(self._registry.only_in(known))
             self._drains.pop(id, None)
             self._set_update()
+        if known.is_pinned_here:
+            self._ask_policy(id.name, "release_dag", id.when_deleted, REQUEST.get(), unused)
+
+    def _ask_policy(self, dag: str, method: str, *arguments: object) -> None:
         try:
-            if known.is_pinned_here:
-                self._policy.get(
-                    "release_dag", id.when_deleted, REQUEST.get(), unused, timeout_s=self._timeout_s
-                )
+            self._policy.get(method, *arguments, timeout_s=self._timeout_s)
         except RaySchedError as error:  # `reconcile` repeats it
-            log.warning("dag=%s is deleted, but its cleanup is incomplete: %s", id.name, error)
+            log.warning("dag=%s is deleted, but its cleanup is incomplete: %s", dag, error)
 
     def _set_update(self) -> None:
         draining = self._registry.draining

@@ -14,6 +14,7 @@ from typing import Final
 
 from ray_sched.core.catalog import releases
 from ray_sched.core.catalog.releases import FAILED, LISTS, UPLOADS, ReleaseTable
+from ray_sched.core.slices import in_slices
 from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire.apps_pb2 import ReleaseFiles
@@ -46,8 +47,7 @@ class ReleaseStore:
     def remove(self, keys: list[str], table: ReleaseTable) -> None:
         """Remove lists and archives, and the pieces that no list of the table has. May be repeated."""
         unused = [*{*self._pieces(keys)}.difference(self._pieces(table.files()))]
-        for start in range(0, len(unused), REMOVED_AT_ONCE):
-            some = unused[start : start + REMOVED_AT_ONCE]
+        for some in in_slices(unused, REMOVED_AT_ONCE):
             for removal in [self._kvs.remove_future(self.prefix + piece.hex()) for piece in some]:
                 removal.result()
         for key in keys:
