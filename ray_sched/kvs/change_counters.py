@@ -33,7 +33,6 @@ class ChangeCounters:
     """The counters of the store at an IP address. Counter 0 has the store's id; 0 if there is no store."""
 
     def __init__(self, ip: str, *, is_store: bool = False) -> None:
-        self._is_store = is_store
         self._ip = ip
         self._path = address_path("changes", ip)
         self._counters = _NO_COUNTERS
@@ -78,7 +77,7 @@ class ChangeCounters:
 
     def close(self) -> None:
         """End the counting."""
-        if self._is_store and not self._counters.readonly:
+        if not self._counters.readonly:  # only the store can write
             self._counters[0] = 0
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self._path)
@@ -100,15 +99,13 @@ class ChangeCounters:
 
     def _open(self) -> None:
         self._counters = _NO_COUNTERS
-        with contextlib.suppress(OSError, ValueError):
-            file = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
-            try:
-                status = os.fstat(file)
-                if status.st_blocks * 512 >= BYTES:
-                    self._counters = memoryview(mmap.mmap(file, BYTES, access=mmap.ACCESS_READ)).cast("Q")
-                    self._inode = status.st_ino
-            finally:
-                os.close(file)
+        with contextlib.suppress(OSError, ValueError), open(self._path, "rb", buffering=0) as file:
+            status = os.fstat(file.fileno())
+            if status.st_blocks * 512 >= BYTES:
+                self._counters = memoryview(mmap.mmap(file.fileno(), BYTES, access=mmap.ACCESS_READ)).cast(
+                    "Q"
+                )
+                self._inode = status.st_ino
 
 
 def _counter(key: str) -> int:

@@ -18,6 +18,7 @@ effects, which `ray_sched.kvs.client` carries out.
 from __future__ import annotations
 
 import heapq
+import itertools
 import random
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -214,7 +215,7 @@ class Exchange:
         """
         self._timers: list[tuple[float, int]] = []
         """A heap of (due, operation number). Entries of finished operations and earlier tries are skipped."""
-        self._numbers = 0
+        self._numbers = itertools.count(1)
 
     def next_due(self) -> float | None:
         """Return when to call `tick`; None if nothing is in flight."""
@@ -228,8 +229,7 @@ class Exchange:
 
     def submit(self, operation: Operation, now: float) -> list[Effect]:
         """Start an operation on at least one key."""
-        self._numbers += 1
-        operation.number = self._numbers
+        operation.number = next(self._numbers)
         operation.pending = dict.fromkeys(operation.tuples, "")
         self._operations[operation.number] = operation
         return self._try(operation, now)
@@ -281,7 +281,8 @@ class Exchange:
                 operation.unlocated.discard(found.key)
                 operation.servers[found.key] = tuple(found.ips)
                 if not self._servers_of_all:
-                    self._remember(found.key, operation.servers[found.key])
+                    self._servers[found.key] = operation.servers[found.key]
+                    self._servers.move_to_end(found.key)
             else:
                 self._no_server(operation, found.key)
         if answer.error != anna.NO_ERROR:
@@ -465,13 +466,8 @@ class Exchange:
         del self._operations[operation.number]
         return [Completed(operation, operation.errors[0] if operation.errors else None)]
 
-    def _remember(self, key: str, servers: tuple[str, ...]) -> None:
-        self._servers[key] = servers
-        self._servers.move_to_end(key)
-
     def _new_request_id(self, operation: Operation) -> str:
-        self._numbers += 1
-        request_id = f"{self._client_id}:{self._numbers}"
+        request_id = f"{self._client_id}:{next(self._numbers)}"
         operation.requests += 1
         operation.request_ids.append(request_id)
         self._requests[request_id] = operation, operation.tries

@@ -14,7 +14,7 @@ from __future__ import annotations
 import builtins
 import math
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import ClassVar, Final, TypeVar
@@ -133,19 +133,12 @@ class Causal(Lattice):
 
     @cached_property
     def dependencies(self) -> Mapping[str, VectorClock]:
-        return self._content[0]
+        return _merged_clocks(pair for clocks, _ in self.versions.values() for pair in clocks.items())
 
     @cached_property
     def values(self) -> frozenset[bytes]:
         """The values of all versions; more than one if there were concurrent writes."""
-        return self._content[1]
-
-    @cached_property
-    def _content(self) -> Content:
-        merged: Content = {}, frozenset()
-        for content in self.versions.values():
-            merged = _merge_contents(merged, content)
-        return merged
+        return frozenset(value for _, values in self.versions.values() for value in values)
 
     def _merge(self: C, other: C) -> C:
         return self.of_versions(merge_versions(self.versions, other.versions))
@@ -197,10 +190,9 @@ class MultiCausal(Causal):
     @classmethod
     def parse(cls, payload: bytes) -> MultiCausal:
         message = parse(anna.MultiKeyCausalValue, payload)
-        dependencies: dict[str, VectorClock] = {}
-        for version in message.dependencies:
-            clock = VectorClock(version.vector_clock)
-            dependencies[version.key] = clock.merge(dependencies.get(version.key, clock))
+        dependencies = _merged_clocks(
+            (each.key, VectorClock(each.vector_clock)) for each in message.dependencies
+        )
         return cls(message.vector_clock, dependencies, frozenset(message.values))
 
 
@@ -253,11 +245,12 @@ def type_name(lattice_type: int) -> str:
     return known.name if known else str(lattice_type)
 
 
-def _merge_contents(left: Content, right: Content) -> Content:
-    dependencies = dict(left[0])
-    for key, clock in right[0].items():
-        dependencies[key] = clock.merge(dependencies.get(key, clock))
-    return dependencies, left[1] | right[1]
+def _merged_clocks(dependencies: Iterable[tuple[str, VectorClock]]) -> dict[str, VectorClock]:
+    """Return one clock for each key, which includes all clocks of that key."""
+    merged: dict[str, VectorClock] = {}
+    for key, clock in dependencies:
+        merged[key] = clock.merge(merged.get(key, clock))
+    return merged
 
 
 def _bytes(message: Message) -> bytes:

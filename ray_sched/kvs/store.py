@@ -398,11 +398,8 @@ class Store:
                 heapq.heappush(self._next_expiries, (expiry, key, expiry))
 
     def _add_bytes(self, added: int) -> None:
-        def undo() -> None:
-            self.bytes -= added
-
+        self.on_failure(partial(setattr, self, "bytes", self.bytes))
         self.bytes += added
-        self.on_failure(undo)
 
     def _limit(self, key: str) -> None:
         """Count the key if it belongs to a share."""

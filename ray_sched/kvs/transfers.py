@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import random
 import time
+import uuid
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -136,9 +136,6 @@ class Downloads:
 
     def __init__(self, large: LargeValues) -> None:
         self._large = large
-        self._server = f"{random.SystemRandom().getrandbits(64):x}"
-        """A random id, so that transfer ids differ from those before a restart."""
-        self._number = 0
         self._downloads: OrderedDict[str, _Download] = OrderedDict()
         """The one that was used last is at the end."""
         self._bytes = 0
@@ -153,8 +150,7 @@ class Downloads:
         return self._add(_Download(stored.parts, stored.read, held=stored.number))
 
     def _add(self, download: _Download) -> str:
-        self._number += 1
-        id = f"{self._server}-{self._number}"
+        id = uuid.uuid4().hex  # it differs from the ids before a restart, too
         self._bytes += download.own_bytes
         while self._downloads and self._bytes > MAX_DOWNLOAD_BYTES:  # their clients begin again
             self._drop_oldest()
