@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -107,13 +106,8 @@ class Reader:
     def _write(self, ref: Ref, store: Store, file: int) -> None:
         """Fill an open file with a value from elsewhere."""
 
-        def write(chunk: memoryview, at: int, size: int) -> None:
-            while chunk:
-                written = os.pwrite(file, chunk, at)
-                chunk, at = chunk[written:], at + written
-
         def copy(origin: str, name: str) -> bool:
-            self._fetcher.get(origin, name, write)
+            self._fetcher.get(origin, name, lambda chunk, at, size: shared_files.write_at(file, chunk, at))
             return True
 
         if not self._from_origins(ref, copy):

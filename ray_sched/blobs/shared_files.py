@@ -121,11 +121,10 @@ def _is_alive(path: Path, mark: str) -> bool:
         return Path("/proc", mark.partition("-")[0]).exists()
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        os.unlink(path / f".{mark}")  # while it is locked, because its process may just have created it
+        # Remove it while it is locked, because its process may just have created it.
+        (path / f".{mark}").unlink(missing_ok=True)
     except BlockingIOError:
         return True
-    except FileNotFoundError:
-        pass
     finally:
         os.close(file)
     return False
@@ -214,8 +213,7 @@ def new_file(path: str = "", *, reuses: Iterable[str] = ()) -> Iterator[tuple[in
             os.close(file)
         os.rename(draft, path)
     except BaseException:
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(draft)
+        Path(draft).unlink(missing_ok=True)
         raise
 
 
@@ -226,13 +224,18 @@ def write_parts(file: int, parts: Sequence[memoryview], note: int = 0) -> None:
     os.pwrite(file, _head(sizes, note), 0)
     for part, start in zip(parts, starts, strict=True):
         if memory is None:
-            written = 0
-            while written < part.nbytes:
-                written += os.pwrite(file, part[written:], start + written)
+            write_at(file, part, start)
         elif part.nbytes < WRITABLE_BYTES:
             memory[start : start + part.nbytes] = part
         else:
             _copy(part, memory, start)
+
+
+def write_at(file: int, content: memoryview, start: int) -> None:
+    """Write all of `content` at a position. One system call may take only some of it."""
+    written = 0
+    while written < content.nbytes:
+        written += os.pwrite(file, content[written:], start + written)
 
 
 def joined(parts: Sequence[memoryview]) -> bytes:
@@ -445,15 +448,10 @@ def content_of(name: str) -> Content:
 def is_read(path: str) -> bool:
     """Return whether a process has mapped a file."""
     try:
-        file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
-        return False
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with contextlib.suppress(FileNotFoundError), open(path, "rb", buffering=0) as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return True
-    finally:
-        os.close(file)
     return False
 
 
@@ -546,10 +544,8 @@ def remove_own() -> None:
     for spare in _spare_files(OFFER):
         if spare.name.startswith(f"{mark}-"):
             _free(spare.path)
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(spare.path)  # this process still reads it
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(f"{folder()}/.{mark}")
+            Path(spare.path).unlink(missing_ok=True)  # this process still reads it
+    Path(f"{folder()}/.{mark}").unlink(missing_ok=True)
 
 
 def _path(name: str) -> str:

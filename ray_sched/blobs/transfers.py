@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import hmac
-import logging
 import mmap
 import secrets
 import selectors
@@ -36,9 +35,7 @@ from ray_sched.wire.authentication import ALL_USERS, Authenticator, Users
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_EXECUTORS
 from ray_sched.wire.readiness import Socket, Waker
-from ray_sched.wire.sockets import LITERAL_ADDRESS, new_context
-
-log = logging.getLogger(__name__)
+from ray_sched.wire.sockets import LITERAL_ADDRESS, bound_address, new_context
 
 CHUNK_BYTES: Final = 1 << 22
 RANGE_BYTES: Final = 1 << 26
@@ -94,8 +91,7 @@ class BlobServer:
             self._authenticator.close()
             self._context.destroy(0)
             raise OSError(f"cannot listen on {ip}: {error}") from error
-        address = socket.getsockopt_string(zmq.LAST_ENDPOINT)
-        self.origin = f"{address if keys is None else keys.address_with_key(address)} {self._token}"
+        self.origin = f"{bound_address(socket, keys)} {self._token}"
         self._is_closed, self._waker = False, Waker()
         self._thread = threading.Thread(target=self._run, name="blobs", daemon=True)
         self._thread.start()

@@ -5,8 +5,6 @@ from __future__ import annotations
 import time
 from typing import Any, Final
 
-import zmq
-
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice, MultiCausal, SingleCausal
 from ray_sched.kvs.objects import object_in
@@ -15,7 +13,7 @@ from ray_sched.wire.authentication import Authenticator, Users
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_EXECUTORS
 from ray_sched.wire.readiness import Socket
-from ray_sched.wire.sockets import bind_pull, new_context
+from ray_sched.wire.sockets import bind_pull, bound_address, new_context
 
 WAIT_S: Final = 1.0
 """How long our store holds the request for a result that does not exist yet."""
@@ -66,8 +64,7 @@ class DirectResponses:
                 authenticator=self._authenticator,
                 admits=FROM_EXECUTORS,
             )
-        address = self._socket.getsockopt_string(zmq.LAST_ENDPOINT)
-        return address if self._keys is None else self._keys.address_with_key(address)
+        return bound_address(self._socket, self._keys)
 
     def receive(self, timeout_s: float) -> Any:
         """Return the next result; None if none comes in time."""

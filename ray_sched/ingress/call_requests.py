@@ -171,7 +171,8 @@ class CallRequests:
         if self._primary and not batch.replaces:
             member_rules.check_call(self._primary, header, self._owner)
         if not (header.is_checked or batch.replaces):
-            self._note_program(self._checked(header), now)
+            self._check_header(header)
+            self._note_program(header, now)
         return header
 
     def _note_program(self, header: Header, now: float) -> None:
@@ -438,7 +439,7 @@ class CallRequests:
         if self._primary:
             member_rules.check_call(self._primary, header, owner)
         if not header.is_checked:
-            self._checked(header)
+            self._check_header(header)
         if header.reply_to and header.name.endswith(MAP_SUFFIX):
             owner.results.callers.answer(("", header.reply_to), [id], [ONE_BY_ONE], now)
             return id, None
@@ -455,26 +456,24 @@ class CallRequests:
 
     # --- checks and replies ---
 
-    def _checked(self, header: Header) -> Header:
-        """Return the header. Raises BadMessageError for a wrong name, option or address."""
-        if not header.is_checked:
-            fields = header.fields
-            if not header.name and not header.is_dag:
-                raise BadMessageError("the function name of a call must not be empty")
-            if header.is_step or (header.is_continued and not header.is_dag):
-                raise BadMessageError("a function call cannot have a step or a continuation")
-            if header.is_of_map and header.is_kept:
-                raise BadMessageError("a job, or a call with an idempotency key, cannot have a chunk_size")
-            if len(header.raw) > self._max_name_bytes:  # no text is longer than its message
-                check_texts(fields, self._max_name_bytes)
-            check_options(fields.options)
-            if header.caller:
-                self._check_caller(header.caller, header.reply_to)
-            elif address := header.reply_to or fields.response_address:
-                check_response_address(address)
-            self._check_continuations(fields.continuation)
-            header.is_checked = True
-        return header
+    def _check_header(self, header: Header) -> None:
+        """Mark a header as checked. Raises BadMessageError for a wrong name, option or address."""
+        fields = header.fields
+        if not header.name and not header.is_dag:
+            raise BadMessageError("the function name of a call must not be empty")
+        if header.is_step or (header.is_continued and not header.is_dag):
+            raise BadMessageError("a function call cannot have a step or a continuation")
+        if header.is_of_map and header.is_kept:
+            raise BadMessageError("a job, or a call with an idempotency key, cannot have a chunk_size")
+        if len(header.raw) > self._max_name_bytes:  # no text is longer than its message
+            check_texts(fields, self._max_name_bytes)
+        check_options(fields.options)
+        if header.caller:
+            self._check_caller(header.caller, header.reply_to)
+        elif address := header.reply_to or fields.response_address:
+            check_response_address(address)
+        self._check_continuations(fields.continuation)
+        header.is_checked = True
 
     def _check_caller(self, caller: str, reply_to: str) -> None:
         check_names(self._max_name_bytes, caller)

@@ -86,7 +86,6 @@ class ExecutorSender:
         self.has_work = False
         """True if `flush` has something to send or to report."""
         self._layout = layout
-        self._bases: dict[str, int] = {kind: getattr(layout, kind) for kind in HELD}
         self._place = lru_cache(MAX_PLACES)(self._place_of)
         self._drop = drop
         self._reports: list[SendReport] = []
@@ -104,7 +103,7 @@ class ExecutorSender:
 
     def send_typed(self, address: Address, body: bytes, message_type: bytes) -> None:
         """Send one of our messages to an executor's port for calls."""
-        self.push(self._place(address, self._layout.call), body, message_type)
+        self.push(self._place(address, CALL), body, message_type)
 
     def put(self, address: Address, kind: str, *messages: bytes) -> None:
         """Send messages with the next `flush`. `kind` is the port's name in the layout."""
@@ -116,7 +115,7 @@ class ExecutorSender:
         for executor, kind, message in sends:
             if not self.has_work:
                 try:
-                    if self._sockets.send_one(self._place(executor.address, self._bases[kind]), message):
+                    if self._sockets.send_one(self._place(executor.address, kind), message):
                         continue
                 except BadMessageError:  # `flush` reports it
                     pass
@@ -130,7 +129,7 @@ class ExecutorSender:
 
     def _send_unpins(self, now: float) -> None:
         for address, (until, functions) in list(self._unpins.items()):
-            place = self._place(address, self._layout.unpin)
+            place = self._place(address, "unpin")
             left = functions[self._connected.send_all(place, functions) :]
             if left and now < until:
                 self._unpins[address] = until, left
@@ -148,12 +147,11 @@ class ExecutorSender:
         for kind, executors in self._next.items():
             if not executors:
                 continue
-            base: int = getattr(self._layout, kind)
             for address, messages in executors.items():
                 if address in held and kind in HELD:
                     self._hold(address, kind, messages, now)
                     continue
-                left = self._send(address, kind, base, messages)
+                left = self._send(address, kind, messages)
                 if left and kind in HELD:
                     held[address] = {kind: deque() for kind in HELD}
                     self._hold(address, kind, left, now)
@@ -166,10 +164,10 @@ class ExecutorSender:
         self.has_work = bool(held or self._unpins)
         return reports
 
-    def _send(self, address: Address, kind: str, base: int, messages: list[bytes]) -> list[bytes]:
+    def _send(self, address: Address, kind: str, messages: list[bytes]) -> list[bytes]:
         """Return the messages for which there was no room."""
         try:
-            sent = self._sockets.send_all(self._place(address, base), messages)
+            sent = self._sockets.send_all(self._place(address, kind), messages)
         except BadMessageError as error:
             self._drop("send", error)
             self._reports.append(SendReport(SendOutcome.UNSENDABLE, address))
@@ -178,10 +176,10 @@ class ExecutorSender:
             return []
         return messages[sent:]
 
-    def _place_of(self, address: Address, base: int) -> str:
-        """Return the ZeroMQ address where an executor takes the kind of message that has this base port."""
+    def _place_of(self, address: Address, kind: str) -> str:
+        """Return the ZeroMQ address where an executor takes a kind of message."""
         ip, tid = address
-        return tcp(ip, self._layout.port(base, tid))
+        return tcp(ip, self._layout.port(getattr(self._layout, kind), tid))
 
     def _hold(self, address: Address, kind: str, messages: list[bytes], now: float) -> None:
         of_executor = self._held[address]
@@ -203,11 +201,10 @@ class ExecutorSender:
             of_executor = held.pop(address)
             schedules_left = False
             for kind, messages in of_executor.items():
-                base: int = getattr(self._layout, kind)
                 left: list[bytes] = []
                 while messages and not left and not (kind == TRIGGER and schedules_left):
                     some = [message for _, message in itertools.islice(messages, SLICE)]
-                    left = self._send(address, kind, base, some)
+                    left = self._send(address, kind, some)
                     for _ in range(len(some) - len(left)):
                         messages.popleft()
                     self.held -= len(some) - len(left)
@@ -224,9 +221,7 @@ class ExecutorSender:
     def _has_room(self, address: Address, kinds: Iterable[str]) -> bool:
         """Return whether the executor's sockets take more. They may not, if the held messages were
         dropped."""
-        return all(
-            [self._sockets.has_room(self._place(address, getattr(self._layout, kind))) for kind in kinds]
-        )
+        return all([self._sockets.has_room(self._place(address, kind)) for kind in kinds])
 
     def give_up(self, address: Address, linger_ms: int = 0) -> None:
         """Drop all messages for an executor that left, so that its successor does not get them.
@@ -235,17 +230,16 @@ class ExecutorSender:
         """
         self.has_work = True
         self._unpins.pop(address, None)
-        self._connected.drop(self._place(address, self._layout.unpin))
+        self._connected.drop(self._place(address, "unpin"))
         held = self._held.pop(address, {})
         for kind in EXECUTOR_PORTS:
-            base: int = getattr(self._layout, kind)
             messages = [message for _, message in held.get(kind, ())]
             self.held -= len(messages)
             messages += self._next[kind].pop(address, ())
             if messages and linger_ms:
-                messages = self._send(address, kind, base, messages)
+                messages = self._send(address, kind, messages)
             self._drop_all(address, kind, messages)
-            self._sockets.drop(self._place(address, base), linger_ms=linger_ms)
+            self._sockets.drop(self._place(address, kind), linger_ms=linger_ms)
 
     def push(self, address: str, *parts: bytes) -> bool:
         """Send a message to a ZeroMQ address at once. Returns False if the receiver takes no more."""
@@ -260,7 +254,7 @@ class ExecutorSender:
         return sent
 
     def has_local_channel(self, address: Address) -> bool:
-        return self._place(address, self._layout.call) in self.local
+        return self._place(address, CALL) in self.local
 
     def close_caller(self, address: str) -> None:
         """Close the socket to a client that has ended. A local channel ends with its peer."""

@@ -24,10 +24,7 @@ class Mailbox(Generic[T]):
     def take(self) -> list[T]:
         """Take all items, without waiting."""
         self.waker.clear()
-        items = []
-        while self._items:
-            items.append(self._items.popleft())
-        return items
+        return [self._items.popleft() for _ in range(len(self._items))]  # later ones wake the loop again
 
     def close(self) -> None:
         self.waker.close()

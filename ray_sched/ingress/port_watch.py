@@ -19,7 +19,7 @@ import zmq
 from ray_sched.core.placement.executor import Address
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import Layout, tcp
-from ray_sched.wire.readiness import Socket
+from ray_sched.wire.readiness import Socket, event_reader
 from ray_sched.wire.sockets import MONITOR_EVENT, REFUSAL_S, take_message
 
 RECONNECT_MS: Final = 10
@@ -56,10 +56,8 @@ class PortWatch:
         self._socket.setsockopt(zmq.CONNECT_TIMEOUT, int(REFUSAL_S * 1000))
         monitor = f"inproc://port-watch-{id(self)}"
         self._socket.monitor(monitor, _CONNECTED | _DISCONNECTED | _FAILED)
-        self.events: Socket = context.socket(zmq.PAIR)
+        self.events = event_reader(context, monitor)
         """A socket that is readable when `changes` may have something."""
-        self.events.rcvhwm = 0  # a full monitor would block all sockets of the context
-        self.events.connect(monitor)
 
     def on_status(self, address: Address) -> None:
         """Watch an executor that has just reported."""

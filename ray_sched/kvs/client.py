@@ -16,7 +16,6 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from types import TracebackType
 from typing import Final, Protocol, TypeVar
 
 import zmq
@@ -42,9 +41,9 @@ from ray_sched.wire.readiness import Readiness, Waker
 from ray_sched.wire.relay_protocol import FROM_ROUTING, FROM_STORE
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import (
-    BATCH,
     Channels,
     bind_pull,
+    bound_address,
     destroy_after,
     is_taken,
     new_context,
@@ -121,12 +120,9 @@ class KvsClient:
             if relay is not None:
                 addresses = relay.receive_from_store(self._on_relayed)
             else:
-                bound = _bind(self._context, local_ip, self._authenticator)
-                self._sockets = dict(zip(bound, (FROM_STORE, FROM_ROUTING), strict=True))
-                responses, routing = [socket.getsockopt_string(zmq.LAST_ENDPOINT) for socket in bound]
-                addresses = responses, routing
-                if keys is not None:
-                    addresses = keys.address_with_key(responses), keys.address_with_key(routing)
+                responses, routing = _bind(self._context, local_ip, self._authenticator)
+                self._sockets = {responses: FROM_STORE, routing: FROM_ROUTING}
+                addresses = bound_address(responses, keys), bound_address(routing, keys)
         except BaseException as error:
             self._authenticator.close()
             destroy_after(error, self._context)
@@ -318,9 +314,7 @@ class KvsClient:
     def __enter__(self) -> KvsClient:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
     def _read(self, operation: Operation) -> Steps[Results]:
@@ -384,11 +378,8 @@ class KvsClient:
                 while self._relayed:
                     self._on_answer(*self._relayed.popleft())
                 for socket in ready:
-                    answers = receive_batch(socket)
-                    for answer in answers:
+                    for answer in receive_batch(socket, readiness):
                         self._on_answer(self._sockets[socket], answer)
-                    if len(answers) == BATCH:
-                        readiness.check(socket)
                 self._carry_out(self._exchange.tick(time.monotonic()))
         except Exception:
             logger.exception("The key-value client failed, and so do all its pending requests.")

@@ -34,7 +34,7 @@ from ray_sched.wire.authentication import ALL_USERS, Authenticator, Users
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_ALL, KVS_ROUTING, KVS_ROUTING_THREADS, KVS_STORAGE, tcp
-from ray_sched.wire.readiness import Readiness, Waker, has_message
+from ray_sched.wire.readiness import Readiness, Waker
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import Channels, bind_pull, make_room, new_context, receive_batch
 
@@ -184,7 +184,7 @@ class KvsServer:
         now = time.monotonic()
         self._room_bytes, self._small_room_bytes = MAX_ANSWER_BYTES, BATCH_BYTES
         for socket in ready:
-            messages = _receive(socket, readiness)
+            messages = receive_batch(socket, readiness, BATCH, BATCH_BYTES)
             if socket is storage:
                 self._apply(messages, now)
             else:
@@ -398,11 +398,3 @@ class KvsServer:
             self._warnings.add(
                 "The key-value server dropped a response", f"the send queue to {address} is full"
             )
-
-
-def _receive(socket: zmq.Socket[bytes], readiness: Readiness) -> list[bytes]:
-    """Return a batch of requests. If more are waiting, the next turn gets them."""
-    messages = receive_batch(socket, BATCH, BATCH_BYTES)
-    if has_message(socket):
-        readiness.check(socket)
-    return messages

@@ -52,6 +52,7 @@ from ray_sched.wire.sockets import (
     HIGH_WATER_MARK,
     Channels,
     bind,
+    bound_address,
     new_context,
     receive,
     receive_request,
@@ -221,7 +222,7 @@ class Relay:
         self._by_peer[peer], client.peer, client.gone_at = client, peer, None
         client.session.take(hello)
         self._resume(client)
-        at = " ".join(self._address(socket) for socket in client.answers)
+        at = " ".join(bound_address(socket, self._keys) for socket in client.answers)
         self._send(client, client.session.unnumbered(WELCOME, at.encode()))
         for message in client.session.unconfirmed():
             self._send(client, message)
@@ -274,10 +275,6 @@ class Relay:
         socket.connect(ports.tcp(host, port))
         self._watch(client, socket, FROM_SCHEDULER)
         return socket
-
-    def _address(self, socket: Socket) -> str:
-        address = socket.getsockopt_string(zmq.LAST_ENDPOINT)
-        return address if self._keys is None else self._keys.address_with_key(address)
 
     # --- to clients ---
 

@@ -28,7 +28,7 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from ray_sched.wire.curve import AdmittedKeys, Keys
-from ray_sched.wire.readiness import Readiness, Socket, Waker, has_message
+from ray_sched.wire.readiness import Readiness, Socket, Waker, event_reader, has_message
 from ray_sched.wire.socket_owners import Endpoint, owner_of
 
 log = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ class Authenticator:
         if self._users:
             address = f"inproc://connections {domain}"
             socket.monitor(address, _EVENTS)
-            monitor = _Monitor(domain.encode(), self._reader_of(address))
+            monitor = _Monitor(domain.encode(), event_reader(self._context, address))
             self._monitors[monitor.domain] = monitor
             self._new_monitors.append(monitor)
             self._waker.wake()
@@ -109,14 +109,8 @@ class Authenticator:
         copies: Socket = self._context.socket(zmq.PAIR)
         copies.linger = 0
         copies.bind(address)
-        reader = self._reader_of(address)
+        reader = event_reader(self._context, address)
         monitor.copies = copies
-        return reader
-
-    def _reader_of(self, address: str) -> Socket:
-        reader: Socket = self._context.socket(zmq.PAIR)
-        reader.rcvhwm = 0  # a full monitor would block all sockets of the context
-        reader.connect(address)
         return reader
 
     def close(self) -> None:
@@ -170,13 +164,11 @@ class Authenticator:
             self._readiness.remove(monitor.events)
             monitor.close()
             return False
-        if not monitor.refused:
-            self._reply_to_checked(monitor)
+        self._reply_to_checked(monitor)
         if monitor.unchecked_requests and not monitor.checked_requests:
             with contextlib.suppress(OSError):  # the next turn tries again
                 self._check_users(monitor)
-            if not monitor.refused:
-                self._reply_to_checked(monitor)
+            self._reply_to_checked(monitor)
         return bool(monitor.unchecked_requests or monitor.checked_requests)
 
     def _check_users(self, monitor: _Monitor) -> None:
@@ -197,7 +189,8 @@ class Authenticator:
             log.info("a connection was refused: the user %d is not in security.users", user)
 
     def _reply_to_checked(self, monitor: _Monitor) -> None:
-        while monitor.checked_requests:
+        """Reply to the checked requests, but not before ZeroMQ has dropped all refused connections."""
+        while monitor.checked_requests and not monitor.refused:
             self._reply(monitor.checked_requests.pop())
 
     def _reply(self, request: _Request) -> None:

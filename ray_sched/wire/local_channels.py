@@ -97,8 +97,11 @@ class LocalChannel:
         """Send what fits into the socket, and leave the rest to the writer thread."""
         unsent = self._unsent
         with self._lock:
+            if len(unsent) >= HIGH_WATER_MARK:
+                return False
             if unsent:
-                return self._add_unsent(frame)
+                unsent.append(frame)
+                return True
             try:
                 unsent.append(frame)
                 try:
@@ -118,12 +121,6 @@ class LocalChannel:
                     raise
                 return False
         return True
-
-    def _add_unsent(self, frame: bytes) -> bool:
-        has_room = len(self._unsent) < HIGH_WATER_MARK
-        if has_room:
-            self._unsent.append(frame)
-        return has_room
 
     def _start_writer(self) -> None:
         # The thread has a descriptor of its own, because `close` frees this one for other uses.

@@ -38,6 +38,14 @@ def has_message(socket: Socket) -> bool:
     return bool(int(_get_option(socket, _EVENTS)) & _POLLIN)
 
 
+def event_reader(context: zmq.Context[Socket], address: str) -> Socket:
+    """Return a socket that receives the events of the monitor at an address."""
+    reader: Socket = context.socket(zmq.PAIR)
+    reader.rcvhwm = 0  # a full monitor would block all sockets of the context
+    reader.connect(address)
+    return reader
+
+
 class Waker:
     """A file descriptor that is readable from `wake` to `clear`. Any thread may call `wake`, at any time."""
 

@@ -29,7 +29,7 @@ from ray_sched.errors import BadMessageError, ConfigError, InvalidArgumentError,
 from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import tcp
-from ray_sched.wire.readiness import Socket, has_message
+from ray_sched.wire.readiness import Readiness, Socket, has_message
 
 HIGH_WATER_MARK: Final = 10_000
 """How many messages may wait in a socket."""
@@ -113,13 +113,19 @@ def take_request(socket: Socket) -> list[bytes] | None:
     return receive(socket, receive_part(socket, DONTWAIT)) if has_message(socket) else None
 
 
-def receive_batch(socket: Socket, most: int = BATCH, most_bytes: float = float("inf")) -> list[bytes]:
+def receive_batch(
+    socket: Socket, readiness: Readiness, most: int = BATCH, most_bytes: float = math.inf
+) -> list[bytes]:
     """Return waiting messages, until there are `most` or they have `most_bytes`.
 
-    They should have one part; of others, return the last.
+    If more are waiting, the next `readiness.wait` returns the socket again.
+    Messages should have one part; of others, return the last.
     """
     messages: list[bytes] = []
-    while len(messages) < most and most_bytes > 0 and has_message(socket):
+    while has_message(socket):
+        if len(messages) >= most or most_bytes <= 0:
+            readiness.check(socket)
+            break
         messages.append(receive(socket)[-1])
         most_bytes -= len(messages[-1])
     return messages
@@ -148,10 +154,8 @@ def refuses(address: str) -> bool:
     try:
         with sockets.create_connection((parts[1].strip("[]"), int(parts[2])), REFUSAL_S):
             return False
-    except ConnectionRefusedError:
-        return True
-    except OSError:
-        return False
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
 
 
 def greets(ip: str, port: int) -> bool:
@@ -353,6 +357,12 @@ def is_taken(ip: str, port: int) -> bool:
         except OSError as error:
             return error.errno == errno.EADDRINUSE
     return False
+
+
+def bound_address(socket: Socket, keys: Keys | None) -> str:
+    """Return the address at which peers reach a bound socket. With `keys`, it ends with the public key."""
+    address = socket.getsockopt_string(zmq.LAST_ENDPOINT)
+    return address if keys is None else keys.address_with_key(address)
 
 
 def bind_pull(context: zmq.Context[Socket], ip: str, port: int, holders: str, **options: Any) -> Socket:

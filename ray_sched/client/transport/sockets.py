@@ -24,7 +24,7 @@ from ray_sched.wire.authentication import Authenticator, Users
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FUNCTION_CALL, tcp
 from ray_sched.wire.readiness import Readiness, Waker
-from ray_sched.wire.sockets import destroy_after, new_context
+from ray_sched.wire.sockets import bound_address, destroy_after, new_context
 
 
 class Sockets:
@@ -62,8 +62,7 @@ class Sockets:
 
     def _listen(self) -> None:
         self.results = socket_for_results(self._context, self._authenticator, self._local_ip)
-        address = self.results.getsockopt_string(zmq.LAST_ENDPOINT)
-        self.address = address if self._keys is None else self._keys.address_with_key(address)
+        self.address = bound_address(self.results, self._keys)
         """The address of `results`. Neither exists with a relay."""
 
     def listen_again(self, users: Users, *, is_watched: bool) -> None:
