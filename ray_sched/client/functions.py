@@ -385,9 +385,8 @@ class RemoteFunction(HasFunction, Generic[P, R]):
                 print(word)
             ```
         """
-        remote = self.of_client()
-        items = Items(remote._client.calls.connection)
-        remote._call(args, keywords, items=items)
+        items = Items()
+        self.of_client()._call(args, keywords, items=items)
         return Stream(items)
 
     def call(

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final, Generic, TypeVar
 
 from ray_sched.client.future import Future
@@ -32,23 +32,28 @@ class Items:
 
     future: Future[Any]
 
-    def __init__(self, connection: Connection) -> None:
-        self._connection = connection
+    def __init__(self) -> None:
         self._unread: deque[bytes] = deque()
         self._is_broken = False
         """Whether an item was lost, because a connection broke."""
         self._received = self._read = self._reported = self._unreported_bytes = 0
         self._wake: Callable[[], object] = lambda: None
 
-    def begin(self, future: Future[Any], abandon: Callable[[], None], flush: Callable[[], None]) -> None:
-        """Attach the call's future. `abandon` ends it, and `flush` sends the call if that is still queued."""
+    def begin(
+        self,
+        future: Future[Any],
+        connection: Connection,
+        abandon: Callable[[], None],
+        flush: Callable[[], None],
+    ) -> None:
+        """Attach the call's future, and the connection of the scheduler that gets the call.
+
+        `abandon` ends the future, and `flush` sends the call if that is still queued.
+        """
+        self._connection = connection
         self._abandon, self._flush = abandon, flush
         self.future = future
         future.add_done_callback(self._on_done)
-
-    def move(self, connection: Connection) -> None:
-        """Use the connection of the scheduler that gets the call."""
-        self._connection = connection
 
     def _on_done(self, future: object) -> None:
         # It refers to the call, whose large arguments would stay until a collection of cycles.
@@ -156,7 +161,7 @@ class Items:
             )
 
 
-class Stream(Generic[T]):
+class Stream(Generic[T], Iterator[T], AsyncIterator[T]):
     """A sync and async iterator over the items of a remote generator.
 
     If the generator raises an exception, the stream raises it after the last item.
@@ -180,14 +185,8 @@ class Stream(Generic[T]):
         self._rest = iter(())
         self._items.close()
 
-    def __iter__(self) -> Stream[T]:
-        return self
-
     def __next__(self) -> T:
         return self._next(self._items.take() if self._rest is None else None)
-
-    def __aiter__(self) -> Stream[T]:
-        return self
 
     async def __anext__(self) -> T:
         try:

@@ -173,7 +173,7 @@ class HttpCalls:
         """
         if options.key is not None or options.detached:
             return await self._respond_when_kept(call, bodies, timeout_s, options)
-        items = Items(self._connection)
+        items = Items()
         future = await self._send(call, bodies, options, items=items)
         watch = _Watch(receive, self.apps, _function_of(call), items.cancel_if_waiting)
         try:

@@ -80,11 +80,11 @@ class Reader(Items):
 
     def __init__(self, program: Program, future: Future) -> None:
         stand_ins: Any = program, future
-        super().__init__(stand_ins[0])
+        super().__init__()
         self._program, self._future = program, future
         self._items: list[bytes] = []
         self._wake = lambda: program.after(0.0, self._read_all)
-        self.begin(stand_ins[1], lambda: None, lambda: None)
+        self.begin(stand_ins[1], stand_ins[0], lambda: None, lambda: None)
 
     def _read_all(self) -> None:
         future, items = self._future, self._items

@@ -108,8 +108,9 @@ class Submitter:
 
     def _begin_stream(self, call: PendingCall, items: Items) -> None:
         closed = CallCancelledError(f"{call.future.what} was cancelled, because its client was closed")
-        items.move(self.connection)
-        items.begin(call.future, partial(self.table.fail, call, closed), self.channel.batches.send)
+        items.begin(
+            call.future, self.connection, partial(self.table.fail, call, closed), self.channel.batches.send
+        )
 
     def _add_outer_locks(self, call: PendingCall) -> None:
         """Record the locks of the function that makes a call, so that a deadlock can be detected."""
