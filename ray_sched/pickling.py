@@ -327,9 +327,6 @@ def _reduce_code(code: CodeType) -> Any:
     return cloudpickle.Pickler.dispatch_table[CodeType](code)
 
 
-REDUCERS[CodeType] = _reduce_code
-
-
 def _reduce_cached(function: Any) -> Any:
     """Pickle a function with `functools.lru_cache` as others: by its name, or with its code."""
     if not own_modules.is_own(function.__module__):
@@ -337,15 +334,9 @@ def _reduce_cached(function: Any) -> Any:
     return functools.lru_cache(**function.cache_parameters()), (function.__wrapped__,)
 
 
-REDUCERS[_CACHED] = _reduce_cached
-
-
 def _reduce_cached_property(member: functools.cached_property[Any]) -> Any:
     """Pickle a `cached_property` without the lock that it has before Python 3.12."""
     return functools.cached_property, (member.func,), {"attrname": member.attrname}
-
-
-REDUCERS[functools.cached_property] = _reduce_cached_property
 
 
 def _reduce_missing(missing: object) -> Any:
@@ -353,4 +344,11 @@ def _reduce_missing(missing: object) -> Any:
     return Variable("dataclasses", "MISSING").__reduce__()
 
 
-REDUCERS[type(dataclasses.MISSING)] = _reduce_missing
+REDUCERS.update(
+    {
+        CodeType: _reduce_code,
+        _CACHED: _reduce_cached,
+        functools.cached_property: _reduce_cached_property,
+        type(dataclasses.MISSING): _reduce_missing,
+    }
+)

@@ -17,7 +17,7 @@ import threading
 import uuid
 from collections import Counter as Counts
 from collections.abc import Callable, Iterator, MutableMapping
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from ray_sched.errors import BadMessageError, InvalidArgumentError, LatticeMismatchError
 from ray_sched.kvs.client import KvsClient
@@ -121,12 +121,24 @@ def _state_of(client: Any) -> State:
     return state
 
 
-class Counter:
-    """A counter in the key-value store. Programs and functions can increment it concurrently."""
+class _AtKey:
+    """A counter, set or dictionary at a store key."""
+
+    _what: ClassVar[str]
+    """How errors name it."""
 
     def __init__(self, state: State, key: str) -> None:
         self._state = state
-        self.key = check_name("a counter", key)
+        self.key = check_name(self._what, key)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.key!r})"
+
+
+class Counter(_AtKey):
+    """A counter in the key-value store. Programs and functions can increment it concurrently."""
+
+    _what = "a counter"
 
     def add(self, number: int = 1) -> None:
         """Add an integer, which may be negative, and wait until it is stored.
@@ -144,19 +156,14 @@ class Counter:
         """The sum of all numbers that were added."""
         return self._state.total(self.key)
 
-    def __repr__(self) -> str:
-        return f"Counter({self.key!r})"
 
-
-class SharedSet:
+class SharedSet(_AtKey):
     """A set in the key-value store. Programs and functions can add to it concurrently.
 
     Its members can be any picklable, hashable objects.
     """
 
-    def __init__(self, state: State, key: str) -> None:
-        self._state = state
-        self.key = check_name("a set", key)
+    _what = "a set"
 
     def add(self, *members: Any) -> None:
         """Add members, and wait until they are stored. Raises KvsError; TypeError if one is unhashable."""
@@ -179,20 +186,15 @@ class SharedSet:
     def __contains__(self, member: object) -> bool:
         return member in self.value
 
-    def __repr__(self) -> str:
-        return f"SharedSet({self.key!r})"
 
-
-class SharedDict(MutableMapping[Any, Any]):
+class SharedDict(_AtKey, MutableMapping[Any, Any]):
     """A dictionary in the key-value store. Programs and functions can update it concurrently.
 
     The last write of an entry wins. Its keys are strings, numbers, or tuples of these. Equal keys, such as 1
     and 1.0, name the same entry.
     """
 
-    def __init__(self, state: State, key: str) -> None:
-        self._state = state
-        self.key = check_name("a dict", key)
+    _what = "a dict"
 
     def _keys_of(self, entry: Any, *, with_equal_numbers: bool = False) -> list[str]:
         """Return the store keys that may hold an entry. The first one is written, and has priority.
@@ -263,9 +265,6 @@ class SharedDict(MutableMapping[Any, Any]):
 
     def values(self) -> Any:
         return self.value.values()
-
-    def __repr__(self) -> str:
-        return f"SharedDict({self.key!r})"
 
 
 def _normalized(entry: Any) -> Any:

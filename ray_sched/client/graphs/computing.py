@@ -13,7 +13,7 @@ import queue
 import sys
 import traceback
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
@@ -62,7 +62,9 @@ def compute(client: Session, collection: Any, keys: Any, keywords: Mapping[str, 
             f"expected a Dask graph or collection, got {type(collection).__name__}: for a function, use "
             "submit"
         )
-    wanted = dict.fromkeys(_flattened(keys))
+    from dask.core import flatten
+
+    wanted = dict.fromkeys(flatten([keys]))  # type: ignore[no-untyped-call]
     graph = rewriting.needed_for(rewriting.graph_of(collection), wanted)
     with contextlib.ExitStack() as at_end:
         rewriting.make_shuffle_folders(graph, at_end)
@@ -96,14 +98,6 @@ def _kept(key: Key, source: Any) -> Any:
     if isinstance(source, Future) and source.large is not None:
         return KeptTask(key, KeptPart(source))
     return _value(key, source)
-
-
-def _flattened(keys: Any) -> Iterator[Key]:
-    if isinstance(keys, list):
-        for each in keys:
-            yield from _flattened(each)
-    else:
-        yield keys
 
 
 def _nested(keys: Any, values: Mapping[Key, Any]) -> Any:

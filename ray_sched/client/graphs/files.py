@@ -10,6 +10,7 @@ import contextlib
 import os
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final
 
 from ray_sched.client.graphs import locks, xarray_internals
@@ -86,17 +87,9 @@ def _reduce_file_object(manager: Any, names: set[str]) -> Any:
     return NotImplemented
 
 
-def _reduce_netcdf3(file: Any, names: set[str]) -> Any:
-    """Refuse a writable netCDF 3 file. xarray's managers pickle one only if it has no path."""
-    if file.mode != "r":
-        raise TypeError(_ONLY_A_COPY.format("a netCDF file that has no local path"))
-    return NotImplemented
-
-
-def _reduce_zip(store: Any, names: set[str]) -> Any:
-    """Refuse a writable ZIP file: each process would write its own list of the archive's files."""
-    if getattr(store, "_zmode", getattr(store, "mode", "r")) != "r":
-        raise TypeError(_ONLY_A_COPY.format("a ZIP file that is open for writing"))
+def _refuse_writable(what: str, file: Any, names: set[str]) -> Any:
+    if getattr(file, "_zmode", getattr(file, "mode", "r")) != "r":
+        raise TypeError(_ONLY_A_COPY.format(what))
     return NotImplemented
 
 
@@ -107,8 +100,10 @@ def _refuse_memory(file_system: Any, names: set[str]) -> Any:
 _REDUCERS: Final[dict[tuple[str, str], Reducer]] = {
     ("xarray.backends.file_manager", "CachingFileManager"): _reduce_manager,
     ("xarray.backends.file_manager", "PickleableFileManager"): _reduce_file_object,
-    ("scipy.io", "netcdf_file"): _reduce_netcdf3,
+    # xarray's managers pickle a netCDF 3 file only if it has no path.
+    ("scipy.io", "netcdf_file"): partial(_refuse_writable, "a netCDF file that has no local path"),
     ("h5py", "HLObject"): _reduce_hdf5,
-    ("zarr.storage", "ZipStore"): _reduce_zip,
+    # Each process would write its own list of the archive's files.
+    ("zarr.storage", "ZipStore"): partial(_refuse_writable, "a ZIP file that is open for writing"),
     ("fsspec.implementations.memory", "MemoryFileSystem"): _refuse_memory,
 }
