@@ -118,12 +118,8 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         self.group: OwnGroup | None = None
         """The group that `ray_sched.start` has started for this client."""
 
-    @property
-    def connect_again(self) -> Callable[[], Client] | None:
-        """Internal: a function that opens another client like this one; None if this one is closed."""
-        return None if self.is_closed else self._another
-
-    def _another(self) -> Client:
+    def connect_again(self) -> Client:
+        """Internal: open another client like this one. Raises NotRunningError."""
         contact = self._contact.reopen(self._timeout_s)
         client = Client(contact, timeout_s=self._timeout_s, shows_prints=True, reopen=self._reopen)
         client.environment = self.environment
@@ -558,9 +554,6 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         self._kvs.close()
         if self.group is not None:
             self.group.stop()
-
-    def __enter__(self) -> Client:
-        return self
 
     def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
         """Wait for all calls. If the block or this wait raises, cancel the waiting calls."""

@@ -497,10 +497,10 @@ def default_client() -> Client:
         return reconnect(nesting.home.host, CONNECT_S)
     host = os.environ.get("RAY_SCHED_HOST", "")
     client = _clients.get(host)
-    if client is None or client.connect_again is None:
+    if client is None or client.is_closed:
         with _one_at_a_time():
             client = _clients.get(host)
-            if client is None or client.connect_again is None:
+            if client is None or client.is_closed:
                 client = _clients[host] = _connect(host)
     return client
 
@@ -520,11 +520,10 @@ def check_default_access() -> None:
 def _connect(host: str) -> Client:
     """Connect like the program's latest client for this host, if there is one: it may have access keys."""
     for other in reversed(open_sessions(host)):
-        if isinstance(other, Client) and (connect_again := other.connect_again) is not None:
+        if isinstance(other, Client) and not other.is_closed:
             # The program may close its client at any time. Only a group from `start` ends with it.
             with unless_down(other._host, other._contact.follower.hosts if other._contact.follower else ()):
-                client: Any = connect_again() if other.group is None else other
-            return client  # type: ignore[no-any-return]
+                return other.connect_again() if other.group is None else other
     with unless_down(default_host()):
         return connect()
 

@@ -472,7 +472,7 @@ class Jobs(StoredValues):
         return requests
 
     def _job_requests(self) -> JobRequests:
-        self.check_has_jobs()
+        self.peer.require(Feature.JOBS)
         wait_for_own_jobs()
         return JobRequests(lambda: self.calls.router.primary().connection, self._timeout_s)
 

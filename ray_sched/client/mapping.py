@@ -253,7 +253,7 @@ class Mapping:
         result, error = outcome
         if error is None:
             return result
-        _add_note(error, item, number)
+        add_note(error, f"This is item {number} of the map (from 0): {', '.join(map(reprlib.repr, item))}")
         if self._returns_errors:
             return error
         raise error
@@ -352,11 +352,6 @@ def _length_of(iterables: Sequence[Any]) -> int | None:
         return min(map(len, iterables))
     except Exception:
         return None
-
-
-def _add_note(error: BaseException, item: Item, number: int) -> None:
-    """Say which item an error is about."""
-    add_note(error, f"This is item {number} of the map (from 0): {', '.join(map(reprlib.repr, item))}")
 
 
 def with_progress(results: Iterator[T], iterables: Iterable[Iterable[Any]]) -> Iterator[T]:

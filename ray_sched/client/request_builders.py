@@ -77,9 +77,7 @@ def build_dag(
     check_name("a DAG", name, InvalidDagError)
     if isinstance(functions, str) or not functions:
         raise InvalidDagError(f"DAG {name!r}: functions must be a non-empty list")
-    dag = cb.Dag(name=name)
-    for function in functions:
-        dag.functions.append(_function_reference(name, function))
+    dag = cb.Dag(name=name, functions=[_function_reference(name, function) for function in functions])
     known = {reference.name for reference in dag.functions}
     if len(known) < len(dag.functions):
         raise InvalidDagError(f"DAG {name!r}: a function is listed twice")
@@ -219,7 +217,8 @@ def _function_reference(dag: str, function: str | DagFunction) -> cb.Dag.Functio
         invalid_results = [form for result in function.invalid_results for form in forms_of(result)]
     except Exception as error:
         raise InvalidDagError(
-            f"DAG {dag!r}: an invalid result of {function.name!r} cannot be pickled: {_describe(error)}"
+            f"DAG {dag!r}: an invalid result of {function.name!r} cannot be pickled: "
+            f"{type(error).__name__}: {error}"
         ) from error
     return cb.Dag.FunctionReference(
         name=function.name,
@@ -229,7 +228,3 @@ def _function_reference(dag: str, function: str | DagFunction) -> cb.Dag.Functio
         kind=None if function.executor == kinds.GPU else function.executor,
         batching=function.batching,
     )
-
-
-def _describe(error: Exception) -> str:
-    return f"{type(error).__name__}: {error}"

@@ -333,12 +333,9 @@ class Session:
         with contextlib.suppress(DagExistsError):  # another call was faster
             register()
 
-    def check_has_jobs(self) -> None:
-        self.peer.require(Feature.JOBS)
-
     def warn_unless_durable(self, stacklevel: int) -> None:
         """Warn once if jobs end with the group. Raises BadMessageError if it has none."""
-        self.check_has_jobs()
+        self.peer.require(Feature.JOBS)
         if not self._has_warned and nesting.home is None and not self.calls.router.primary().peer.is_durable:
             self._has_warned = True
             warnings.warn(

@@ -78,19 +78,17 @@ class AnswerReader:
         try:  # no call may come before it: Ctrl-C would lose the answers, which now count as received
             self._on_answers(progress, results)
         except BaseException:  # Ctrl-C, or a callback's SystemExit. The scheduler does not send them again.
-            self._go_on_later(progress, results)
+            self._connection.call_later(0.0, partial(self._go_on, progress, results))
             raise
 
-    def _go_on_later(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
-        def go_on() -> None:
-            try:
-                self._on_answers(progress, results)
-            except BaseException:
-                if progress or results:
-                    self._connection.call_later(0.0, go_on)
-                raise
-
-        self._connection.call_later(0.0, go_on)
+    def _go_on(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
+        """Handle the rest of an interrupted message."""
+        try:
+            self._on_answers(progress, results)
+        except BaseException:
+            if progress or results:
+                self._connection.call_later(0.0, partial(self._go_on, progress, results))
+            raise
 
     def _on_answers(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
         table = self._table

@@ -155,11 +155,9 @@ class OriginalChannel(Channel):
     def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
         raise BadMessageError("a Cloudburst scheduler cannot cancel calls")
 
-    def state_of(self, name: str, timeout_s: float, *, watch: bool = False) -> str:
-        return ""
-
-    def work_of(self, name: str, timeout_s: float) -> None:
-        """Return None: an original scheduler tracks no progress."""
+    def _look_up(self, name: str, timeout_s: float, watch: bool) -> pb.CallStates:
+        """Find nothing: an original scheduler tracks neither calls nor their progress."""
+        return pb.CallStates()
 
     def keep_in_touch(self) -> None:
         """Do nothing: an original scheduler tracks no programs."""

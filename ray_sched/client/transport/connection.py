@@ -151,7 +151,7 @@ class Connection:
         self._checks_deadlines_at = 0.0
         self._next_due = self._sleeps_until = math.inf
         """When a timer or an unsent request is due, and until when the connection's own thread sleeps."""
-        self._closed = False
+        self.is_closed = False
         self._results_read: deque[list[bytes]] = deque()
         """Messages that the subscribers have not got yet."""
         self._delivering = threading.Lock()
@@ -217,7 +217,7 @@ class Connection:
             raise NotRunningError(f"{what}: a client does not work after a fork: connect in the new process")
         deadline = (time.monotonic() if since is None else since) + timeout_s
         with self._lock:
-            if self._closed:
+            if self.is_closed:
                 raise NotRunningError(f"{what}: the client is closed: connect again")
             number = next(self._numbers)
             self._requests[number] = _Request(on_reply, port, what, timeout_s)
@@ -273,10 +273,6 @@ class Connection:
         self.wait_for_reply(replied, math.inf)
         return replied.result()
 
-    @property
-    def is_closed(self) -> bool:
-        return self._closed
-
     def wait_for_reply(self, replied: concurrent.futures.Future[list[bytes]], timeout_s: float) -> bool:
         """Wait for a future that a reply ends, even in a callback. Return whether it is done in time."""
         if not self.is_in_callback():
@@ -300,7 +296,7 @@ class Connection:
         """Send a message to a server of the store through the relay. Return False without a connection."""
         assert self._link is not None
         with self._lock:
-            if self._closed or not self._link.send(address.encode(), [message]):
+            if self.is_closed or not self._link.send(address.encode(), [message]):
                 return False
             self._readiness.check(self._link.socket)
             if has_message(self._link.socket):
@@ -311,7 +307,7 @@ class Connection:
         """Call a function after this time, unless the connection is closed before."""
         due = time.monotonic() + delay_s
         with self._lock:
-            if not self._closed:
+            if not self.is_closed:
                 heapq.heappush(self._timers, (due, next(self._numbers), function))
                 self._next_due = min(self._next_due, due)
                 self._wake.wake()
@@ -330,7 +326,7 @@ class Connection:
         """
         with self._lock:
             # Not earlier: until `admit_only`, anybody could send a reply to the greeting there.
-            if self._link is None and not self._subscribers and not self._closed:
+            if self._link is None and not self._subscribers and not self.is_closed:
                 self._readiness.add(self._sockets.results)
                 self._wake.wake()
             self._subscribers.append(_Subscriber(on_message, on_failure, on_moved))
@@ -347,7 +343,7 @@ class Connection:
                 "results: add a callback to the other one, too, or wait in a thread of your own"
             )
         own_epoll = self._own_epoll
-        if self._closed or own_epoll is None:
+        if self.is_closed or own_epoll is None:
             return
         taken: list[bool] = []
         try:
@@ -356,10 +352,10 @@ class Connection:
                 return
             own_epoll.modify(self._epoll_fd, 0)
             until = math.inf if timeout_s is None else time.monotonic() + timeout_s
-            while not is_done() and not self._closed and (left_s := until - time.monotonic()) > 0:
+            while not is_done() and not self.is_closed and (left_s := until - time.monotonic()) > 0:
                 self._receive(left_s)
         except (OSError, ValueError, zmq.ZMQError):  # another thread may have closed the sockets
-            if not self._closed:
+            if not self.is_closed:
                 raise
         finally:
             if True in taken:
@@ -405,7 +401,7 @@ class Connection:
     def _run(self) -> None:
         """The connection's own thread."""
         try:
-            while not self._closed:
+            while not self.is_closed:
                 now = time.monotonic()
                 self._sleeps_until = min(now + IDLE_S, self._next_due)
                 if self._own_epoll is None:
@@ -421,7 +417,7 @@ class Connection:
                         self._wake.wake()
         except Exception as error:
             log.exception("a client's connection failed, and with it all of its requests")
-            self._closed = True
+            self.is_closed = True
             for subscriber in self._subscribers:
                 self._run_callback(subscriber.on_failure, f"the client's connection has failed: {error!r}")
         finally:
@@ -596,7 +592,7 @@ class Connection:
         request is sent again by itself. Through a relay, that happens when the new relay has answered.
         """
         with self._lock:
-            if self._closed:
+            if self.is_closed:
                 return
             self.route = route
             if self._link is None:
@@ -639,15 +635,15 @@ class Connection:
     def close(self, timeout_s: float = 5.0) -> None:
         """End all requests without a reply with NotRunningError. Can be called again."""
         with self._lock:
-            if not self._closed:
-                self._closed = True
+            if not self.is_closed:
+                self.is_closed = True
                 self._wake.wake()
         if threading.current_thread() is not self._thread:
             self._thread.join(timeout_s)
 
     def _end(self) -> None:
         with self._lock:
-            self._closed = True
+            self.is_closed = True
             requests = self._requests.copy()
             self._requests.clear()
             self._timers.clear()

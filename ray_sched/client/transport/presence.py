@@ -112,13 +112,10 @@ def _close_inherited() -> None:
         with contextlib.suppress(OSError):  # it is no socket, or has no peer
             inherited = socket.socket(fileno=int(descriptor))
             try:
-                is_ours = inherited.getpeername()[:2] in _scheduler_ports
-            except OSError:
-                is_ours = False
-            if is_ours:
-                inherited.close()
-            else:
-                inherited.detach()
+                if inherited.getpeername()[:2] in _scheduler_ports:
+                    inherited.close()
+            finally:
+                inherited.detach()  # or freeing the object would close any other socket, too
     _scheduler_ports.clear()
 
 

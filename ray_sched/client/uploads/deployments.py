@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from ray_sched.client.jobs import Jobs
 from ray_sched.client.peers.peer import Feature
-from ray_sched.client.transport.replies import response_in
+from ray_sched.client.transport.replies import body_in
 from ray_sched.config.sizes import bytes_in, size_text
 from ray_sched.core.catalog import releases
 from ray_sched.errors import (
@@ -187,21 +187,21 @@ class Deployments(Jobs):
             RefusedError: The function belongs to an app, or a DAG uses it.
         """
         request = AppRequest(action=AppRequest.REMOVE, name=check_name("an app or a function", name))
-        before = self._ask_for_apps(AppRequest(name=name), self._timeout_s)
-        self._ask_for_apps(request, self._timeout_s)
+        before = self._ask_for_apps(AppRequest(name=name))
+        self._ask_for_apps(request)
         self.calls.router.on_apps_changed()
         self.calls.renewals.by_name.pop(name, None)
         self._warn_of_schedules(_functions_of(name, before) or {name})
 
     def apps(self) -> builtins.list[Release]:
         """Return the retained releases, ordered by app and number."""
-        found = self._ask_for_apps(AppRequest(), self._timeout_s)
+        found = self._ask_for_apps(AppRequest())
         return sorted(map(release_in, found), key=lambda release: (release.app, release.number))
 
     def release_messages(self) -> builtins.list[AppRelease]:
         """Internal: return the releases as protobuf messages."""
         with self.calls.router.unless_primary_down():
-            return self._ask_for_apps(AppRequest(), self._timeout_s)
+            return self._ask_for_apps(AppRequest())
 
     def _deploy_project(self, app: str, settings: ReleaseSettings, project: Project) -> Release:
         """Upload the files of a project, make a release of them, and wait until that serves."""
@@ -290,17 +290,15 @@ class Deployments(Jobs):
                     raise
             time.sleep(POLL_S)
 
-    def _ask_for_apps(self, request: AppRequest, timeout_s: float) -> builtins.list[AppRelease]:
-        return [*self._reply_to(request, timeout_s).releases]
+    def _ask_for_apps(self, request: AppRequest) -> builtins.list[AppRelease]:
+        return [*self._reply_to(request, self._timeout_s).releases]
 
     def _reply_to(self, request: AppRequest, timeout_s: float) -> AppReleases:
         self.peer.require(Feature.APPS)
         what = f"{AppRequest.Action.Name(request.action).lower()} {request.name or 'apps'}"
         parts = [request.SerializeToString(), message_types.APPS]
         reply = self.calls.router.primary().connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
-        if reply[1]:
-            response_in(reply, what)
-        return parse(AppReleases, reply[0])
+        return parse(AppReleases, body_in(reply, what))
 
 
 def _report_databases(release: AppRelease) -> None:

@@ -297,7 +297,7 @@ def test_a_shutdown_that_does_not_wait_lets_calls_end_and_refuses_new_ones(ingre
             start(abs, [-1])
     ingress.send_result(ingress.next_call(), dumps("done"))
     assert future.get(WAIT_S) == "done"
-    eventually(lambda: client._connection._closed, "the client is closed")
+    eventually(lambda: client._connection.is_closed, "the client is closed")
 
 
 def test_a_call_that_is_sent_again_for_two_reasons_is_only_once_in_a_message() -> None:
