@@ -53,7 +53,7 @@ class WebActor:
         self._calls.close()
 
     def _run(self) -> None:
-        async def serve() -> None:
+        async def serve() -> None:  # no method: Ray would take the class for an async actor
             with self._calls.receiving():
                 await self._server.serve([self._socket])
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ray_sched.client.transport.connection import Connection
-from ray_sched.client.transport.replies import response_in
+from ray_sched.client.transport.replies import body_in
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.observe.log_files import Offsets
 from ray_sched.wire import ports
@@ -61,6 +61,4 @@ class RemoteGroup:
     def _report(self, name: str, *args: Any) -> Any:
         parts, what = [json.dumps([name, *args]).encode(), REPORT], f"read the group's {name}"
         reply = self._connection.request(ports.FUNCTION_CALL, parts, what, self._timeout_s, attempts=2)
-        if any(reply[1:]):
-            response_in(reply, what)
-        return json.loads(reply[0])
+        return json.loads(body_in(reply, what))

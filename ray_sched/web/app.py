@@ -11,6 +11,7 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import asdict, fields
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -80,8 +81,8 @@ def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
     """Return the whole application, with its access control."""
     pages = _Pages(config, view, calls)
     routes = [
-        Route("/functions/{name:path}", pages.call_function, methods=["POST"]),
-        Route("/dags/{name:path}", pages.call_dag, methods=["POST"]),
+        Route("/functions/{name:path}", partial(pages.call, is_dag=False), methods=["POST"]),
+        Route("/dags/{name:path}", partial(pages.call, is_dag=True), methods=["POST"]),
         Route("/dags/{name:path}", pages.delete_dag, methods=["DELETE"]),
         Route("/calls/{id:path}/events", pages.call_events),
         Route("/calls/{id:path}/retry", pages.retry, methods=["POST"]),
@@ -145,12 +146,6 @@ class _Pages:
 
     # --- for programs ---
 
-    async def call_function(self, request: Request) -> Response:
-        return await self._call(request, is_dag=False)
-
-    async def call_dag(self, request: Request) -> Response:
-        return await self._call(request, is_dag=True)
-
     async def _read_call(self, request: Request, is_dag: bool) -> tuple[Call, Bodies]:
         scope = request.scope
         sent = RequestParts(
@@ -158,7 +153,7 @@ class _Pages:
         )
         return await CallReader(request.path_params["name"], is_dag, self._calls).call(sent)
 
-    async def _call(self, request: Request, is_dag: bool) -> Response:
+    async def call(self, request: Request, is_dag: bool) -> Response:
         call, bodies = await self._read_call(request, is_dag)
         waits, timeout_s = _waiting(request)
         is_function = isinstance(call, cb.FunctionCall) and len(call.name) <= MAX_KEY
@@ -193,8 +188,11 @@ class _Pages:
             value = await self._calls.result(call.id)
         if value is not None:
             state = state_of(call_id, value)
-        more = {"error": call.error, "next_attempt_at": call.next_attempt_at}
-        more["progress"] = call.progress and asdict(call.progress)
+        more = {
+            "error": call.error,
+            "next_attempt_at": call.next_attempt_at,
+            "progress": call.progress and asdict(call.progress),
+        }
         return (
             state
             | {"attempts": call.attempts}
@@ -319,10 +317,12 @@ class _Pages:
     async def jobs(self, request: Request) -> Response:
         query = request.query_params
         limit = int(_number(query.get("limit", "100"), "limit", 1, _LIMIT))
-        wanted = jobs_pb2.ListJobs(state=query.get("state"), newest_first=True, limit=limit)
-        wanted.function, wanted.since = (
-            query.get("function", ""),
-            _number(query.get("since", "0"), "since", 0, 1e11),
+        wanted = jobs_pb2.ListJobs(
+            state=query.get("state"),
+            function=query.get("function", ""),
+            since=_number(query.get("since", "0"), "since", 0, 1e11),
+            newest_first=True,
+            limit=limit,
         )
         try:
             page = await asyncio.to_thread(self._calls.jobs.page, wanted)

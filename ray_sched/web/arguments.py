@@ -104,20 +104,17 @@ class CallReader:
         signature = await self._signature()
         if first_takes_text(signature) and not first_takes_bytes(signature):
             body = await asyncio.to_thread(forms.as_utf8, body, content_type)
-        if not _begins_as_json(body):
-            self._add_bytes(body)
-            return
-        try:
-            as_json, places = await self._places_in(body)
-        except ProblemError as problem:
-            if problem.status >= 500:  # the body has not been checked
-                raise
-            self._add_bytes(body)
-            return
-        if _are_arguments(as_json, places, signature):
-            self._add_places(as_json, places)
-        else:
-            self._add_bytes(body)
+        if _begins_as_json(body):
+            try:
+                as_json, places = await self._places_in(body)
+            except ProblemError as problem:
+                if problem.status >= 500:  # the body has not been checked
+                    raise
+            else:
+                if _are_arguments(as_json, places, signature):
+                    self._add_places(as_json, places)
+                    return
+        self._add_bytes(body)
 
     async def _read_unlabelled(self, body: bytes, kind: str) -> None:
         """Read a body without a type, or with that of a form: curl gives that type to every body."""
@@ -131,14 +128,14 @@ class CallReader:
             refusal = problem
         signature = await self._signature()
         is_form = kind == FORM and b"=" in body[:MAX_NAME_BYTES] and not _begins_as_json(body)
-        if first_takes_bytes(signature):
-            is_form = is_form and any(forms.has_field(body, each["name"]) for each in signature["parameters"])
-            if not is_form:
-                self._add_bytes(body)
-                return
-        if not is_form:
+        if is_form and first_takes_bytes(signature):
+            is_form = any(forms.has_field(body, each["name"]) for each in signature["parameters"])
+        if is_form:
+            await self._add_form(await forms.encoded_fields(body))
+        elif first_takes_bytes(signature):
+            self._add_bytes(body)
+        else:
             raise refusal
-        await self._add_form(await forms.encoded_fields(body))
 
     def _add_bytes(self, body: bytes) -> None:
         self._set_body(self._arguments().values.add(type=cb.BYTES), memoryview(body))

@@ -36,7 +36,7 @@ class GroupView:
 
     def status(self) -> dict[str, dict[str, Any]]:
         """Return each actor's status by role."""
-        return self._ask("status", dict.fromkeys(self._roles(), ()))
+        return self._ask("status", {role: () for role in self._attached().handles if role != names.WEB})
 
     def status_of_primary(self) -> dict[str, dict[str, Any]]:
         """Return the primary's `status`; {} unless this is a joined group and the primary answers."""
@@ -105,9 +105,6 @@ class GroupView:
     def samples(self) -> dict[str, list[Sample]]:
         """Return the metrics of the actors, by role."""
         return self._ask("samples", dict.fromkeys(_WITH_METRICS, ()))
-
-    def _roles(self) -> list[str]:
-        return [role for role in self._attached().handles if role != names.WEB]
 
     def _ask_ingress(self, method: str, *args: Any) -> Any:
         answers = self._ask(method, {names.INGRESS: args})

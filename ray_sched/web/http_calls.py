@@ -28,7 +28,7 @@ from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.peers.older import own_peer
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
-from ray_sched.client.transport.replies import response_in
+from ray_sched.client.transport.replies import body_in, response_in
 from ray_sched.client.values.arguments import Bodies
 from ray_sched.code.signatures import SIGNATURES
 from ray_sched.config import Config
@@ -169,7 +169,7 @@ class HttpCalls:
         client has left, and when its app cannot start an executor. A job continues, and so does a call with
         an idempotency key: other requests may wait for it.
 
-        Raises ProblemError.
+        Raises ProblemError, RaySchedError.
         """
         if options.key is not None or options.detached:
             return await self._respond_when_kept(call, bodies, timeout_s, options)
@@ -217,14 +217,11 @@ class HttpCalls:
         return response_of(await _in_thread(self._value_of, future), future.what)
 
     async def start(self, call: Call, bodies: Bodies = (), options: Options = DEFAULTS) -> str:
-        """Make a job, and return its id when it is on disk. Raises ProblemError."""
+        """Make a job, and return its id when it is on disk. Raises ProblemError, RaySchedError."""
         future = await self._send(call, bodies, options.of_job, wants_result=False)
         await is_set(end_of(future), None)
         future.keyed = None  # this cycle would keep the arguments in memory
-        try:
-            return future.raw(0).decode()
-        except RaySchedError as error:
-            raise problem_of(error) from None
+        return future.raw(0).decode()
 
     async def find(self, name: str) -> Future[Any] | None:
         """Return the future of any program's call; None if the call has ended and its result is not retained.
@@ -287,9 +284,7 @@ class HttpCalls:
             [AppRequest(action=AppRequest.LIST).SerializeToString(), message_types.APPS],
         )
         reply = self.to_primary().request(ports.FUNCTION_CALL, parts, what, _HEALTH_S)
-        if reply[1]:
-            response_in(reply, what)
-        return [*parse(AppReleases, reply[0]).releases]
+        return [*parse(AppReleases, body_in(reply, what)).releases]
 
     def _value_of(self, future: Future[Any]) -> cb.Value:
         """Return the result of a call that has ended. This may read the store, or another machine."""
@@ -304,7 +299,7 @@ class HttpCalls:
         self, call: Call, bodies: Bodies, options: Options, *, items: Items | None = None,
         wants_result: bool = True,
     ) -> Future[Any]:  # fmt: skip
-        """Send a call. Its large arguments go to files or to the store first. Raises ProblemError."""
+        """Send a call. Its large arguments go to files or to the store first. Raises as `start`."""
         token = tokens.current.get()
         if token is not None and options.key is not None:
             options = replace(options, key=token.own_key(options.key))
@@ -315,10 +310,7 @@ class HttpCalls:
             wants_result=wants_result, owner="" if token is None else token.id, bodies=bodies,
         )  # fmt: skip
         is_large = bodies or (options.detached and call.ByteSize() >= LARGE_BYTES)
-        try:
-            return await large_bodies.in_thread(send) if is_large else send()
-        except RaySchedError as error:
-            raise problem_of(error) from None
+        return await large_bodies.in_thread(send) if is_large else send()
 
 
 def _function_of(call: Call) -> str:

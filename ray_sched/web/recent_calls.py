@@ -119,17 +119,23 @@ def _ran_s(runs: Runs) -> float:
 
 
 def _steps(call: Mapping[str, Any], runs: Runs) -> list[dict[str, Any]]:
-    waited = {"what": "waited", "executor": "", "began_at": call["came_at"], "took_ms": call["waited_ms"]}
-    steps = [waited | {"error": "", "traceback": ""}]
-    for executor, run in runs:
-        took = {"began_at": run.began_unix_s, "took_ms": round(run.run_s * 1000, 3)}
-        steps.append(
-            {
-                "what": title(run.function) or call["name"],
-                "executor": executor,
-                **took,
-                "error": run.error,
-                "traceback": run.traceback,
-            }
-        )
-    return steps
+    waited = {
+        "what": "waited",
+        "executor": "",
+        "began_at": call["came_at"],
+        "took_ms": call["waited_ms"],
+        "error": "",
+        "traceback": "",
+    }
+    ran = [
+        {
+            "what": title(run.function) or call["name"],
+            "executor": executor,
+            "began_at": run.began_unix_s,
+            "took_ms": round(run.run_s * 1000, 3),
+            "error": run.error,
+            "traceback": run.traceback,
+        }
+        for executor, run in runs
+    ]
+    return [waited, *ran]
