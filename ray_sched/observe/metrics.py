@@ -126,17 +126,16 @@ def refusals(counts: Mapping[str, int]) -> Iterator[Sample]:
 class Histogram:
     """Durations of one stage."""
 
-    def __init__(self, stage: str, bounds: tuple[float, ...] = STAGE_BOUNDS_S) -> None:
+    def __init__(self, stage: str) -> None:
         self._stage = stage
-        self._bounds = bounds
-        self._counts = [0] * (len(bounds) + 1)
+        self._counts = [0] * (len(STAGE_BOUNDS_S) + 1)
 
     def observe(self, seconds: float, times: int = 1) -> None:
         """Count a duration, `times` times."""
-        self._counts[bisect.bisect_left(self._bounds, seconds)] += times
+        self._counts[bisect.bisect_left(STAGE_BOUNDS_S, seconds)] += times
 
     def samples(self) -> Iterator[Sample]:
         """Yield the number of durations up to each bound, and of all (`+Inf`)."""
-        bounds = [*(f"{bound:g}" for bound in self._bounds), "+Inf"]
+        bounds = [*(f"{bound:g}" for bound in STAGE_BOUNDS_S), "+Inf"]
         for bound, total in zip(bounds, accumulate(self._counts), strict=True):
             yield Sample("stage_seconds", total, (self._stage, bound))

@@ -47,7 +47,6 @@ class SimulatedGroup:
         self._free_at_s, self._wakes_at_s = 0.0, math.inf
         self.table = ExecutorTable(config, places_calls=True)
         self._owner = CallOwner(config, self.table, load_policy(config.policy), rng, rng.getrandbits(32), 1e9)
-        self._dispatcher = self._owner.dispatcher
         self._plans = self._owner.plans
 
     def create(self, dag: cb.Dag) -> None:
@@ -66,11 +65,13 @@ class SimulatedGroup:
     @property
     def waiting(self) -> int:
         """The number of calls that wait."""
-        return self._dispatcher.waiting.count
+        return self._owner.dispatcher.waiting.count
 
     def needed(self) -> int:
         """Return how many executors the calls can use."""
-        return needed_by_calls(self._dispatcher.waiting, self.table, self._plans, self._clock.now).get(CPU, 0)
+        return needed_by_calls(self._owner.dispatcher.waiting, self.table, self._plans, self._clock.now).get(
+            CPU, 0
+        )
 
     def expect_executors(self) -> None:
         """Let calls wait while no executor runs: one will start."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import itertools
 import math
 import random
-from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
@@ -101,8 +100,7 @@ class ZipfKeys:
 
     def draw(self, count: int, rng: random.Random) -> tuple[str, ...]:
         """Draw that many keys. One that is drawn twice is returned once."""
-        last = len(self._sums) - 1
-        ranks = (bisect_right(self._sums, rng.random() * self._sums[-1], hi=last) for _ in range(count))
+        ranks = rng.choices(range(len(self._sums)), cum_weights=self._sums, k=count)
         return tuple(dict.fromkeys(f"key-{rank}" for rank in ranks))
 
 
