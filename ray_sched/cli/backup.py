@@ -12,12 +12,14 @@ import shutil
 import sqlite3
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
+from pathlib import Path
 
 import click
 
 from ray_sched.cli import group_status
 from ray_sched.cli.restored_tokens import keep_revoked
+from ray_sched.cluster.names import KVS
 from ray_sched.config import Config
 from ray_sched.errors import KvsError, NotRunningError
 from ray_sched.kvs.shared_file import SUFFIXES, is_open, kept_closed, mark_as_copy
@@ -28,8 +30,6 @@ def store_of(config: Config) -> str:
     """Return the file of a running group's store. Raises NotRunningError and KvsError."""
     try:
         with group_status.attached(config) as group:
-            from ray_sched.cluster.names import KVS  # it imports Ray, which must see the token first
-
             if KVS not in group.handles:
                 raise KvsError(
                     f"the group on {config.host} uses an external Anna or has joined another group: run "
@@ -83,10 +83,10 @@ def restore_backup(file: str, store: str) -> str:
             note = keep_revoked(target, draft)
             earlier = _link_aside(target)
             # After a kill between these steps, there is the earlier store, or a refusal, or the backup.
-            _remove(f"{target}-journal")
+            Path(f"{target}-journal").unlink(missing_ok=True)
             os.replace(draft, target)
             for suffix in ("-shm", "-wal"):
-                _remove(target + suffix)
+                Path(target + suffix).unlink(missing_ok=True)
         if note:
             click.echo(note, err=True)
         return earlier
@@ -117,7 +117,7 @@ def _copy_beside(source: str, target: str) -> Iterator[str]:
         yield draft
     finally:
         os.close(descriptor)
-        _remove(draft)
+        Path(draft).unlink(missing_ok=True)
     sync_folder(folder)
 
 
@@ -148,11 +148,6 @@ def _link_aside(store: str) -> str:
     for suffix in found:
         os.link(store + suffix, aside + suffix)
     return aside + found[0] if found else ""
-
-
-def _remove(path: str) -> None:
-    with suppress(FileNotFoundError):
-        os.unlink(path)
 
 
 def _reason(error: Exception) -> str:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ray_sched.cli.common import table_lines
 from ray_sched.cluster import names
-from ray_sched.cluster.launch import running_groups
+from ray_sched.cluster.launch import ray_cluster, running_groups
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import DETACHED
 from ray_sched.core.placement.limits import ALL_JOBS
@@ -35,15 +35,13 @@ def attached(config: Config) -> Iterator[Group]:
             else f"no scheduler group of this user is running on {config.host}; "
             + running_groups.advice_for(config.host)
         )
-    from ray_sched.cluster.launch.ray_cluster import connect, disconnect
-
-    connect(ray_address)
+    ray_cluster.connect(ray_address)
     from ray_sched.cluster.group import Group
 
     try:
         yield Group.attach(entry.group if entry else config.group_name)
     finally:
-        disconnect()
+        ray_cluster.disconnect()
 
 
 def of_group(group: Group | RemoteGroup) -> dict[str, Any]:

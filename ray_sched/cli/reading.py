@@ -59,8 +59,9 @@ def group_at(host: str | None, address: str | None, keys: Path | None) -> Iterat
 
 @contextlib.contextmanager
 def _remote_group(named: str, keys: Path | None) -> Iterator[RemoteGroup]:
-    if re.fullmatch(r"127\.[\d.]+", named):
-        _check_listens(named)
+    # The usual mistake is reported at once, and not after a time-out.
+    if re.fullmatch(r"127\.[\d.]+", named) and not greeting_address(named):
+        raise NotRunningError(f"no scheduler group is running on {named}; {running_groups.advice_for(named)}")
     own_keys = None if keys is None else Keys.of_client(keys)
     connection, greeting = open_connection(named, "", own_keys, CONNECT_S, spreads=False)
     with contextlib.closing(connection):
@@ -99,14 +100,6 @@ def with_pauses_of_primary(state: dict[str, Any], keys: Path | None) -> dict[str
             with contextlib.suppress(RaySchedError), _remote_group(member["address"], keys) as primary:
                 return state | {"pauses": group_status.of_group(primary)["pauses"]}
     return state
-
-
-def _check_listens(loopback: str) -> None:
-    """Raise NotRunningError at once, and not after a time-out: this is the usual mistake."""
-    if not greeting_address(loopback):
-        raise NotRunningError(
-            f"no scheduler group is running on {loopback}; {running_groups.advice_for(loopback)}"
-        )
 
 
 def log_lines(

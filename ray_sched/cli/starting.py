@@ -17,7 +17,7 @@ import click
 
 from ray_sched.cli.stopping import drain_lines
 from ray_sched.cluster import ray_environment
-from ray_sched.cluster.launch import running_groups
+from ray_sched.cluster.launch import ray_cluster, running_groups
 from ray_sched.cluster.launch.bound_ports import check_free
 from ray_sched.cluster.launch.processes import machine, start_time
 from ray_sched.cluster.launch.running_groups import RunningGroup
@@ -95,8 +95,6 @@ def signals_interrupt() -> Iterator[None]:
 
 
 def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
-    from ray_sched.cluster.launch.ray_cluster import connect, disconnect
-
     pid = os.getpid()
     entry = RunningGroup(
         config.host,
@@ -108,7 +106,7 @@ def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
         drain_s=config.stop_timeout_s,
     )
     try:
-        connect(config.ray_address)
+        ray_cluster.connect(config.ray_address)
         running_groups.claim(entry)
         try:
             check_free(config)
@@ -123,7 +121,7 @@ def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
     except KeyboardInterrupt:
         return INTERRUPTED
     finally:
-        disconnect()
+        ray_cluster.disconnect()
     on_event({"ready": config.host})
     return 0
 

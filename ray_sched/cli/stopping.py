@@ -11,7 +11,8 @@ from typing import Any, Final
 
 import click
 
-from ray_sched.cluster.launch import running_groups
+from ray_sched.cluster import names
+from ray_sched.cluster.launch import ray_cluster, running_groups
 from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.cluster.launch.supervisor import STOP_NOW, drain_events
 from ray_sched.config import Config
@@ -88,10 +89,7 @@ def _stop_actors(
     name: str, ray_address: str, drain_s: float, timeout_s: float, may_be_gone: bool = False
 ) -> bool:
     """Return false if the group is gone; raise NotRunningError instead unless it `may_be_gone`."""
-    from ray_sched.cluster.launch.ray_cluster import connect, disconnect
-
-    connect(ray_address)
-    from ray_sched.cluster import names
+    ray_cluster.connect(ray_address)
     from ray_sched.cluster.group import Group
 
     try:
@@ -104,4 +102,4 @@ def _stop_actors(
         group.stop(max(timeout_s - (time.monotonic() - began), timeout_s - drain_s))
         return True
     finally:
-        disconnect()
+        ray_cluster.disconnect()

@@ -22,7 +22,7 @@ import ray
 
 from ray_sched.cluster import local_mode, names, node_logs, ray_internals
 from ray_sched.cluster.launch.import_hook.sitecustomize import remove_proxies
-from ray_sched.cluster.launch.processes import MARK
+from ray_sched.cluster.launch.processes import MARK, raise_file_limit
 from ray_sched.config import Config
 from ray_sched.observe.logs import configure
 
@@ -40,7 +40,6 @@ LOWEST_PRIORITY: Final = 19
 EXECUTOR_KILL_SCORE: Final = 300
 """The kernel treats an executor as if it used this many thousandths of the memory more than it does."""
 MAX_KILL_SCORE: Final = 1000
-MAX_FILES: Final = 65_536
 FILE_LIMIT_CHECK_S: Final = 5.0
 
 
@@ -102,14 +101,6 @@ def outlast_sigterm() -> None:
         libc = ctypes.CDLL(None)
         libc.signal(signal.SIGTERM, libc.getpid)  # Python sets handlers only in the main thread
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
-
-
-def raise_file_limit() -> None:
-    """Let this process open as many files as it may, but at most `MAX_FILES`. Each connection is one."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    most = MAX_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_FILES)
-    if soft != resource.RLIM_INFINITY and soft < most:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
 
 
 def _watch_file_limit() -> None:

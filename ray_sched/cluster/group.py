@@ -14,7 +14,6 @@ import contextlib
 import logging
 import os
 import secrets
-import socket
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -28,6 +27,7 @@ from ray_sched.cluster import local_mode, names, node_logs, reservations
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
 from ray_sched.cluster.launch.bound_ports import group_ports
+from ray_sched.cluster.launch.running_groups import accepts
 from ray_sched.cluster.ray_environment import HASH_SEED, new_hash_seed
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
@@ -87,10 +87,11 @@ _IDLE_POLL_S: Final = 0.25
 class Group:
     """A running scheduler group in the connected Ray cluster."""
 
-    def __init__(self, name: str, handles: dict[str, Any], ports: Sequence[tuple[str, int]] = ()) -> None:
+    def __init__(self, name: str, handles: dict[str, Any], addresses: Sequence[str] = ()) -> None:
         self.name = name
         self.handles = handles
-        self._ports = ports
+        self._addresses = addresses
+        """The `HOST:PORT`s that have to be free after the stop."""
 
     @classmethod
     def start(
@@ -121,7 +122,7 @@ class Group:
                 f"a scheduler group {config.group_name!r} is already running in this Ray cluster "
                 f"({', '.join(roles)}); stop it with: ray-sched down, or choose another --host"
             )
-        group = cls(config.group_name, {}, [(config.host, port) for port in group_ports(config)])
+        group = cls(config.group_name, {}, [f"{config.host}:{port}" for port in group_ports(config)])
 
         def create(roles: Iterable[str]) -> None:
             for role in roles:
@@ -310,23 +311,23 @@ class Group:
         executors = filter(names.is_executor, self.handles)
         missing = [role for role in executors if config.kind_on_host(names.executor_number(role)) == kind]
         addresses = [(host, names.executor_number(role)) for role in missing]
-        unknown = addresses
-        while unknown and len(unknown) == len(addresses):
+        while addresses:
             is_late = time.monotonic() > deadline
             answer = self.handles[names.POLICY].unknown.remote(addresses)
             unknown = _get(names.POLICY, answer, deadline + _LAST_ANSWER_S, timeout_s)
-            if unknown and len(unknown) == len(addresses):
-                if is_late:
-                    raise TimedOutError(
-                        f"no status of {', '.join(missing)} has reached the policy within start_timeout_s = "
-                        f"{timeout_s:g} s" + ("; see `ray status` for free GPUs" if kind == GPU else "")
-                    )
-                time.sleep(_POLL_S)
+            if len(unknown) != len(addresses):
+                return
+            if is_late:
+                raise TimedOutError(
+                    f"no status of {', '.join(missing)} has reached the policy within start_timeout_s = "
+                    f"{timeout_s:g} s" + ("; see `ray status` for free GPUs" if kind == GPU else "")
+                )
+            time.sleep(_POLL_S)
 
     def _await_end(self, deadline: float, timeout_s: float) -> None:
         while True:
             left = sorted(set(self.handles) & set(names.roles_by_group().get(self.name, [])))
-            left = left or [f"{host}:{port}" for host, port in self._ports if _accepts(host, port)]
+            left = left or [address for address in self._addresses if accepts(address, _POLL_S)]
             if not left:
                 return
             if time.monotonic() > deadline:
@@ -443,9 +444,3 @@ def _in_order(roles: Sequence[str]) -> list[str]:
     return [role for role in PARTS if role in roles] + sorted(
         filter(names.is_executor, roles), key=names.executor_number
     )
-
-
-def _accepts(host: str, port: int) -> bool:
-    with socket.socket() as probe:
-        probe.settimeout(_POLL_S)
-        return probe.connect_ex((host, port)) == 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ray_sched.cluster.launch import running_groups
+from ray_sched.cluster.launch import ray_cluster, running_groups
 from ray_sched.errors import NotRunningError
 
 
@@ -26,7 +26,6 @@ def get_scheduler(group: str | None = None, address: str | None = None, timeout_
 
     from ray_sched.cluster import names
     from ray_sched.cluster.handle import SchedulerHandle
-    from ray_sched.cluster.launch import ray_cluster
 
     if not ray.is_initialized():
         if address is None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from ray_sched.cluster import ray_internals
@@ -137,31 +137,21 @@ def _minor(release: str) -> tuple[int, ...]:
     return tuple(int(number) for number in release.split(".")[:2])
 
 
-def set_variables(values: Mapping[str, str]) -> Callable[[], None]:
-    """Set environment variables, also for a Ray that is imported already. Return what restores them."""
-    before = {name: os.environ.get(name) for name in values}
+def variables(values: Mapping[str, str]) -> contextlib.ExitStack:
+    """Set environment variables, also for a Ray that is imported already.
 
-    def restore() -> None:
-        for name, value in before.items():
-            if value is None:
-                os.environ.pop(name, None)
-            else:
-                os.environ[name] = value
-        ray_internals.reread_variables()
-
+    Returns a context that restores them at its exit.
+    """
+    restore = contextlib.ExitStack()
+    restore.callback(ray_internals.reread_variables)
+    for name in values:
+        if name in os.environ:
+            restore.callback(os.environ.update, {name: os.environ[name]})
+        else:
+            restore.callback(os.environ.pop, name, None)
     os.environ.update(values)
     ray_internals.reread_variables()
     return restore
-
-
-@contextlib.contextmanager
-def variables(values: Mapping[str, str]) -> Iterator[None]:
-    """Set environment variables within the block, as `set_variables` does."""
-    restore = set_variables(values)
-    try:
-        yield
-    finally:
-        restore()
 
 
 def _postpone_serializers() -> None:

@@ -142,9 +142,8 @@ def logs_folder() -> Path | None:
     with _guarded("report its log folder"):
         import ray
 
-        if not ray.is_initialized():  # `get_runtime_context` would start a cluster
-            return None
-        return Path(ray.get_runtime_context().worker.node.get_logs_dir_path())
+        if ray.is_initialized():  # else `get_runtime_context` would start a cluster
+            return Path(ray.get_runtime_context().worker.node.get_logs_dir_path())
     return None
 
 

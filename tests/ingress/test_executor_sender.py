@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from ray_sched.cluster.actor_process import raise_file_limit
+from ray_sched.cluster.launch.processes import raise_file_limit
 from ray_sched.core.cloudburst.original_messages import SCHEDULE, TRIGGER
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.ingress import executor_sender

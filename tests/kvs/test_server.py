@@ -10,7 +10,7 @@ import pytest
 import zmq
 
 from ray_sched.cli import key_files
-from ray_sched.cluster.actor_process import raise_file_limit
+from ray_sched.cluster.launch.processes import raise_file_limit
 from ray_sched.errors import KvsError, PortTakenError
 from ray_sched.kvs import server as server_module
 from ray_sched.kvs.lattices import LWW

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import resource
 import secrets
 import subprocess
 import time
@@ -29,7 +28,6 @@ from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, ConfigError, NotRunningError, RaySchedError
 from ray_sched.wire.sockets import refuses
 
-OPEN_FILES: Final = 65536
 _LOCK: Final = "lock"
 _CHECK_S: Final = 1.0
 _CONNECT_S: Final = 2.0
@@ -40,7 +38,7 @@ def run(node: Node) -> int:
     """Run a node until it fails or is stopped, and return the exit code. Raises AlreadyRunningError."""
     pid = os.getpid()
     mark = f"{pid}:{processes.start_time(pid)}"
-    _allow_open_files()
+    processes.raise_file_limit()
     with _only_node():
         try:
             with starting.signals_interrupt():
@@ -84,11 +82,6 @@ def _only_node() -> Iterator[None]:
         file.flush()
         yield
         file.truncate(0)
-
-
-def _allow_open_files() -> None:
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(OPEN_FILES, hard)), hard))
 
 
 def _start_ray(ray: RayCommand, ip: str) -> None:
@@ -153,9 +146,9 @@ class _HeadEvents:
 
 
 def _run_worker(ray: RayCommand, config: Config) -> int:
-    if not _accepts(ray.head_address):
+    if not running_groups.accepts(ray.head_address, _CONNECT_S):
         report(f"Waiting for the head at {ray.head_address} ...")
-        while not _accepts(ray.head_address):
+        while not running_groups.accepts(ray.head_address, _CONNECT_S):
             time.sleep(_CHECK_S / 2)
     ip = ray.own_ip()
     # A head that refuses connections comes back as a new Ray cluster.
@@ -166,7 +159,7 @@ def _run_worker(ray: RayCommand, config: Config) -> int:
         while not any(map(refuses, needed)):
             time.sleep(_CHECK_S)
     except KeyboardInterrupt:
-        if _accepts(ray.head_address) and not any(map(refuses, needed)):
+        if running_groups.accepts(ray.head_address, _CONNECT_S) and not any(map(refuses, needed)):
             _drain_worker(ray, needed, config.stop_timeout_s)
         return 0
     raise NotRunningError("Ray has exited on this node or on the head node")
@@ -189,11 +182,3 @@ def _drain_worker(ray: RayCommand, needed: tuple[str, ...], drain_s: float) -> N
                 time.sleep(_CHECK_S / 4)
         finally:
             request.kill()
-
-
-def _accepts(address: str) -> bool:
-    try:
-        running_groups.check_connection(address, _CONNECT_S)
-    except NotRunningError:
-        return False
-    return True

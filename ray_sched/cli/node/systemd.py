@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from ray_sched.cli.node.running import OPEN_FILES
+from ray_sched.cluster.launch.processes import MAX_FILES
 from ray_sched.cluster.launch.supervisor import INTERRUPTED
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
@@ -43,7 +43,7 @@ WorkingDirectory={os.getcwd().replace("%", "%%")}
 ExecStart={" ".join(_quoted(word.replace("$", "$$")) for word in command)}
 Restart=on-failure
 RestartSec=1
-LimitNOFILE={OPEN_FILES}
+LimitNOFILE={MAX_FILES}
 TasksMax=infinity
 # Only the main process gets SIGTERM. It drains the node while Ray still runs.
 KillMode=mixed

@@ -19,6 +19,7 @@ from typing import Final
 
 MARK: Final = "RAY_SCHED_SUPERVISOR"
 """The environment variable that contains the mark."""
+MAX_FILES: Final = 65_536
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _PF_EXITING: Final = 0x4
 _POLL_S: Final = 0.02
@@ -29,6 +30,16 @@ _EXIT_S: Final = 5.0
 def adopt_orphans() -> None:
     """Become the parent of all descendants whose own parent dies (prctl(2))."""
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def raise_file_limit() -> None:
+    """Let this process open as many files as it may, but at most `MAX_FILES`. Each connection is one."""
+    import resource  # Windows has none
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    most = MAX_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_FILES)
+    if soft != resource.RLIM_INFINITY and soft < most:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
 
 
 @contextlib.contextmanager

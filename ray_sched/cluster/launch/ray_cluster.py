@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from ray_sched.cluster import ray_environment, ray_internals
+from ray_sched.cluster import names, ray_environment, ray_internals
 from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.launch.import_hook.sitecustomize import hook_variables
 from ray_sched.cluster.launch.running_groups import RAY_TIMEOUT_S
@@ -141,11 +141,9 @@ def _log_handlers_kept() -> Iterator[None]:
 
 
 def _local_options() -> dict[str, Any]:
-    from ray_sched.cluster.names import NAMESPACE
-
     return {
         "address": "local",  # whatever RAY_ADDRESS says
-        "namespace": NAMESPACE,
+        "namespace": names.NAMESPACE,
         "include_dashboard": False,
         "configure_logging": False,
         "logging_level": logging.ERROR,
@@ -166,9 +164,9 @@ def connect(address: str, timeout_s: float = RAY_TIMEOUT_S) -> None:
         if address.startswith(_LOOPBACK) and any(
             entry.folder and entry.ray_address == address for entry in running_groups.find_all()
         ):
-            token.callback(ray_environment.set_variables(ray_environment.TOKEN | _token_variables()))
+            token.enter_context(ray_environment.variables(ray_environment.TOKEN | _token_variables()))
         if address.startswith(_LOOPBACK):
-            token.callback(ray_environment.set_variables(ray_environment.SYSTEM_RESOLVER))
+            token.enter_context(ray_environment.variables(ray_environment.SYSTEM_RESOLVER))
         uv = {name: os.environ.get(name, value) for name, value in ray_environment.WITHOUT_UV.items()}
         with ray_environment.variables(uv):
             _join(address)
@@ -179,13 +177,11 @@ def _join(address: str) -> None:
     import ray
     from ray.exceptions import RayError
 
-    from ray_sched.cluster.names import NAMESPACE
-
     try:
         with _log_handlers_kept():
             ray.init(
                 address=address,
-                namespace=NAMESPACE,
+                namespace=names.NAMESPACE,
                 log_to_driver=False,
                 configure_logging=False,
                 logging_level=logging.ERROR,

@@ -59,12 +59,7 @@ class RunningGroup:
 
     def cluster_is_gone(self) -> bool:
         """Return whether it has no supervisor and its Ray cluster accepts no connections."""
-        try:
-            if not self.pid:
-                check_connection(self.ray_address)
-        except NotRunningError:
-            return True
-        return False
+        return not self.pid and not accepts(self.ray_address, RAY_TIMEOUT_S)
 
     @property
     def mark(self) -> str:
@@ -89,6 +84,15 @@ def check_connection(ray_address: str, timeout_s: float = RAY_TIMEOUT_S) -> None
         except OSError as error:
             reason = error.strerror or error
             raise NotRunningError(f"no Ray cluster responds at {ray_address}: {reason}") from None
+
+
+def accepts(address: str, timeout_s: float) -> bool:
+    """Return whether something accepts connections at `HOST:PORT`."""
+    try:
+        check_connection(address, timeout_s)
+    except NotRunningError:
+        return False
+    return True
 
 
 def state_folder() -> Path:

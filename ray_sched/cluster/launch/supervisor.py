@@ -32,8 +32,8 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
-from ray_sched.cluster import ray_environment, ray_internals
-from ray_sched.cluster.launch import processes, running_groups
+from ray_sched.cluster import names, ray_environment, ray_internals
+from ray_sched.cluster.launch import processes, ray_cluster, running_groups
 from ray_sched.cluster.launch.bound_ports import check_free
 from ray_sched.cluster.launch.import_hook.sitecustomize import import_ray
 from ray_sched.cluster.launch.running_groups import RunningGroup
@@ -92,19 +92,16 @@ def forget_ended(host: str) -> None:
     entry = running_groups.find(host)
     if entry is None or entry.pid or entry.cluster_is_gone():
         return
-    from ray_sched.cluster.launch.ray_cluster import connect, disconnect
-
     try:
-        connect(entry.ray_address)
+        ray_cluster.connect(entry.ray_address)
     except NotRunningError:  # the group may still run
         return
-    from ray_sched.cluster import names
 
     try:
         if entry.group not in names.roles_by_group():
             running_groups.forget(entry)
     finally:
-        disconnect()
+        ray_cluster.disconnect()
 
 
 def spawn(
@@ -145,7 +142,6 @@ def start_group(
     with_helpers: bool = True,
 ) -> Group:
     from ray_sched.cluster.group import Group
-    from ray_sched.cluster.launch.ray_cluster import start_helpers
 
     def on_usable() -> None:
         on_event({"usable": config.host})
@@ -153,7 +149,7 @@ def start_group(
         if with_helpers:
             time.sleep(FIRST_CALL_S)
             with processes.sigterm_blocked():
-                start_helpers()
+                ray_cluster.start_helpers()
 
     return Group.start(
         config,
@@ -180,9 +176,7 @@ def drain_events(group: Group, drain_s: float) -> Iterator[dict[str, Any] | None
 
 
 def _longest(group: Group) -> list[tuple[str, str, float]]:
-    from ray_sched.cluster.names import INGRESS
-
-    reports = group.ask("recent_calls", {INGRESS: (_SEARCHED_CALLS,)})[INGRESS]
+    reports = group.ask("recent_calls", {names.INGRESS: (_SEARCHED_CALLS,)})[names.INGRESS]
     if not isinstance(reports, list):  # the Ingress has not answered
         return []
     running = sorted((each for each in reports if each.state == "running"), key=lambda each: each.sent_at)
@@ -316,24 +310,22 @@ def _limit_log(log: Path) -> None:
 
 def _start_ray(config: Config, entry: RunningGroup, undo: contextlib.ExitStack, signals: _Signals) -> str:
     """Start a Ray cluster, or connect to the configured one. Returns its address. Raises NotRunningError."""
-    from ray_sched.cluster.launch.ray_cluster import connect, disconnect, start_local_cluster
-
     address = config.ray_address
     if address:
-        connect(address)
-        undo.callback(disconnect)
+        ray_cluster.connect(address)
+        undo.callback(ray_cluster.disconnect)
     else:
         import_ray()
         # `clean_up` ends these processes: `disconnect` would wait for them to obey SIGTERM.
         with processes.sigterm_blocked(), _importing_actors():
             try:
-                address = start_local_cluster(entry.folder, show_logs=True)
+                address = ray_cluster.start_local_cluster(entry.folder, show_logs=True)
             except NotRunningError as error:
                 if signals.received:
                     raise KeyboardInterrupt from error
                 log.warning("%s; retrying once", error)
                 processes.end(entry.mark, grace_s=0.0)
-                address = start_local_cluster(entry.folder, show_logs=True, helpers_later=False)
+                address = ray_cluster.start_local_cluster(entry.folder, show_logs=True, helpers_later=False)
     running_groups.set_ray_address(entry, address)
     return address
 
