@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 from ray_sched.core.calls.programs import program_of
 from ray_sched.errors import BadMessageError, NotRunningError
 from ray_sched.moved import pickled_by_former_name
+from ray_sched.runtime.placeholders import using
 from ray_sched.wire.curve import Keys
 
 if TYPE_CHECKING:
@@ -154,6 +155,12 @@ def current() -> Caller | None:
     return latest[0] if latest else None
 
 
+def current_request() -> Any:
+    """Return the request for which this thread works, or None. Of a batch, return the first one."""
+    function = current()
+    return function.requests[0] if function is not None and function.requests else None
+
+
 @pickled_by_former_name
 def library() -> Any:
     """Return the executor's library, through which a function reads and writes the store.
@@ -231,18 +238,12 @@ def waiting() -> AbstractContextManager[None]:
     return _NO_ROOM_NEEDED if function is None else function.make_room()
 
 
-@contextmanager
-def keeping_executor() -> Iterator[None]:
+def keeping_executor() -> AbstractContextManager[None]:
     """Return a context in which this thread's waits make no room: it waits for the group, not for a call."""
     function = current()
     if function is None or function.is_async:
-        yield
-        return
-    before = caller.set(replace(function, make_room=nullcontext))
-    try:
-        yield
-    finally:
-        caller.reset(before)
+        return _NO_ROOM_NEEDED
+    return using(caller, replace(function, make_room=nullcontext))
 
 
 def waiting_for_reader() -> AbstractContextManager[None]:

@@ -342,8 +342,8 @@ class Functions:
 
     def source_at(self, function: str, line: int) -> cb.SourceLines | None:
         """Return the source of code that the running call has brought. Any thread may call this."""
-        caller = nesting.current()
-        name = caller.requests[0].function if caller is not None and caller.requests else ""
+        request = nesting.current_request()
+        name = "" if request is None else request.function
         loaded = self._pinned.get(name) or self._others.get(name)
         return lines_at(loaded.lines if loaded else (), function, line)
 
@@ -382,8 +382,8 @@ class Functions:
         """
         if name in self._pinned:
             self._set_pinned(name, self._load_pinned(name))
-        elif name in self._others:
-            del self._others[name]
+        else:
+            self._others.pop(name, None)
 
     def _stored(self, name: str) -> bytes:
         lattice = self._read(PREFIX + name if self._key_in_release is None else self._key_in_release(name))

@@ -31,22 +31,18 @@ class ScriptModule(ModuleType):
         unpickling.add_to_script = _add_to_call
 
     def __getattr__(self, name: str) -> Any:
-        function = nesting.current()
         found = self.__find_in_function(name)
-        if found is None and function is not None and function.requests:
-            found = function.requests[0].of_script.get(name)
+        if found is None and (request := nesting.current_request()) is not None:
+            found = request.of_script.get(name)
         if found is None:
             raise AttributeError(f"module '__main__' has no attribute {name!r}")
         return found
 
     def __find_in_function(self, name: str) -> Any:
-        function = nesting.current()
-        if function is None or not function.requests:
-            return None
-        return self.__of_function(function.requests[0].function).get(name)
+        request = nesting.current_request()
+        return None if request is None else self.__of_function(request.function).get(name)
 
 
 def _add_to_call(name: str, obj: Any) -> None:
-    function = nesting.current()
-    for request in function.requests[:1] if function is not None else ():
+    if (request := nesting.current_request()) is not None:
         request.of_script = {**request.of_script, name: obj}

@@ -196,9 +196,7 @@ class Prints:
             self.write_for(request, text)
 
     def _request(self) -> RunRequest | None:
-        function = nesting.current()
-        is_known = function is not None and function.requests and os.getpid() == self._pid
-        return function.requests[0] if function is not None and is_known else None
+        return nesting.current_request() if os.getpid() == self._pid else None
 
     def write_for(self, request: RunRequest, text: str, record: cb.LoggedRecord | None = None) -> None:
         """Add text to the lines of a call that has not ended. `record` is what has produced the text."""
@@ -227,7 +225,7 @@ class Prints:
         with self._lock:
             output = self.open.pop(request, None)
             if output is not None:
-                if lines := output.write("", is_last=True):
+                if lines := output.end_line():
                     self._send(output, output.message(lines))
                 id, text = request.id, "".join(f"{line}\n" for line in output.lines)
                 self._kept[id] = self._kept.get(id, "") + text

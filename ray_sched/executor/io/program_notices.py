@@ -69,8 +69,7 @@ class ProgramNotices:
             self._reports.progress(request, cb.Progress(warning=text))
 
     def _request(self) -> RunRequest | None:
-        function = nesting.current()
-        request = function.requests[0] if function is not None and function.requests else None
+        request = nesting.current_request()
         is_reachable = request is not None and request.owner is not None and os.getpid() == self._pid
         return request if is_reachable else None
 
