@@ -180,8 +180,7 @@ class ExecutorServer:
 
     def depart(self, is_last: bool) -> None:
         """Take no more pins, finish all work, and leave. With `is_last`, the group sends no further calls."""
-        self._parts.events.add(DepartArrived(is_last and len(self._config.scheduler_ips) == 1))
-        self._parts.receiver.wake()
+        self._parts.post(DepartArrived(is_last and len(self._config.scheduler_ips) == 1))
 
     def stop(self, timeout_s: float = 3.0) -> None:
         """Notify the schedulers, close the ports, and end the threads. May be called again.

@@ -11,7 +11,7 @@ from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.runs.events import Event, KeysExist, PinArrived, TriggerArrived
+from ray_sched.core.runs.events import Event, PinArrived
 from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.errors import FunctionNotFoundError
@@ -52,7 +52,6 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.ports import STATUS, tcp
 from ray_sched.wire.sockets import make_room, new_context
 
@@ -100,7 +99,7 @@ class EventQueue:
         self.has_pins = False
         """Whether pins have arrived since this was reset."""
 
-    def add(self, event: Event) -> None:
+    def add(self, event: Event | FunctionsChanged | FunctionsUnchecked) -> None:
         self.queued.append(event)
         if isinstance(event, PinArrived):
             self.has_pins = True
@@ -161,7 +160,7 @@ class Components:
                 config.ports,
                 self._begin,
                 lambda body, kind: self.reports.on_message(body, kind, self.events.queued.extend),
-                self._on_broken,
+                lambda channel: self.reports.on_broken(channel),  # noqa: PLW0108 (it does not exist yet)
                 self.inbox,
                 self.events.add,
                 max_message_bytes=2 * config.scheduler.max_message_bytes,
@@ -189,7 +188,6 @@ class Components:
         self.prints = Prints(self.reports, self.place)
         self.previous_end = DIED
         """The outcome of the runs that the previous process had started."""
-        self._owns_process = owns_process
         if owns_process:
             self.previous_end = previous_process.take_over(self._guarded_path).outcome()
             self.prints.capture()
@@ -221,9 +219,6 @@ class Components:
         )
         self.notices = ProgramNotices(self.reports, self.programs, self.functions)
         self.prints.source_at = self.functions.source_at
-        if owns_process:
-            self.notices.install()
-            ScriptModule(self.functions.script_of).install()
         self.functions.on_stateless = self.reports.set_stateless
         self.queue = ExecutorQueue(
             max_functions=config.functions_per_executor,
@@ -251,7 +246,9 @@ class Components:
         if self.programs is not None:
             self.programs.check_switch = self.occupancy.check_switch
             self.programs.check_variables = self.occupancy.check_variables
-        missing_keys = MissingKeys(self.kvs, self._resume, self.stopping, executor.reference_timeout_s)
+            self.notices.install()
+            ScriptModule(self.functions.script_of).install()
+        missing_keys = MissingKeys(self.kvs, self.post, self.stopping, executor.reference_timeout_s)
         self.argument_reader = ArgumentReader(
             self.cache, self.blobs, self.functions, missing_keys, self.unlocked, self.kvs
         )
@@ -276,6 +273,11 @@ class Components:
         )
         self.library.completed = self.runner.completed
 
+    def post(self, event: Event | FunctionsChanged | FunctionsUnchecked) -> None:
+        """Add an event, and wake the thread that waits for messages. Any thread may call this."""
+        self.events.add(event)
+        self.receiver.wake()
+
     def renew_files(self) -> None:
         """Make the runtime folder again if it was removed, with the files that the next process needs."""
         with contextlib.suppress(OSError):  # the next call tries again
@@ -289,7 +291,7 @@ class Components:
 
     def _set_alarm(self, limits: list[float]) -> None:
         """Set the alarm for the times at which the limits of the plain functions are over."""
-        if self._owns_process:
+        if self.programs is not None:
             of_tasks = [call.ends_at for call in self.async_calls.all]
             alarm.set_for(limits, of_tasks, self.config.scheduler.silent_call_timeout_s)
 
@@ -300,17 +302,10 @@ class Components:
         if self.queue.queued:
             self.receiver.wake()
 
-    def _on_broken(self, channel: LocalChannel) -> None:
-        self.reports.on_broken(channel)
-
     def _begin(self, destination: Destination) -> int:
         self._next_entry += 1
         self.unfinished.add(self._next_entry - 1, destination)
         return self._next_entry - 1
-
-    def _resume(self, event: KeysExist | TriggerArrived) -> None:
-        self.events.add(event)
-        self.receiver.wake()
 
     def _stored_program(self, name: str) -> bytes:
         lattice = self.kvs.get(PREFIX + name)

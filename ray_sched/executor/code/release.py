@@ -12,7 +12,6 @@ import importlib
 import mmap
 import os
 import re
-import resource
 import threading
 import time
 import traceback
@@ -264,13 +263,6 @@ def _pattern_of(value: str) -> str:
     return re.escape(value) if len(value) >= 2 * SHORTEST_SECRET else rf"(?<!\w){re.escape(value)}(?!\w)"
 
 
-@functools.cache
-def _has_proc() -> bool:
-    return os.path.exists("/proc/self/statm")
-
-
 def _resident_bytes() -> int:
-    if not _has_proc():  # macOS knows only the peak, in bytes
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     with open("/proc/self/statm", "rb") as file:
         return int(file.read().split()[1]) * mmap.PAGESIZE

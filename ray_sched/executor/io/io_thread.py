@@ -149,8 +149,7 @@ class IoThread:
         is_idle = now - self._run_thread.last_work >= parts.config.constants.reload_period_s
         if names and is_idle and parts.config.kvs.host != "embedded":
             # An Anna can only send whole functions, so the next call of each one does the check.
-            parts.events.queued.append(FunctionsUnchecked(tuple(names.values())))
-            parts.receiver.wake()
+            parts.post(FunctionsUnchecked(tuple(names.values())))
             return
         known = {key: timestamp for key, timestamp in self._timestamps.items() if key in names}
 
@@ -168,8 +167,7 @@ class IoThread:
                     known[key] = timestamp
             self._timestamps = known
             if changed:
-                parts.events.queued.append(FunctionsChanged(tuple(changed)))
-                parts.receiver.wake()
+                parts.post(FunctionsChanged(tuple(changed)))
 
         if names:
             parts.kvs.get_many_future(names, known).add_done_callback(on_read)

@@ -101,13 +101,8 @@ class Receiver:
         """Whether the ports are closed."""
         self._wake = Waker()
         self._takers: dict[Socket, Callable[[bytes], None]] = {}
-        self._calls: list[Socket] = []
-        self._work: list[Socket] = []
-        """All sockets except that of user messages, which is always read."""
-        self._messages: zmq.Socket[bytes]
-        """The socket of user messages."""
         self._messages_changed = select.epoll()
-        """Says whether something happened to that socket since it was read."""
+        """Says whether something happened to the socket of user messages since it was read."""
         self._has_user_messages = False
         """Whether the socket was not read until it was empty."""
         self._received = 0
@@ -131,9 +126,10 @@ class Receiver:
             layout.user_message: inbox.append,
         }
         ports = {getattr(layout, port.purpose): port for port in EXECUTOR}
+        bound: dict[int, zmq.Socket[bytes]] = {}
         try:
             for base, take in {**work, **control}.items():
-                socket = bind_pull(
+                socket = bound[base] = bind_pull(
                     context,
                     ip,
                     layout.port(base, tid),
@@ -143,19 +139,17 @@ class Receiver:
                     admits=ports[base].admits,
                 )
                 self._takers[socket] = take
-                if base == layout.user_message:
-                    self._messages = socket
-                    self._messages_changed.register(int(socket.getsockopt(zmq.FD)), select.EPOLLIN)
-                else:
-                    self._work.append(socket)
-                    if base in work:
-                        self._calls.append(socket)
-            self._order = {socket: position for position, socket in enumerate(self._takers)}
-            for socket in self._order:
                 self._readiness.add(socket)
+            self._messages = bound[layout.user_message]
+            """The socket of user messages."""
+            self._messages_changed.register(int(self._messages.getsockopt(zmq.FD)), select.EPOLLIN)
         except BaseException:
             self.close()
             raise
+        self._calls = [bound[base] for base in work]
+        self._work = [socket for socket in self._takers if socket is not self._messages]
+        """All sockets except that of user messages, which is always read."""
+        self._order = {socket: position for position, socket in enumerate(self._takers)}
 
     def add_channel(self, channel: LocalChannel) -> None:
         """Receive the messages of an Ingress from a local channel. Any thread may call this."""

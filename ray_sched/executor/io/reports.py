@@ -359,9 +359,9 @@ class Reports:
     ) -> None:
         """Answer the scheduler that requested a pin."""
         response_id = answer_name((self._ip, self._tid), pin.name)
-        answer = cb.GenericResponse(success=success, response_id=response_id, error=error)
-        if reason:
-            answer.reasons.append(reason)
+        answer = cb.GenericResponse(
+            success=success, response_id=response_id, error=error, reasons=[reason] if reason else ()
+        )
         with self._lock:
             try:
                 address = tcp(pin.response_address, PIN_ACCEPT)
@@ -377,10 +377,9 @@ class Reports:
                 self._push(tcp(self._config.mgmt, MGMT_DEPART), self._ip.encode(), self._mgmt)
 
     def function_ran(self, name: str, runtime_s: float) -> None:
-        """Count a run for the management node."""
-        if self.has_mgmt:
-            with self._lock:
-                self._for_mgmt.function_ran(name, runtime_s)
+        """Count a run for the management node. The caller checks `has_mgmt`."""
+        with self._lock:
+            self._for_mgmt.function_ran(name, runtime_s)
 
     def dag_ended(self, name: str, runtime_s: float) -> None:
         """Count a DAG call that has its result. `runtime_s` counts from its acceptance by the scheduler."""

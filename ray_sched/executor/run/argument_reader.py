@@ -190,12 +190,20 @@ class ArgumentReader:
                 raise KvsError(f"the result of call {id}, which this call needs, has expired")
             self._missing_keys.check(request, [key])
             raise KeysMissingError([key])
-        return partial(self._stored_input, key, lattice)
+        return partial(self._stored_value, key, lattice)
 
-    def _stored_input(self, key: str, lattice: Lattice | CachedValue) -> Any:
-        value = revealed(lattice, True)
-        self._cache.keep(key, lattice, value)
-        return _unless_error(key, value)
+    def _stored_value(
+        self, key: str, lattice: Lattice | CachedValue, deserialize: bool = True, is_original: bool = False
+    ) -> Any:
+        """Return the value that was read at a store key. Raises ExecutionError if it is a failed call's."""
+        value = revealed(lattice, deserialize, is_original)
+        if deserialize:
+            self._cache.keep(key, lattice, value)
+        if (error := as_error(value)) is not None:
+            raise ExecutionError(
+                f"the argument at the store key {key!r} failed: {str(error) or type(error).__name__}"
+            )
+        return value
 
     def _objects(self, values: Sequence[cb.Value], request: RunRequest) -> list[Any]:
         objects: list[Any] = []
@@ -281,36 +289,20 @@ class ArgumentReader:
                     place, lattice = (each.key, each.deserialize), found[each.key]
                     if place not in values:
                         assert lattice is not None
-                        values[place] = self._referenced(each, lattice, is_original)
+                        with self._unlocked:
+                            values[place] = self._stored_value(
+                                each.key, lattice, each.deserialize, is_original
+                            )
                         if (dependencies := run.requests[index].dependencies) is not None:
                             dependencies.read(each.key, clock_of(lattice))
                 prepared[index] = _replaced(arguments[0], values, in_lists), arguments[1]
             except BaseException as error:
                 prepared[index] = Failed(error)
 
-    def _referenced(
-        self, reference: CloudburstReference, lattice: Lattice | CachedValue, is_original: bool
-    ) -> Any:
-        """Return the value that a reference stands for. Raises ExecutionError if it is a failed call's."""
-        key = reference.key
-        with self._unlocked:
-            value = revealed(lattice, reference.deserialize, is_original)
-            if reference.deserialize:
-                self._cache.keep(key, lattice, value)
-        return _unless_error(key, value)
-
 
 def _name_of(value: cb.Value) -> str:
     """Return what identifies the content of a value in files."""
     return shared_files.digest(value.SerializeToString()) if value.parts else value.shared
-
-
-def _unless_error(key: str, value: Any) -> Any:
-    if (error := as_error(value)) is not None:
-        raise ExecutionError(
-            f"the argument at the store key {key!r} failed: {str(error) or type(error).__name__}"
-        )
-    return value
 
 
 def references_in(arguments: Sequence[Any], in_lists: bool) -> list[CloudburstReference]:

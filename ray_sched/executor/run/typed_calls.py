@@ -5,6 +5,7 @@ Only what the request has sent is converted. Results of other functions in a DAG
 
 from __future__ import annotations
 
+import functools
 import inspect
 import logging
 from collections.abc import Callable, Mapping, Sequence
@@ -31,13 +32,10 @@ logger = logging.getLogger(__name__)
 _FROM_HTTP: Final = (cb.JSON, cb.BYTES, cb.FORM)
 _MAX_WRONG_ARGUMENTS: Final = 20
 _MAX_SHAPES: Final = 100
-_NONE_STORED: Final[Mapping[str, bytes]] = {}
 _TOO_MANY: Final = (
     "too many small values would need too much memory as objects: accept an array, or send a file"
 )
 T = TypeVar("T")
-Shape = tuple[int, tuple[str, ...]]
-"""The number of a call's arguments, and the names of the last ones."""
 
 
 def types_of(function: Any, names: Mapping[str, Any], takes_batches: bool) -> FunctionTypes | None:
@@ -90,17 +88,20 @@ class FunctionTypes:
         item = item_of_generator(signature.return_annotation)
         self.of_generator = GeneratorTypes(_usable(result_type, item, names))
         self._returns_items = item is not EMPTY
-        self._places: dict[Shape, list[tuple[int, str, inspect.Parameter, ArgumentType]]] = {}
+        self._places_of = functools.lru_cache(_MAX_SHAPES)(
+            functools.partial(_typed_places, signature, self._parameters)
+        )
 
     def arguments(
-        self, prepared: Prepared, values: Sequence[cb.Value], stored: Mapping[str, bytes] = _NONE_STORED
+        self,
+        prepared: tuple[list[Any], Sequence[str]],
+        values: Sequence[cb.Value],
+        stored: Mapping[str, bytes],
     ) -> Prepared:
         """Return the arguments of a call with their types. `values` are the first ones as they were sent.
 
         `stored` has the JSON of those that came from the store, by their `Value.shared`.
         """
-        if isinstance(prepared, Failed):
-            return prepared
         try:
             arguments, keywords = self._converted([*prepared[0]], [*prepared[1]], values, stored)
             return self._with_defaults(arguments, keywords) if self._has_fields else (arguments, keywords)
@@ -116,7 +117,7 @@ class FunctionTypes:
     ) -> tuple[list[Any], list[str]]:
         problems: list[str] = []
         left_empty = []
-        for place, name, parameter, known in self._places_of((len(arguments), tuple(keywords))):
+        for place, name, parameter, known in self._places_of(len(arguments), tuple(keywords)):
             if place >= len(values) or values[place].type not in _FROM_HTTP:
                 continue
             value, given = values[place], arguments[place]
@@ -166,18 +167,6 @@ class FunctionTypes:
                 keywords.append(name)
         return arguments, keywords
 
-    def _places_of(self, shape: Shape) -> list[tuple[int, str, inspect.Parameter, ArgumentType]]:
-        """Return each argument that has a type: its place, its name for errors, and its parameter."""
-        if (places := self._places.get(shape)) is None:
-            if len(self._places) >= _MAX_SHAPES:
-                self._places.clear()
-            places = self._places[shape] = [
-                (place, name, parameter, known)
-                for place, name, parameter in _bound(self._signature, *shape)
-                if (known := self._parameters[parameter.name]) is not None
-            ]
-        return places
-
     def result(self, result: Any) -> Any:
         """Return a whole result for `to_json_value`. Raises BadMessageError."""
         if self._returns_items and type(result) is list:
@@ -204,6 +193,20 @@ def _usable(type_of: Callable[[Any, Any], T], annotation: Any, names: Mapping[st
     except Exception as error:
         logger.warning("HTTP calls are not validated against %.200r: %.500s", annotation, error)
         return None
+
+
+def _typed_places(
+    signature: inspect.Signature,
+    types: Mapping[str, ArgumentType | None],
+    count: int,
+    keywords: Sequence[str],
+) -> list[tuple[int, str, inspect.Parameter, ArgumentType]]:
+    """Return each argument of a call that has a type: its place, its name for errors, and its parameter."""
+    return [
+        (place, name, parameter, known)
+        for place, name, parameter in _bound(signature, count, keywords)
+        if (known := types[parameter.name]) is not None
+    ]
 
 
 def _bound(

@@ -74,8 +74,7 @@ class MachineBlobs:
         """
         self._written = deque[str](maxlen=MAX_WRITTEN)
         """The blobs of the latest writes. A repeated order must not undo what others have written since."""
-        self._lock = threading.Lock()
-        self._idle = threading.Condition(self._lock)
+        self._idle = threading.Condition(threading.Lock())
         self._server: BlobServer | None = None
         try:
             self._folder()
@@ -156,7 +155,7 @@ class MachineBlobs:
     def carry_out(self, orders: pb.BlobOrders) -> None:
         for name in orders.remove if self._opened is not None else ():
             self._folder().remove(name)
-        with self._lock:
+        with self._idle:
             is_idle = not self._keeping
             self._keeping.update(dict.fromkeys(orders.keep))
             self._keeping.update({write.blob.name: write for write in orders.writes})
