@@ -133,7 +133,7 @@ def home_of(obj: Any) -> tuple[str, str] | None:
         return None
     if isinstance(name, str) and isinstance(path, str) and name != "__main__" and own_modules.is_own(name):
         for wrapped in _WRAPPED:
-            if (module := sys.modules.get(name)) and _find(module, path + wrapped) is obj:
+            if (module := sys.modules.get(name)) and find_in(module, path + wrapped) is obj:
                 return name, path + wrapped
     return None
 
@@ -289,13 +289,14 @@ def _named_in_script(function: FunctionType, reduced: Any) -> Any:
     path = function.__qualname__
     if reduced is NotImplemented or "<" in path or function in made_by:
         return reduced
-    if function not in from_script and _find(sys.modules["__main__"], path) is not function:
+    if function not in from_script and find_in(sys.modules["__main__"], path) is not function:
         return reduced
     make, (code, variables, _, *others), *rest = reduced
     return make, (code, variables, SCRIPT_MARK + path, *others), *rest
 
 
-def _find(module: ModuleType, path: str) -> Any:
+def find_in(module: ModuleType | None, path: str) -> Any:
+    """Return the object at a dotted path in a module; None if there is none."""
     try:
         return attrgetter(path)(module)
     except AttributeError:

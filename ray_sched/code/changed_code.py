@@ -18,12 +18,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from importlib.machinery import SourceFileLoader
-from operator import attrgetter
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 from ray_sched import pickling
 from ray_sched.code import sources
+from ray_sched.code.byte_code import codes_in
 from ray_sched.code.captured import ACCESSORS, CONSTANTS, Captured, Place, parts_of
 from ray_sched.code.hashes import describe_code
 from ray_sched.serialization import own_modules
@@ -40,11 +40,8 @@ class _SourceFile:
         self._source = source
         self.codes = defaultdict[str, list[CodeType]](list)
         """All pieces of code, by their names."""
-        left = [compile(source, "<source>", "exec", dont_inherit=True)]
-        while left:
-            code = left.pop()
+        for code in codes_in(compile(source, "<source>", "exec", dont_inherit=True)):
             self.codes[code.co_name].append(code)
-            left += [each for each in code.co_consts if isinstance(each, CodeType)]
 
     def has(self, code: CodeType) -> bool:
         """Return whether the file has this code, in any of its lines."""
@@ -97,9 +94,8 @@ def _from_modules(captured: Captured) -> list[tuple[FunctionType, ModuleType]]:
 def _home_of(function: FunctionType, module: ModuleType) -> tuple[str, str] | None:
     """Return what `pickling.home_of` does, also for the functions of properties and class methods."""
     for accessor in ACCESSORS:
-        with suppress(AttributeError):
-            if attrgetter(path := f"{function.__qualname__}.{accessor}")(module) is function:
-                return module.__name__, path
+        if pickling.find_in(module, path := f"{function.__qualname__}.{accessor}") is function:
+            return module.__name__, path
     return pickling.home_of(function)
 
 

@@ -112,10 +112,8 @@ class IgnoreRules(NamedTuple):
 
 def _patterns_in(lines: Iterable[str], source: str) -> Iterable[PathPattern]:
     for line in lines:
-        try:
+        with contextlib.suppress(ValueError):  # git skips such lines, too
             yield PathPattern(line, source)
-        except ValueError:  # git skips such lines, too
-            continue
 
 
 def _repository_of(folder: Path) -> Path | None:

@@ -81,7 +81,7 @@ class Project:
 
     def has_place(self, path: str) -> bool:
         """Return whether a path is below a root, and not among installed packages."""
-        places = [place for place in (*self.roots, *self.environments) if _is_within(path, place)]
+        places = [place for place in (*self.roots, *self.environments) if Path(path).is_relative_to(place)]
         return bool(places) and max(places, key=len) in self.roots
 
     def relative(self, path: str) -> str:
@@ -309,7 +309,7 @@ class _Walk:
         project, target = self._project, os.path.realpath(entry.path)
         if not os.path.exists(target):
             project.left_out[entry.path] = "a broken symlink"
-        elif target != project.folder and _is_within(project.folder, target):
+        elif target != project.folder and Path(project.folder).is_relative_to(target):
             project.left_out[entry.path] = "a symlink to a parent of the project folder"
         else:
             project.links[entry.path] = target
@@ -428,10 +428,6 @@ def _belongs_to_store(path: str) -> bool:
 
 def _is_code(path: str) -> bool:
     return path.endswith(CODE_SUFFIXES)
-
-
-def _is_within(path: str, folder: str) -> bool:
-    return path == folder or path.startswith(folder.rstrip("/") + "/")
 
 
 # --- the modules in other folders ---

@@ -106,7 +106,7 @@ def first_takes_bytes(described: Mapping[str, Any]) -> bool:
 
 def first_takes_text(described: Mapping[str, Any]) -> bool:
     """Return whether the first parameter of a parsed signature is a `str`, alone or in a union."""
-    return _first_takes(described, "str", _is_text)
+    return _first_takes(described, "str", lambda schema: _has(schema, "type", "string"))
 
 
 def _first_takes(described: Mapping[str, Any], builtin: str, fits: Callable[[Any], bool]) -> bool:
@@ -121,17 +121,16 @@ def _first_takes(described: Mapping[str, Any], builtin: str, fits: Callable[[Any
         return False
 
 
-def _is_text(schema: Any) -> bool:
-    if not isinstance(schema, dict):
-        return False
-    return schema.get("type") == "string" or any(map(_is_text, schema.get("anyOf", ())))
-
-
 def is_bytes(schema: Any) -> bool:
     """Return whether a schema is that of `bytes`, alone or in a union."""
+    return _has(schema, "format", "binary")
+
+
+def _has(schema: Any, keyword: str, value: str) -> bool:
+    """Return whether a schema, or a member of its union, has this value for a keyword."""
     if not isinstance(schema, dict):
         return False
-    return schema.get("format") == "binary" or any(map(is_bytes, schema.get("anyOf", ())))
+    return schema.get(keyword) == value or any(_has(each, keyword, value) for each in schema.get("anyOf", ()))
 
 
 def _sent_by(annotation: Any) -> list[str]:

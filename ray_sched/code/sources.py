@@ -240,14 +240,13 @@ def _excess_data(files: dict[str, Path]) -> list[str]:
 def imports_in(file: Path) -> frozenset[str]:
     """Return the top-level modules that a source file imports, anywhere in it."""
     try:
-        status = file.stat()
-        return _imports_of(file, status.st_mtime_ns, status.st_size) if file.suffix == ".py" else frozenset()
+        return _imports_of(file, _stamp_of(file)) if file.suffix == ".py" else frozenset()
     except OSError:
         return frozenset()
 
 
 @lru_cache(maxsize=10_000)
-def _imports_of(file: Path, changed_ns: int, size: int) -> frozenset[str]:
+def _imports_of(file: Path, stamp: tuple[int, int]) -> frozenset[str]:
     try:
         tree = ast.parse(file.read_bytes())
     except (SyntaxError, ValueError):  # it cannot be imported

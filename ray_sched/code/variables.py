@@ -143,9 +143,7 @@ class _ArgumentVariables:
         return self._latest[2]
 
 
-@functools.lru_cache(maxsize=100)
-def _of_argument(code: tuple[Any, ...]) -> _ArgumentVariables:
-    return _ArgumentVariables(code)
+_of_argument: Final = functools.lru_cache(maxsize=100)(_ArgumentVariables)
 
 
 def _variables_for(code: tuple[Any, ...]) -> tuple[bytes, pickling.References]:

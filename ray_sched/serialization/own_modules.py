@@ -141,10 +141,7 @@ def is_from_installer(place: Path) -> bool:
 def _has_record(place: Path) -> bool:
     """Return whether a package manager has put the module into this folder (`pip install --target`)."""
     listed = re.compile(rf"^{re.escape(place.name)}(/|,)", re.MULTILINE).search
-    for record in place.parent.glob("*.dist-info/RECORD"):
-        if listed(record.read_text(errors="replace")):
-            return True
-    return False
+    return any(listed(file.read_text(errors="replace")) for file in place.parent.glob("*.dist-info/RECORD"))
 
 
 def is_compiled(place: Path) -> bool:

@@ -20,7 +20,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from operator import attrgetter
 from types import CodeType, FunctionType, ModuleType, resolve_bases
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -37,9 +36,7 @@ executor."""
 
 
 def _in_main(path: str) -> Any:
-    with contextlib.suppress(AttributeError):
-        return attrgetter(path)(sys.modules["__main__"])
-    return None
+    return pickling.find_in(sys.modules["__main__"], path)
 
 
 find_in_script: Callable[[str], Any] = _in_main
@@ -211,9 +208,8 @@ class _Unpickler(pickle.Unpickler):
 
         `parents` are its bases, and its metaclass if the pickle has that.
         """
-        own: Any = module_of(module)
-        for part in name.split("."):  # a class may be inside another one, as `Order.DoesNotExist` is
-            own = getattr(own, part, None)
+        # A class may be inside another one, as `Order.DoesNotExist` is.
+        own = pickling.find_in(module_of(module), name)
         if not isinstance(own, type) or (own.__module__, own.__qualname__) != (module, name):
             made = make(*args)
             if program_modules is not None and not _has_parents(made, parents):

@@ -46,8 +46,9 @@ _MEDIA_TYPES: Final = {
     b"%PDF-": "application/pdf",
 }
 MEDIA_TYPES_OF_BYTES: Final = (ANY_BYTES, *dict.fromkeys(_MEDIA_TYPES.values()))
-_STRINGS = frozenset({"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8"})
-_BYTES = frozenset({"SHORT_BINBYTES", "BINBYTES", "BINBYTES8"})
+_STRINGS_AND_BYTES = frozenset(
+    {"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8", "SHORT_BINBYTES", "BINBYTES", "BINBYTES8"}
+)
 _WITHOUT_EFFECT = frozenset({"PROTO", "FRAME", "MEMOIZE", "BINPUT", "LONG_BINPUT"})
 
 
@@ -68,18 +69,16 @@ def may_be_error(result: bytes) -> bool:
 def _pair_in(body: bytes) -> tuple[str, bytes] | None:
     """Return the (text, bytes) pair in a pickle; None if the pickle contains anything else."""
     stack: list[Any] = []
-    try:
+    with contextlib.suppress(ValueError, Warning):  # not a pickle, or not a pair
         for opcode, argument, _ in pickletools.genops(body):
             name = opcode.name
-            if name in _STRINGS or name in _BYTES:
+            if name in _STRINGS_AND_BYTES:
                 stack.append(argument)
             elif name == "TUPLE2":
                 text, raw = stack
                 return (text, raw) if isinstance(text, str) and isinstance(raw, bytes) else None
             elif name not in _WITHOUT_EFFECT:
                 return None
-    except (ValueError, Warning):  # not a pickle, or not a pair
-        return None
     return None
 
 
