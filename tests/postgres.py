@@ -31,10 +31,10 @@ def running_postgres(*, syncs: bool = False) -> Iterator[dict[str, Any]]:
             shutil.chown(folder, user)
         options: dict[str, Any] = {"cwd": folder, "user": user, "stdout": subprocess.DEVNULL}
         subprocess.run([initdb, "--no-sync", "-E", "UTF8", "-U", "shop", "data"], check=True, **options)
-        command = [programs / "postgres", "-D", "data", "-k", folder, "-h", "", "-c", f"fsync={syncs}"]
+        command = [f"{programs}/postgres", "-D", "data", "-k", folder, "-h", "", "-c", f"fsync={syncs}"]
         with subprocess.Popen(command, **options) as server:
             try:
-                asking = [programs / "pg_isready", "-q", "-h", folder, "-U", "shop", "-d", "postgres"]
+                asking = [f"{programs}/pg_isready", "-q", "-h", folder, "-U", "shop", "-d", "postgres"]
                 eventually(lambda: subprocess.call(asking) == 0, "PostgreSQL has started")
                 yield {
                     "ENGINE": "django.db.backends.postgresql",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 import time
@@ -22,8 +21,6 @@ from ray_sched.core.runs.run_log import MAX_RETURNED, FinishedRun
 from ray_sched.journal.runtime_folder import runtime_folder
 from ray_sched.wire.kinds import CPU, app_of, is_nameless, is_release
 from ray_sched.wire.ports import FIRST_PLACED
-
-logger = logging.getLogger(__name__)
 
 GPUS: Final = "CUDA_VISIBLE_DEVICES"
 

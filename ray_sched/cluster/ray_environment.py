@@ -75,6 +75,7 @@ OWN_CLUSTER: Final = {
     _STARTS_AT_ONCE: str(_ACTORS_FOR_CALLS),
     # By default Ray starts a worker for each core, and `ray.init` waits for them. See `for_own_cluster`.
     "RAY_prestart_worker_first_driver": "0",
+    _IN_ADVANCE: "0",
     "RAY_USAGE_STATS_ENABLED": "0",
     # With a limit, Ray's control store allocates all these requests in advance.
     "RAY_gcs_max_active_rpcs_per_handler": "-1",
