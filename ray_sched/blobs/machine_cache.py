@@ -61,11 +61,8 @@ class MachineCache:
         return f"{self._folder}/{file}"
 
     def names(self) -> list[str]:
-        try:
-            files = os.listdir(self._folder) if self._folder else []
-        except FileNotFoundError:
-            return []
-        return sorted(unquote(file) for file in files if not file.startswith("."))
+        files = shared_files.files_in(self._folder)
+        return sorted(unquote(file.name) for file in files if not file.name.startswith("."))
 
     def add(self, name: str, obj: Any, note: int) -> None:
         """Write an object, unless it is small or memory is full. For `note` see `shared_files.HEAD`."""
@@ -148,12 +145,8 @@ class MachineCache:
             shutil.rmtree(self._folder, ignore_errors=True)
 
     def _files(self) -> list[_File]:
-        try:
-            entries = [*os.scandir(self._folder)]
-        except FileNotFoundError:
-            return []
         files = []
-        for entry in entries:
+        for entry in shared_files.files_in(self._folder):
             with contextlib.suppress(FileNotFoundError):  # another executor has removed it
                 status = entry.stat()
                 if status.st_size:  # the others are locks

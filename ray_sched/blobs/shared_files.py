@@ -116,17 +116,14 @@ def _remove_abandoned(path: Path, candidates: Iterable[Path]) -> None:
 def _is_alive(path: Path, mark: str) -> bool:
     """Return whether the process with this mark lives. If not, remove the file that it had locked."""
     try:
-        file = os.open(path / f".{mark}", os.O_RDONLY | os.O_CLOEXEC)
+        with open(path / f".{mark}", "rb", buffering=0) as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            # Remove it while it is locked, because its process may just have created it.
+            (path / f".{mark}").unlink(missing_ok=True)
     except FileNotFoundError:  # version 0.1 locks nothing
         return Path("/proc", mark.partition("-")[0]).exists()
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # Remove it while it is locked, because its process may just have created it.
-        (path / f".{mark}").unlink(missing_ok=True)
     except BlockingIOError:
         return True
-    finally:
-        os.close(file)
     return False
 
 
@@ -328,17 +325,17 @@ def _take(spare: str, path: str) -> int:
     return file
 
 
-def _files() -> list[os.DirEntry[str]]:
-    path = folder()
+def files_in(path: str | Path | None) -> list[os.DirEntry[str]]:
+    """Return the files of a folder in shared memory; none if there is no such folder."""
     try:
-        return [] if path is None else [*os.scandir(path)]
+        return [*os.scandir(path)] if path else []
     except FileNotFoundError:
         return []
 
 
 def _spare_files(*suffixes: str) -> list[os.DirEntry[str]]:
     """Return the spare files, and files with these suffixes. Files mapped by this process come first."""
-    found = [file for file in _files() if file.name.endswith((SPARE, *suffixes))]
+    found = [file for file in files_in(folder()) if file.name.endswith((SPARE, *suffixes))]
     return sorted(found, key=lambda file: (file.inode() not in _writable, file.name))
 
 
@@ -375,11 +372,7 @@ def map_again(mapping: arrays.PrivateMapping) -> memoryview:
     """Return another private mapping of the same file. Raises OSError if the file is gone."""
     if mapping.is_programs:
         return memoryview(arrays.map_private(mapping.file))
-    file = arrays.open_same(mapping.file, os.O_RDONLY)
-    try:
-        return _mapped_file(file, mapping.file.path)
-    finally:
-        os.close(file)
+    return _mapped_file(arrays.open_same(mapping.file, os.O_RDONLY), mapping.file.path)
 
 
 class Content:
@@ -390,11 +383,7 @@ class Content:
 
     def __init__(self, source: str | bytearray | mmap.mmap) -> None:
         if isinstance(source, str):
-            file = os.open(source, os.O_RDONLY | os.O_CLOEXEC)
-            try:
-                content = _mapped_file(file, source)
-            finally:
-                os.close(file)
+            content = _mapped_file(os.open(source, os.O_RDONLY | os.O_CLOEXEC), source)
         else:
             content = memoryview(source)
         self.note, count = HEAD.unpack_from(content)
@@ -425,16 +414,20 @@ class Content:
 
 
 def _mapped_file(file: int, path: str) -> memoryview:
-    fcntl.flock(file, fcntl.LOCK_SH)  # the mapping keeps the lock as long as it exists
-    status = os.fstat(file)
-    if os.stat(path).st_ino != status.st_ino:  # before the lock, it could become a spare file
-        raise FileNotFoundError(path)
-    if len(_mapped) >= MAX_MAPPED:
-        content = bytearray(status.st_size)
-        with open(file, "rb", closefd=False) as reader:
-            reader.readinto(content)
-        return memoryview(content)
-    mapped = arrays.PrivateMapping(file, 0, access=mmap.ACCESS_COPY)
+    """Return the content of an open file, and close the file."""
+    try:
+        fcntl.flock(file, fcntl.LOCK_SH)  # the mapping keeps the lock as long as it exists
+        status = os.fstat(file)
+        if os.stat(path).st_ino != status.st_ino:  # before the lock, it could become a spare file
+            raise FileNotFoundError(path)
+        if len(_mapped) >= MAX_MAPPED:
+            content = bytearray(status.st_size)
+            with open(file, "rb", closefd=False) as reader:
+                reader.readinto(content)
+            return memoryview(content)
+        mapped = arrays.PrivateMapping(file, 0, access=mmap.ACCESS_COPY)
+    finally:
+        os.close(file)
     mapped.file = arrays.File(path, arrays.identity_of(status))
     _mapped.add(mapped)
     return memoryview(mapped)
@@ -466,7 +459,7 @@ def offer(key: str, content: bytes) -> None:
 
 def take_offer(key: str, path: str) -> bool:
     """Move an offered file to this path. Returns False if there is none."""
-    for file in _files():
+    for file in files_in(folder()):
         if file.name.endswith(f"-{key}{OFFER}"):
             with contextlib.suppress(OSError):
                 os.rename(file.path, path)
@@ -523,7 +516,7 @@ def free_spare() -> None:
 
 def remove_spare() -> None:
     """Remove old spare files, and those that are too many. Executors call this periodically."""
-    for removed in _writable.keys() - {file.inode() for file in _files()}:
+    for removed in _writable.keys() - {file.inode() for file in files_in(folder())}:
         _writable.pop(removed, None)  # the mapping would keep its memory
     now, kept = time.time(), 0
     for spare in _spare_files(OFFER):
