@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ray_sched.cli.common import connect_to, host_option, keys_option
+from ray_sched.cli.common import connect_to, host_option, keys_option, print_lines
 from ray_sched.config.sizes import bytes_in
 from ray_sched.errors import BadMessageError, DeployError
 
@@ -291,8 +291,7 @@ def apps(host: str | None, keys: Path | None, as_json: bool) -> None:
     from ray_sched.cli import job_lists
 
     with connect_to(host, keys) as client:
-        for text in job_lists.of_releases(client.apps(), as_json):
-            click.echo(text)
+        print_lines(job_lists.of_releases(client.apps(), as_json))
 
 
 @click.command()

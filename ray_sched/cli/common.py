@@ -60,6 +60,12 @@ def connect_to(host: str | None, keys: Path | None, timeout_s: float = CONNECT_S
     return ray_sched.connect(given_host(host), timeout_s=min(timeout_s, CONNECT_S), keys=keys)
 
 
+def print_lines(lines: Iterable[str]) -> None:
+    """Print each line as soon as it is there."""
+    for line in lines:
+        click.echo(line)
+
+
 def table_lines(
     head: Sequence[str], rows: Iterable[Sequence[str]], *, if_empty: str = "", measured: int | None = None
 ) -> Iterator[str]:

@@ -35,13 +35,10 @@ def attached(config: Config) -> Iterator[Group]:
             else f"no scheduler group of this user is running on {config.host}; "
             + running_groups.advice_for(config.host)
         )
-    ray_cluster.connect(ray_address)
-    from ray_sched.cluster.group import Group
+    with ray_cluster.connected(ray_address):
+        from ray_sched.cluster.group import Group
 
-    try:
         yield Group.attach(entry.group if entry else config.group_name)
-    finally:
-        ray_cluster.disconnect()
 
 
 def of_group(group: Group | RemoteGroup) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import click
 
-from ray_sched.cli.common import connect_to, host_option, keys_option
+from ray_sched.cli.common import connect_to, host_option, keys_option, print_lines
 from ray_sched.core.calls.programs import is_program
 from ray_sched.core.placement.limits import ALL_JOBS
 from ray_sched.errors import RefusedError
@@ -73,8 +73,7 @@ def jobs(host: str | None, keys: Path | None, as_json: bool, **filters: Any) -> 
     from ray_sched.cli import job_lists
 
     with connect_to(host, keys) as client:
-        for text in job_lists.of_jobs(client.iter_jobs(**filters), as_json):
-            click.echo(text)
+        print_lines(job_lists.of_jobs(client.iter_jobs(**filters), as_json))
 
 
 @click.command()

@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn
 import click
 
 from ray_sched.cli import apps, job_commands, schedule_commands, tokens
-from ray_sched.cli.common import connect_to, host_option, keys_option, load_config
+from ray_sched.cli.common import connect_to, host_option, keys_option, load_config, print_lines
 from ray_sched.cli.node.commands import node
 from ray_sched.cluster.launch import config_loading
 from ray_sched.config import Config
@@ -274,8 +274,7 @@ def logs(
         click.echo("\n".join(lines))
         return
 
-    for line in reading.log_lines(host, address, keys, last, follow):
-        click.echo(line)
+    print_lines(reading.log_lines(host, address, keys, last, follow))
 
 
 for _command in (*apps.COMMANDS, tokens.token, node, *job_commands.COMMANDS, *schedule_commands.COMMANDS):

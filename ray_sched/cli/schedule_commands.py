@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import click
 
-from ray_sched.cli.common import connect_to, host_option, keys_option
+from ray_sched.cli.common import connect_to, host_option, keys_option, print_lines
 from ray_sched.errors import RefusedError
 
 
@@ -52,8 +52,7 @@ def schedule(name: str, function: str, cron: str, host: str | None, keys: Path |
 
     with connect_to(host, keys) as client:
         client.schedule(name, function, cron, **rest)
-        for text in job_lists.of_schedules([each for each in client.schedules() if each.name == name], False):
-            click.echo(text)
+        print_lines(job_lists.of_schedules([each for each in client.schedules() if each.name == name], False))
 
 
 @click.command()
@@ -68,8 +67,7 @@ def schedules(host: str | None, keys: Path | None, as_json: bool) -> None:
     from ray_sched.cli import job_lists
 
     with connect_to(host, keys) as client:
-        for text in job_lists.of_schedules(client.schedules(), as_json):
-            click.echo(text)
+        print_lines(job_lists.of_schedules(client.schedules(), as_json))
 
 
 @click.command()

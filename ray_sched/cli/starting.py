@@ -108,19 +108,16 @@ def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
     try:
         ray_cluster.connect(config.ray_address)
         running_groups.claim(entry)
-        try:
-            check_free(config)
-            start_group(config, on_event)
-            running_groups.detach(entry)
-        except BaseException:
-            running_groups.forget(entry)
-            raise
+        check_free(config)
+        start_group(config, on_event)
+        running_groups.detach(entry)
     except RaySchedError as error:
         on_event({"error": str(error)})
         return exit_code(error)
     except KeyboardInterrupt:
         return INTERRUPTED
     finally:
+        running_groups.forget(entry)  # this leaves the file of a detached group, or of another one
         ray_cluster.disconnect()
     on_event({"ready": config.host})
     return 0

@@ -89,10 +89,9 @@ def _stop_actors(
     name: str, ray_address: str, drain_s: float, timeout_s: float, may_be_gone: bool = False
 ) -> bool:
     """Return false if the group is gone; raise NotRunningError instead unless it `may_be_gone`."""
-    ray_cluster.connect(ray_address)
-    from ray_sched.cluster.group import Group
+    with ray_cluster.connected(ray_address):
+        from ray_sched.cluster.group import Group
 
-    try:
         if may_be_gone and name not in names.roles_by_group():
             return False
         group, began = Group.attach(name), time.monotonic()
@@ -101,5 +100,3 @@ def _stop_actors(
                 click.echo(drain_lines(event, is_interactive=True))
         group.stop(max(timeout_s - (time.monotonic() - began), timeout_s - drain_s))
         return True
-    finally:
-        ray_cluster.disconnect()

@@ -10,7 +10,7 @@ import contextlib
 import os
 import re
 import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -45,10 +45,6 @@ class PathPattern:
         found = self._pattern.match_file(path)
         # With a named group, the pattern has only matched a folder above the entry.
         return found is not None and not any(found.match.groupdict().values())
-
-
-def last_match(patterns: Sequence[PathPattern], path: str, is_folder: bool) -> PathPattern | None:
-    return next((each for each in reversed(patterns) if each.matches(path, is_folder)), None)
 
 
 class IgnoreRules(NamedTuple):
@@ -105,8 +101,9 @@ class IgnoreRules(NamedTuple):
     def reason(self, path: str, is_folder: bool) -> str:
         """Return the pattern that ignores an entry, with its file; "" if there is none."""
         for folder, patterns in self.files:
-            if found := last_match(patterns, path[len(folder) :].lstrip("/"), is_folder):
-                return "" if found.is_negated else found.description
+            for pattern in reversed(patterns):
+                if pattern.matches(path[len(folder) :].lstrip("/"), is_folder):
+                    return "" if pattern.is_negated else pattern.description
         return ""
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import signal
 import subprocess
 import sys
@@ -105,8 +103,7 @@ def _await_systemctl(process: subprocess.Popen[bytes], tail: MessageTail) -> Non
 
 def _stop_unsupervised(tail: MessageTail) -> None:
     if pid := running_pid():
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGTERM)
+        processes.send_signal([pid], signal.SIGTERM)
         tail.show_until(lambda: not processes.start_time(pid))
     # Ray listens on all addresses.
     port = PORTS["node-manager-port"]

@@ -75,9 +75,7 @@ def _commands() -> dict[int, list[str]]:
 
 def end(pids: list[int]) -> None:
     for number in signal.SIGTERM, signal.SIGKILL:
-        for pid in filter(processes.start_time, pids):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, number)
+        processes.send_signal(filter(processes.start_time, pids), number)
         _await_exit(pids, _EXIT_S)
 
 

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import socket
+from collections.abc import Iterator
 from pathlib import Path
 
 from ray_sched.client.transport.port_probe import listening
@@ -65,35 +66,23 @@ def check_free(config: Config) -> None:
 def port_holder(host: str, port: int) -> str:
     """Return the id and the command line of the process that listens there, as far as this user can
     see them."""
-    inodes = _listening_inodes(host, port)
+    sockets = {f"socket:[{inode}]" for inode in _listening_inodes(host, port)}
     for process in Path("/proc").glob("[0-9]*"):
-        if inodes & _socket_inodes(process):
-            command = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
-            return f"process {process.name} ({command[:100]})"
+        with contextlib.suppress(OSError):  # the process may have ended, or belong to another user
+            if any(os.readlink(descriptor) in sockets for descriptor in (process / "fd").iterdir()):
+                command = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
+                return f"process {process.name} ({command.strip()[:100]})"
     return "another user's process (a scheduler group, or a Cloudburst scheduler, executor or Anna server)"
 
 
-def _listening_inodes(host: str, port: int) -> set[str]:
-    """Return the inodes of sockets that listen on the port, on this address or on all (/proc/net/tcp,
+def _listening_inodes(host: str, port: int) -> Iterator[str]:
+    """Yield the inodes of sockets that listen on the port, on this address or on all (/proc/net/tcp,
     proc(5))."""
     ipv4 = socket.inet_aton(host)[::-1].hex().upper()
     addresses = {ipv4, "0" * 8, f"{'0' * 16}FFFF0000{ipv4}", "0" * 32}
-    inodes = set()
     for table in map(Path, ("/proc/net/tcp", "/proc/net/tcp6")):
         for line in table.read_text().splitlines()[1:] if table.exists() else ():
             fields = line.split()
             address, _, hex_port = fields[1].partition(":")
             if address in addresses and int(hex_port, 16) == port and fields[3] == _LISTEN:
-                inodes.add(fields[9])
-    return inodes
-
-
-def _socket_inodes(process: Path) -> set[str]:
-    inodes = set()
-    # The process may have ended, or belong to another user.
-    with contextlib.suppress(OSError):
-        for descriptor in (process / "fd").iterdir():
-            target = os.readlink(descriptor)
-            if target.startswith("socket:["):
-                inodes.add(target[8:-1])
-    return inodes
+                yield fields[9]

@@ -425,12 +425,8 @@ def read_yaml(file: Path) -> Any:
     import yaml
 
     try:
-        loader = yaml.SafeLoader(file.read_bytes())  # UTF-8, or UTF-16 with a byte order mark
-        try:
-            node = loader.get_single_node()
-            return None if node is None else _content(node, loader, file)
-        finally:
-            loader.dispose()
+        node = yaml.compose(file.read_bytes(), yaml.SafeLoader)  # UTF-8, or UTF-16 with a byte order mark
+        return None if node is None else _content(node, file)
     except OSError as error:
         raise ConfigError(f"{file}: cannot be read as a YAML file: {error.strerror}") from None
     except (yaml.reader.ReaderError, UnicodeError):
@@ -442,18 +438,18 @@ def read_yaml(file: Path) -> Any:
         raise ConfigError(f"{file}: cannot be read as a YAML file: {where}{error.problem}") from None
 
 
-def _content(node: Any, loader: Any, file: Path) -> Any:
+def _content(node: Any, file: Path) -> Any:
     import yaml
 
     if isinstance(node, yaml.ScalarNode):
         return None if node.tag == "tag:yaml.org,2002:null" else node.value
     if isinstance(node, yaml.SequenceNode):
-        return [_content(item, loader, file) for item in node.value]
+        return [_content(item, file) for item in node.value]
     lines: dict[str, int] = {}
     for key, _ in node.value:
-        name, line = str(_content(key, loader, file)), key.start_mark.line + 1
+        name, line = str(_content(key, file)), key.start_mark.line + 1
         if name in lines:
             raise ConfigError(f"{file}: duplicate key {name} in lines {lines[name]} and {line}")
         lines[name] = line
-    loader.flatten_mapping(node)  # for `<<`, which inserts another mapping
-    return {str(_content(key, loader, file)): _content(value, loader, file) for key, value in node.value}
+    yaml.constructor.SafeConstructor().flatten_mapping(node)  # for `<<`, which inserts another mapping
+    return {str(_content(key, file)): _content(value, file) for key, value in node.value}

@@ -13,7 +13,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -88,15 +88,20 @@ def marked(mark: str) -> list[int]:
     return found
 
 
+def send_signal(pids: Iterable[int], number: int) -> None:
+    """Send a signal to those of the processes that still exist."""
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
 def end(mark: str, grace_s: float) -> None:
     """Wait `grace_s` for the marked processes to end, then kill the rest, so that their ports and files are
     free."""
     deadline = time.monotonic() + grace_s
     while remaining := marked(mark):
         if time.monotonic() > deadline:
-            for pid in remaining:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+            send_signal(remaining, signal.SIGKILL)
         _reap()
         time.sleep(_POLL_S)
     # An exiting process has no environment, and so no mark, but may still hold ports: wait for all of them.

@@ -173,6 +173,16 @@ def connect(address: str, timeout_s: float = RAY_TIMEOUT_S) -> None:
         ray_internals.after_shutdown(token.pop_all().close)
 
 
+@contextlib.contextmanager
+def connected(address: str) -> Iterator[None]:
+    """Connect this process to a Ray cluster within the block. Raises NotRunningError."""
+    connect(address)
+    try:
+        yield
+    finally:
+        disconnect()
+
+
 def _join(address: str) -> None:
     import ray
     from ray.exceptions import RayError

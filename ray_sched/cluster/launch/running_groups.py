@@ -11,9 +11,9 @@ import hashlib
 import json
 import os
 import pwd
-import secrets
 import shutil
 import socket
+import tempfile
 import time
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
@@ -222,10 +222,12 @@ def _older_folders() -> list[Path]:
 
 
 def _write_draft(entry: RunningGroup) -> Path:
-    draft = state_folder() / f".{entry.host}.{secrets.token_hex(8)}"  # containers have equal process ids
-    with open(os.open(draft, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600), "w") as file:
-        json.dump(asdict(entry), file)
-    return draft
+    """Write an entry to a new file that only this user can read."""
+    with tempfile.NamedTemporaryFile(
+        "w", prefix=f".{entry.host}.", dir=state_folder(), delete=False
+    ) as draft:
+        json.dump(asdict(entry), draft)
+    return Path(draft.name)
 
 
 def _read(file: Path) -> RunningGroup | None:

@@ -92,16 +92,10 @@ def forget_ended(host: str) -> None:
     entry = running_groups.find(host)
     if entry is None or entry.pid or entry.cluster_is_gone():
         return
-    try:
-        ray_cluster.connect(entry.ray_address)
-    except NotRunningError:  # the group may still run
-        return
-
-    try:
+    # Without a connection, the file stays: the group may still run.
+    with contextlib.suppress(NotRunningError), ray_cluster.connected(entry.ray_address):
         if entry.group not in names.roles_by_group():
             running_groups.forget(entry)
-    finally:
-        ray_cluster.disconnect()
 
 
 def spawn(
