@@ -65,17 +65,17 @@ def error_of(value: cb.Value, refused: RefusedError, what: str, why: str) -> Bas
     if remote.cause == cb.RemoteError.CANCELLED:
         return ExecutionError(f"{what} did not run: an argument was cancelled, the result of {source}")
     error = _error_of(remote, refused, f"function {source}", why)
-    with contextlib.suppress(Exception):  # the error's class may be frozen
-        add_note(error, f"{what} did not run: it needs the result of {source}, and this is its error")
+    add_note(error, f"{what} did not run: it needs the result of {source}, and this is its error")
     return error
 
 
 def add_note(error: BaseException, note: str) -> None:
     """Let a text be shown with an error's traceback."""
-    if sys.version_info >= (3, 11):
-        error.add_note(note)
-    else:
-        error.__cause__ = RemoteTraceback(f"{error.__cause__ or ''}\n{note}")
+    with contextlib.suppress(Exception):  # the error's class may be frozen
+        if sys.version_info >= (3, 11):
+            error.add_note(note)
+        else:
+            error.__cause__ = RemoteTraceback(f"{error.__cause__ or ''}\n{note}")
 
 
 def _error_of(remote: cb.RemoteError, refused: RefusedError, what: str, why: str) -> BaseException:

@@ -91,6 +91,17 @@ def test_the_error_of_an_iterator_follows_all_results(count: int) -> None:
         next(results)
 
 
+def test_an_error_that_takes_no_note_is_returned_as_it_is() -> None:
+    class FrozenError(Exception):
+        def __setattr__(self, name: str, value: object) -> None:
+            raise AttributeError(name)
+
+    error = FrozenError()
+    future: Future[Any] = Future("", "", None, "")
+    future.set_exception(error)
+    assert [*Mapping(lambda item: future, [[1]], errors="return").results()] == [error]
+
+
 def test_an_endless_iterator_is_read_a_little_ahead_and_in_the_readers_thread() -> None:
     echo = Echo()
     results = Mapping(echo, [(threading.get_ident() for _ in itertools.count())], is_fixed=True).results()

@@ -268,8 +268,7 @@ class _GraphCalls:
             self._open_bytes -= future.argument_bytes
             is_result = (raw := future.at_hand) is not None and b"ERROR" not in raw[:64]
             if not is_result and future.large is None and (error := future.exception()) is not None:
-                with contextlib.suppress(Exception):  # the error's class may be frozen
-                    add_note(error, f"Dask task {key!r} failed")
+                add_note(error, f"Dask task {key!r} failed")
                 raise error
             for each in (key, *self._aliases.pop(future, ())):
                 self._progress.on_ended(each)

@@ -8,7 +8,6 @@ lacks an input. That happens if the input has failed, is not accepted yet, or be
 from __future__ import annotations
 
 import concurrent.futures
-import contextlib
 import itertools
 import threading
 from collections.abc import Callable
@@ -164,6 +163,5 @@ def value_of(future: Future[Any]) -> cb.Value:
 def _for_other(error: BaseException, what: str, future: Future[Any]) -> BaseException:
     """Return the error of a future for a call that needs its result. It names the first call that failed."""
     if not any(" did not run: " in note for note in getattr(error, "__notes__", ())):
-        with contextlib.suppress(Exception):  # the error's class may be frozen
-            add_note(error, f"{what} did not run: it needs the result of {future.what} (call {future.id})")
+        add_note(error, f"{what} did not run: it needs the result of {future.what} (call {future.id})")
     return error
