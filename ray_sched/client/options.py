@@ -277,15 +277,16 @@ class Options:
         return self.changed(changes) if changes else self
 
     @classmethod
-    def of_function(cls, stored: bytes) -> Options:
+    def of_function(cls, stored: bytes | None) -> Options:
         """Return what callers by name take from the value at `OF_FUNCTIONS`. Raises BadMessageError."""
-        message = parse(pb.CallOptions, stored)
+        message = parse(pb.CallOptions, stored or b"")
         present = {each.name: value for each, value in message.ListFields()}
         given: dict[str, Any] = {}
         for name, option in options_in(Where.BY_NAME).items():
             if option.wire_name in present:
                 given[name] = option.values.from_wire(present[option.wire_name])
-        return cls(**given)
+        options = cls(**given)
+        return DEFAULTS if options == DEFAULTS else options  # calls with this very object are faster
 
     def message(self) -> pb.CallOptions:
         given = {}

@@ -94,9 +94,6 @@ class _Client:
         self.paused: set[Socket] = set()
         """Sockets that are not read until the client has confirmed more."""
 
-    def sockets(self) -> list[Socket]:
-        return [*self.requests.values(), *self.answers]
-
 
 class Relay:
     """Forwards messages between clients and the group. Raises PortTakenError, ConfigError."""
@@ -330,7 +327,7 @@ class Relay:
     def _end(self, client: _Client) -> None:
         self._by_peer.pop(client.peer, None)
         self._clients = {id: each for id, each in self._clients.items() if each is not client}
-        for socket in client.sockets():
+        for socket in [*client.requests.values(), *client.answers]:
             self._close(socket)
 
     def _watch(self, client: _Client, socket: Socket, origin: bytes) -> None:

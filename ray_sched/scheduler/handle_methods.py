@@ -19,13 +19,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from ray_sched.client.calls.declared_options import DeclaredOptions
 from ray_sched.client.client import Client
 from ray_sched.client.connecting import contact_of_actor
 from ray_sched.client.functions import RemoteFunction, with_handler
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import Job
-from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS
+from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Options
 from ray_sched.client.peers.older import own_peer
 from ray_sched.client.request_builders import DagFunction, by_function
 from ray_sched.cluster.actor_client import Threads
@@ -43,6 +42,7 @@ from ray_sched.errors import (
 )
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
+from ray_sched.kvs.watched import WatchedValues
 from ray_sched.runtime.remote_errors import error_of
 from ray_sched.serialization import values
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -112,7 +112,7 @@ class HandleMethods:
     def __init__(self, config: Config, kvs: KvsClient) -> None:
         contact = contact_of_actor(config, kvs, own_peer(config))
         self._client = Client(contact, timeout_s=config.constants.request_timeout_s)
-        self._declared = DeclaredOptions(kvs, config.kvs_host)
+        self._declared = WatchedValues(kvs, config.kvs_host, Options.of_function)
         self._threads = Threads("handle", _THREADS)
         self._turns = Turns()
         self._writes: set[asyncio.Event] = set()
@@ -166,7 +166,7 @@ class HandleMethods:
     async def register(self, function: Any, name: str) -> str:
         """Register a function or an `Upload`, and return the name."""
         await self._threads.run("others", self._register, function, name)
-        self._declared.forget(name)
+        self._declared.forget(OF_FUNCTIONS + name)
         return name
 
     def _register(self, function: Any, name: str) -> None:
@@ -241,7 +241,7 @@ class HandleMethods:
         return job.id
 
     async def _function(self, name: str, changes: Any) -> RemoteFunction[..., Any]:
-        options = await self._declared.of(check_name("a function", name))
+        options = await self._declared.get(OF_FUNCTIONS + check_name("a function", name))
         return RemoteFunction(self._client, name, options=options.changed(changes) if changes else options)
 
     async def _send(self, send: Callable[[], Future[Any]], timeout_s: float | None) -> Wait:

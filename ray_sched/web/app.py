@@ -26,7 +26,6 @@ from starlette.staticfiles import StaticFiles
 
 from ray_sched.client.jobs import JobRequests
 from ray_sched.client.options import DEFAULTS, Options
-from ray_sched.client.values.arguments import Bodies
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import program_of
@@ -39,11 +38,11 @@ from ray_sched.runtime.current_call import progress_in
 from ray_sched.runtime.remote_errors import title
 from ray_sched.web import large_bodies, recent_calls
 from ray_sched.web.access import HEADERS, HEALTH, Access
-from ray_sched.web.arguments import CallReader, RequestParts
+from ray_sched.web.arguments import CallReader
 from ray_sched.web.event_streams import EVENTS, event, event_stream
 from ray_sched.web.group_view import GroupView
 from ray_sched.web.health import Health
-from ray_sched.web.http_calls import Call, HttpCalls, end_of, is_set, json_of_state, state_of
+from ray_sched.web.http_calls import HttpCalls, end_of, is_set, json_of_state, state_of
 from ray_sched.web.live import Live
 from ray_sched.web.openapi import CALL_OPTIONS, MAX_KEY, Signatures, as_page, describe
 from ray_sched.web.problems import ProblemError, problem_of
@@ -146,19 +145,15 @@ class _Pages:
 
     # --- for programs ---
 
-    async def _read_call(self, request: Request, is_dag: bool) -> tuple[Call, Bodies]:
-        scope = request.scope
-        sent = RequestParts(
-            await self._body(request), scope[HEADERS].get("content-type", ""), scope["query_string"]
-        )
-        return await CallReader(request.path_params["name"], is_dag, self._calls).call(sent)
-
     async def call(self, request: Request, is_dag: bool) -> Response:
-        call, bodies = await self._read_call(request, is_dag)
+        headers = request.scope[HEADERS]
+        # No variable keeps the body or its reader while the request waits.
+        call, bodies = await CallReader(request.path_params["name"], is_dag, self._calls).call(
+            await self._body(request), headers.get("content-type", ""), request.scope["query_string"]
+        )
         waits, timeout_s = _waiting(request)
         is_function = isinstance(call, cb.FunctionCall) and len(call.name) <= MAX_KEY
         options = _options(request, await self._calls.options_of(call.name) if is_function else DEFAULTS)
-        headers = request.scope[HEADERS]
         if traceparent := headers.get("traceparent"):
             call.traceparent = spans.carried(traceparent)
         if waits:

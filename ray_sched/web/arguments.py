@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from ray_sched.client.values.arguments import Bodies
 from ray_sched.code.signatures import first_takes_bytes, first_takes_text
@@ -35,14 +35,6 @@ _CHECKERS: Final = ThreadPoolExecutor(2, "json")
 """Each thread waits for a process that checks a large body. Further large bodies wait for their turn."""
 
 
-class RequestParts(NamedTuple):
-    """The parts of a request that can have arguments."""
-
-    body: bytes
-    content_type: str
-    query: bytes
-
-
 class CallReader:
     """Reads the arguments of one request."""
 
@@ -53,16 +45,16 @@ class CallReader:
         self._calls = calls
         self._bodies: list[tuple[cb.Value, memoryview]] = []
 
-    async def call(self, sent: RequestParts) -> tuple[Call, Bodies]:
+    async def call(self, body: bytes, content_type: str, query: bytes) -> tuple[Call, Bodies]:
         """Return the call, and its large arguments. Raises ProblemError, KvsError and TimedOutError."""
-        in_query = await self._query_fields(sent.query) if sent.query else []
-        await self._read_body(sent.body, sent.content_type)
+        in_query = await self._query_fields(query) if query else []
+        await self._read_body(body, content_type)
         if in_query:
             await self._add_fields(in_query)
-        if sum(len(body) for _, body in self._bodies) > json_bodies.SMALL_BYTES:
+        if sum(len(each) for _, each in self._bodies) > json_bodies.SMALL_BYTES:
             return self._call, self._bodies
-        for value, body in self._bodies:
-            value.body = bytes(body)
+        for value, content in self._bodies:
+            value.body = bytes(content)
         return self._call, ()
 
     async def _signature(self) -> Signature:

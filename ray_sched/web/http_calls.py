@@ -19,12 +19,11 @@ from starlette.responses import Response
 from starlette.types import Receive
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
-from ray_sched.client.calls.declared_options import DeclaredOptions
 from ray_sched.client.calls.routing import RoutedCalls
 from ray_sched.client.connecting import contact_of_actor
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import JobRequests
-from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Options
 from ray_sched.client.peers.older import own_peer
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
@@ -132,7 +131,7 @@ class HttpCalls:
         contact = contact_of_actor(config, self.kvs, peer, serves_files=True)
         self._connection = contact.connection
         self._calls = RoutedCalls(contact, is_for_server=True)
-        self._declared = DeclaredOptions(self.kvs, config.kvs_host)
+        self._declared = WatchedValues(self.kvs, config.kvs_host, Options.of_function)
         self._signatures = WatchedValues(self.kvs, config.kvs_host, signature_in)
         self.apps = AppHealth(self._releases)
         self.jobs = JobRequests(self.to_primary, _REQUEST_S)
@@ -144,7 +143,7 @@ class HttpCalls:
 
     async def options_of(self, function: str) -> Options:
         """Return the options that a function was declared with. Raises KvsError, TimedOutError."""
-        return await self._declared.of(function)
+        return await self._declared.get(OF_FUNCTIONS + function)
 
     async def signature_of(self, function: str) -> Signature:
         """Return the present signature of a function; {} if it has none. Raises KvsError, TimedOutError."""

@@ -62,12 +62,12 @@ def test_a_new_job_needs_no_request_for_its_result(
     ingress: FakeIngress, mail: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(finder, "FRESH_S", math.inf)
-    ingress.client.calls.channel.confirm(WAIT_S)
+    ingress.client.calls.channel.answers.confirm(WAIT_S)
     job, call = mail.enqueue(17), ingress.next_call()
     assert not concurrent.futures.wait([job], 0).done
     ingress.send_result(call, dumps("sent"))
     assert job.result(WAIT_S) == "sent"
-    ingress.client.calls.channel.confirm(WAIT_S)  # its reply follows that to any earlier request
+    ingress.client.calls.channel.answers.confirm(WAIT_S)  # its reply follows that to any earlier request
     assert not ingress.lookups
 
 
@@ -77,11 +77,11 @@ def test_a_new_job_asks_for_a_result_that_it_may_have_missed(
 ) -> None:
     monkeypatch.setattr(finder, "FRESH_S", math.inf)
     channel = ingress.client.calls.channel
-    channel.confirm(WAIT_S)
+    channel.answers.confirm(WAIT_S)
     job, call, changes = mail.enqueue(17), ingress.next_call(), channel.answers.changes
     if restarts:
         ingress.restart()
-        channel.confirm(WAIT_S)
+        channel.answers.confirm(WAIT_S)
     else:
         ingress.send_result(call, dumps("sent"))
     eventually(lambda: channel.answers.changes > changes)
@@ -101,7 +101,7 @@ def test_a_job_that_ended_long_ago_is_done_at_once(
 
 
 def test_a_job_without_a_reply_is_sent_again_to_a_restarted_ingress(ingress: FakeIngress, mail: Any) -> None:
-    ingress.client.calls.channel.confirm(WAIT_S)
+    ingress.client.calls.channel.answers.confirm(WAIT_S)
     ingress.is_silent = True
     with concurrent.futures.ThreadPoolExecutor() as pool:
         enqueued = pool.submit(mail.enqueue, 17)

@@ -123,7 +123,7 @@ def check_files_freed(world: World, programs: Sequence[Any]) -> None:
     """All large results are freed. The answers that free files may be on their way."""
     for _ in range(3):
         for program in programs:
-            program.after(0.0, program.calls.channel.confirm)
+            program.after(0.0, program.calls.channel.answers.confirm)
         world.run(world.now + 2)
     known = world.ingress.handler.owner.table.calls
     for program in [each for each in programs if each.is_up]:

@@ -24,7 +24,7 @@ from ray_sched.core.calls.call import header_of
 from ray_sched.serialization import json_bodies
 from ray_sched.serialization.values import from_value
 from ray_sched.web import forms
-from ray_sched.web.arguments import CallReader, RequestParts
+from ray_sched.web.arguments import CallReader
 from ray_sched.web.openapi import FORM, signature_in
 from ray_sched.web.problems import ProblemError
 
@@ -59,7 +59,7 @@ def call_and_bodies(
     function: str, body: bytes, content_type: str, query: bytes = b"", is_dag: bool = False
 ) -> Any:
     calls: Any = Calls()
-    return asyncio.run(CallReader(function, is_dag, calls).call(RequestParts(body, content_type, query)))
+    return asyncio.run(CallReader(function, is_dag, calls).call(body, content_type, query))
 
 
 def call(*request: Any, **options: Any) -> Any:

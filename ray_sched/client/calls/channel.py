@@ -86,10 +86,6 @@ class Channel:
         self.batches.add_many(calls)
         self.answers.on_sent(now)
 
-    def confirm(self, wait_s: float = 0.0) -> None:
-        """Confirm the answers that have come: see `AnswerStream.confirm`."""
-        self.answers.confirm(wait_s)
-
     def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
         """Let the scheduler cancel calls; return whether one of them was waiting.
 

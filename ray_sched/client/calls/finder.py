@@ -72,7 +72,7 @@ class Finder:
             self._deepen(name)
         if not ended_only and (own := self.own(name)) is not None:
             return own
-        self._channel.confirm()  # results that this client has got are no longer in the table then
+        self._channel.answers.confirm()  # results that this client has got are no longer in the table then
         if ended_only and self._futures.is_open(name, timeout_s):
             raise _not_found(name)
         future: Future[Any] = Future(f"call {name!r}", name, None, *self._futures.links)

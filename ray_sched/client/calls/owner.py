@@ -156,7 +156,7 @@ class Calls:
             self.connection,
             contact.kvs,
             self.channel.caller,
-            self.channel.confirm,
+            self.channel.answers.confirm,
             contact.reopened,
             bool(contact.open_ip),
         )

@@ -167,7 +167,7 @@ class Sender:
         def on_timer() -> None:
             self._is_watching.release()
             if self._offers:
-                self._channel.confirm()
+                self._channel.answers.confirm()
                 self._watch_offers()
 
         if self._is_watching.acquire(blocking=False):

@@ -115,7 +115,7 @@ class ClientShutdown:
 
         def replace(large: SentArguments) -> None:
             self._large_arguments.replace(large, lambda refusal: with_files.append(large), to_store=True)
-            self._channel.confirm(large.timeout_s + len(large.message) / SLOWEST_BYTES_PER_S)
+            self._channel.answers.confirm(large.timeout_s + len(large.message) / SLOWEST_BYTES_PER_S)
 
         for large in self._large_arguments.leave([*self._table.sent.values()]):
             with contextlib.suppress(RaySchedError, OSError):
@@ -142,7 +142,7 @@ class ClientShutdown:
                 break
             size = sum(len(call.sent_arguments) for call in unaccepted)
             wait_s = unaccepted[0].timeout_s + size / SLOWEST_BYTES_PER_S
-            self._channel.confirm(min(wait_s, max(0.0, deadline - time.monotonic())))
+            self._channel.answers.confirm(min(wait_s, max(0.0, deadline - time.monotonic())))
             if not all(call.is_accepted or call.future.has_ended() for call in unaccepted):
                 time.sleep(PAUSE_S)
 

@@ -28,7 +28,7 @@ def accepted(ingress: FakeIngress, **options: Any) -> tuple[Future[Any], Submitt
     """Make a call, and wait until the client knows that it is accepted, and knows the stream."""
     future, call = ingress.client.function(abs).options(**options)(-1), ingress.next_call()
     eventually(lambda: ingress.confirmations and ingress.confirmations[-1].stream == ingress.stream)
-    ingress.client.calls.channel.confirm(WAIT_S)
+    ingress.client.calls.channel.answers.confirm(WAIT_S)
     return future, call
 
 
