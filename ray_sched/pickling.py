@@ -152,14 +152,14 @@ class Variable(NamedTuple):
     name: str
 
     def __reduce__(self) -> Any:
-        return getattr, (_Call(importlib.import_module, self.module), self.name)
+        return getattr, (PickledCall(importlib.import_module, self.module), self.name)
 
 
-class _Call:
+class PickledCall:
     """Its pickle loads as the result of a call. Cloudburst executors can load it, too."""
 
-    def __init__(self, function: Callable[[Any], Any], argument: Any) -> None:
-        self._reduced = function, (argument,)
+    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+        self._reduced = function, arguments
 
     def __reduce__(self) -> Any:
         return self._reduced
@@ -310,7 +310,7 @@ def _named(module: str, path: str) -> Any:
 def _within(module: ModuleType, reduced: Any) -> Any:
     """Let a function that cloudpickle has taken apart use the variables of its module, and not copies."""
     make, (code, _, *others), (attributes, state), *rest = reduced
-    return make, (code, _Call(vars, module), *others), (attributes, {**state, "__globals__": {}}), *rest
+    return make, (code, PickledCall(vars, module), *others), (attributes, {**state, "__globals__": {}}), *rest
 
 
 def other_python(what: str) -> OtherPythonError:

@@ -24,7 +24,6 @@ import threading
 import time
 import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, overload
 
 from ray_sched.client import tracing
@@ -64,6 +63,7 @@ from ray_sched.errors import (
     RefusedError,
     TimedOutError,
 )
+from ray_sched.pickling import find_in
 from ray_sched.runtime import nesting
 from ray_sched.serialization import own_modules
 from ray_sched.wire.codec import check_name
@@ -335,10 +335,10 @@ class _Declaration:
 
     def is_in_module(self) -> bool:
         """Return whether others find the function by importing its module."""
-        with contextlib.suppress(AttributeError, KeyError):
-            module, path = sys.modules[self.decorated.__module__], self.decorated.__qualname__
-            return _name_of(self.decorated) is not None and attrgetter(path)(module) is self.decorated
-        return False
+        if _name_of(self.decorated) is None:
+            return False
+        module = sys.modules.get(self.decorated.__module__)
+        return find_in(module, self.decorated.__qualname__) is self.decorated
 
     def remote(self, client: Client) -> Any:
         """Return the function with a client, and register it if that is due. Raises as `Client.function`."""

@@ -206,9 +206,14 @@ class JobRequests:
             names.update([release.app, *release.django.queues], (each.name for each in release.functions))
         return sorted(names)
 
+    def apps(self, request: AppRequest, attempts: int = 1) -> AppReleases:
+        """Send a request about apps. An empty one lists all releases."""
+        what = f"{AppRequest.Action.Name(request.action).lower()} {request.name or 'apps'}"
+        return self._ask(message_types.APPS, request, AppReleases, what, attempts)
+
     def releases(self) -> list[AppRelease]:
         """Return the releases of all apps that are not removed."""
-        found = self._ask(message_types.APPS, AppRequest(), AppReleases, "list apps", READ_ATTEMPTS)
+        found = self.apps(AppRequest(), READ_ATTEMPTS)
         return [each for each in found.releases if not each.is_removed]
 
     def resume(self, name: str) -> bool:

@@ -2,7 +2,8 @@
 
     from ray_sched.cloudburst import CloudburstConnection
 
-It needs neither Cloudburst's nor Anna's package. `connection.py` has the client, and `results.py` its values.
+It needs neither Cloudburst's nor Anna's package. `connection.py` has the client, and
+`client/cloudburst_results.py` its values.
 """
 
 from ray_sched.client.cloudburst_results import CloudburstFuture

@@ -125,20 +125,12 @@ class _InnerErrors:
         kind = type(value)
         if issubclass(kind, BaseException) and id(value) not in self._outer and len(self._outer) < MAX_DEPTH:
             self.count += 1
-            return _InnerError(pickled(value, self._outer), describe(value))
+            return pickling.PickledCall(_inner_error, pickled(value, self._outer), describe(value))
         if levels and kind in (list, tuple):
             return kind(self.replaced(item, levels - 1) for item in value)
         if levels and kind is dict:
             return {key: self.replaced(item, levels - 1) for key, item in value.items()}
         return value
-
-
-class _InnerError:
-    def __init__(self, body: bytes, message: str) -> None:
-        self._parts = body, message
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _inner_error, self._parts
 
 
 def _dumps_most(error: BaseException, kind: type, args: tuple[Any, ...], state: Any, *rest: Any) -> bytes:

@@ -27,7 +27,7 @@ from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Options
 from ray_sched.client.peers.older import own_peer
 from ray_sched.client.streams import Items
 from ray_sched.client.transport.connection import Connection
-from ray_sched.client.transport.replies import body_in, response_in
+from ray_sched.client.transport.replies import response_in
 from ray_sched.client.values.arguments import Bodies
 from ray_sched.code.signatures import SIGNATURES
 from ray_sched.config import Config
@@ -42,8 +42,8 @@ from ray_sched.web.event_streams import item_stream
 from ray_sched.web.openapi import Signature, signature_in
 from ray_sched.web.problems import ProblemError, problem_in, problem_of
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import message_types, ports
-from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest
+from ray_sched.wire import ports
+from ray_sched.wire.apps_pb2 import AppRequest
 from ray_sched.wire.codec import WANTS_REASON, parse
 
 _REQUEST_S: Final = 60.0
@@ -133,7 +133,7 @@ class HttpCalls:
         self._calls = RoutedCalls(contact, is_for_server=True)
         self._declared = WatchedValues(self.kvs, config.kvs_host, Options.of_function)
         self._signatures = WatchedValues(self.kvs, config.kvs_host, signature_in)
-        self.apps = AppHealth(self._releases)
+        self.apps = AppHealth(lambda: JobRequests(self.to_primary, _HEALTH_S).apps(AppRequest()).releases)
         self.jobs = JobRequests(self.to_primary, _REQUEST_S)
         """Requests about jobs. They block, so the thread of the event loop must not make them."""
 
@@ -276,14 +276,6 @@ class HttpCalls:
         self._calls.close()
         self._connection.close()
         self.kvs.close()
-
-    def _releases(self) -> list[AppRelease]:
-        what, parts = (
-            "list apps",
-            [AppRequest(action=AppRequest.LIST).SerializeToString(), message_types.APPS],
-        )
-        reply = self.to_primary().request(ports.FUNCTION_CALL, parts, what, _HEALTH_S)
-        return [*parse(AppReleases, body_in(reply, what)).releases]
 
     def _value_of(self, future: Future[Any]) -> cb.Value:
         """Return the result of a call that has ended. This may read the store, or another machine."""

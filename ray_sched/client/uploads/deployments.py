@@ -15,9 +15,8 @@ from datetime import datetime, timezone
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from ray_sched.client.jobs import Jobs
+from ray_sched.client.jobs import JobRequests, Jobs
 from ray_sched.client.peers.peer import Feature
-from ray_sched.client.transport.replies import body_in
 from ray_sched.config.sizes import bytes_in, size_text
 from ray_sched.core.catalog import releases
 from ray_sched.errors import (
@@ -28,7 +27,7 @@ from ray_sched.errors import (
     NotRunningError,
     TimedOutError,
 )
-from ray_sched.wire import kinds, message_types, ports
+from ray_sched.wire import kinds
 from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, ReleaseFiles, ReleaseSettings
 from ray_sched.wire.codec import check_name, parse
 
@@ -295,10 +294,7 @@ class Deployments(Jobs):
 
     def _reply_to(self, request: AppRequest, timeout_s: float) -> AppReleases:
         self.peer.require(Feature.APPS)
-        what = f"{AppRequest.Action.Name(request.action).lower()} {request.name or 'apps'}"
-        parts = [request.SerializeToString(), message_types.APPS]
-        reply = self.calls.router.primary().connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
-        return parse(AppReleases, body_in(reply, what))
+        return JobRequests(lambda: self.calls.router.primary().connection, timeout_s).apps(request)
 
 
 def _report_databases(release: AppRelease) -> None:

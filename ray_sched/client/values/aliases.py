@@ -103,9 +103,7 @@ class _Counter:
 def _objects_in(argument: Any) -> tuple[Mapping[int, tuple[int, Any]], bool]:
     """Return a pickler's memo for the argument, and whether it is small and only has built-in types."""
     kind, itself = type(argument), {id(argument): (0, argument)}
-    if kind in (list, tuple) and CONSTANTS.issuperset(map(type, argument)):
-        return itself, False
-    if arrays.is_array(argument):
+    if (kind in (list, tuple) and CONSTANTS.issuperset(map(type, argument))) or arrays.is_array(argument):
         return itself, False
     for make in (_plain_pickler, _AnyPickler):  # the first is faster, but refuses lambdas
         with contextlib.suppress(Exception):  # sending the argument reports the error
