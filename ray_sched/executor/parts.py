@@ -11,12 +11,13 @@ from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
+from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.core.runs.events import Event, PinArrived
 from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.cloudburst.original_answers import OriginalAnswers
-from ray_sched.executor.code.loaded_functions import PREFIX, Functions
+from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.code.release import LoadedRelease
@@ -308,7 +309,7 @@ class Components:
         return self._next_entry - 1
 
     def _stored_program(self, name: str) -> bytes:
-        lattice = self.kvs.get(PREFIX + name)
+        lattice = self.kvs.get(FUNCTIONS + name)
         if lattice is None:
             raise FunctionNotFoundError("the program's source files have expired: run the program again")
         return parse(cb.Value, payload_of(lattice)).body

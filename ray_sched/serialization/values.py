@@ -396,15 +396,18 @@ def as_error(obj: Any) -> RefusedError | None:
     return original_error(*obj)
 
 
-def loads_stored(body: bytes) -> Any:
-    """Return a stored function. It is a serialized `Value`, or a bare pickle from an original client.
+def stored_value(body: bytes) -> cb.Value:
+    """Parse a stored function. It is a serialized `Value`, or a bare pickle from an original client.
 
-    Raises what unpickling raises.
+    Raises BadMessageError.
     """
     # A pickle starts with 0x80, and a serialized `Value` never does.
-    if body[:1] == b"\x80":
-        return unpickling.load(body)
-    value = parse(cb.Value, body)
+    return cb.Value(named=body) if body[:1] == b"\x80" else parse(cb.Value, body)
+
+
+def loads_stored(body: bytes) -> Any:
+    """Return a stored function. Raises what `stored_value` and unpickling raise."""
+    value = stored_value(body)
     return unpickling.load(value.named) if value.named and not value.body else from_value(value)
 
 

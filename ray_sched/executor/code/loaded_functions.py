@@ -29,7 +29,7 @@ from ray_sched.code.served import Served
 from ray_sched.code.source_lines import lines_at, with_lines
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
-from ray_sched.core.catalog.registry import RUN, is_private
+from ray_sched.core.catalog.registry import FUNCTIONS, RUN, is_private
 from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
 from ray_sched.executor.cloudburst.stateless import is_stateless
 from ray_sched.executor.code.fresh_functions import fresh
@@ -41,11 +41,9 @@ from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import describe, kind_of
 from ray_sched.serialization import unpickling
-from ray_sched.serialization.values import from_value
+from ray_sched.serialization.values import from_value, stored_value
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import parse
 
-PREFIX: Final = "funcs/"
 UNPINNED_LIMIT: Final = 100
 """How many functions without a pin are kept at first. The least recently called one is removed first.
 
@@ -182,7 +180,7 @@ class Functions:
                 self._programs.enter(loaded.program, loaded.variables)
             except CannotShareError as error:
                 can_move = loaded.call is not None and is_plain(loaded.call) and name in self._others
-                if not (can_move and self._joins(error, loaded.program, _value_in(loaded.body))):
+                if not (can_move and self._joins(error, loaded.program, stored_value(loaded.body))):
                     raise
                 loaded = self._others[name] = replace(self._load(name, loaded.body), code=loaded.code)
         if loaded.run and sources.given is not None and sources.given.run != loaded.run:
@@ -320,7 +318,9 @@ class Functions:
         body = self._stored(name)
         put_off = _Loaded(body, None, None, library=self._library)
         with suppress(BadMessageError):  # loading reports it
-            if _value_in(body).setup:  # its calls usually go to its release, so it must leave no trace here
+            if stored_value(
+                body
+            ).setup:  # its calls usually go to its release, so it must leave no trace here
                 return put_off
         try:
             return self._load(name, body)
@@ -372,7 +372,7 @@ class Functions:
                 functions[name] = replace(loaded, code=UNCHECKED, checked_code=loaded.code)
 
     def _is_current(self, name: str, loaded: _Loaded) -> bool:
-        lattice = self._read(PREFIX + name)
+        lattice = self._read(FUNCTIONS + name)
         return lattice is not None and payload_of(lattice) == loaded.body
 
     def reload(self, name: str) -> None:
@@ -386,7 +386,7 @@ class Functions:
             self._others.pop(name, None)
 
     def _stored(self, name: str) -> bytes:
-        lattice = self._read(PREFIX + name if self._key_in_release is None else self._key_in_release(name))
+        lattice = self._read(FUNCTIONS + name if self._key_in_release is None else self._key_in_release(name))
         if lattice is None:
             raise FunctionNotFoundError(f"no function {name!r} is registered")
         return payload_of(lattice)
@@ -420,7 +420,7 @@ class Functions:
 
     def _loaded_from(self, body: bytes) -> _Loaded:
         """Unpickle a function in its program."""
-        value = _value_in(body)
+        value = stored_value(body)
         is_original = _is_original(value)
         library = self._original_library if is_original else self._library
         variables = {each.name: each.value for each in value.variables if each.name != RUN}
@@ -502,11 +502,6 @@ def _annotation_names(loaded: _Loaded) -> dict[str, Any]:
     return names
 
 
-def _value_in(body: bytes) -> cb.Value:
-    # A pickle starts with 0x80, and a serialized `Value` never does.
-    return cb.Value(named=body) if body[:1] == b"\x80" else parse(cb.Value, body)
-
-
 def _run_of(value: cb.Value) -> str:
     return next((each.value.decode() for each in value.variables if each.name == RUN), "")
 
@@ -524,7 +519,7 @@ def _keeps_no_state(function: Any) -> bool:
 def _load_error(name: str, body: bytes, cause: BaseException) -> LoadError:
     is_original, hint = False, ""
     with suppress(BadMessageError):
-        is_original = _is_original(_value_in(body))
+        is_original = _is_original(stored_value(body))
     if isinstance(cause, ModuleNotFoundError):
         hint = "; install it where the executors run"
     elif is_original and any(sign in describe(cause) for sign in _SIGNS_OF_OTHER_VERSION):

@@ -14,10 +14,9 @@ from concurrent.futures import Future
 from typing import Any, Final
 
 from ray_sched.blobs.shared_files import LARGE_BYTES, remove_spare
-from ray_sched.core.catalog.registry import is_named_by_content
+from ray_sched.core.catalog.registry import FUNCTIONS, is_named_by_content
 from ray_sched.core.placement.cached_keys import CACHED_KEYS
 from ray_sched.core.placement.choice import BLOCK_US
-from ray_sched.executor.code.loaded_functions import PREFIX
 from ray_sched.executor.parts import LINGER_MS, Components, FunctionsChanged, FunctionsUnchecked
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.time_limits import TimeLimits
@@ -145,7 +144,7 @@ class IoThread:
     def _find_changed_functions(self, now: float) -> None:
         """Look for code that an original scheduler has replaced. Our schedulers say so in each run."""
         parts = self._parts
-        names = {PREFIX + name: name for name in parts.functions.names() if not is_named_by_content(name)}
+        names = {FUNCTIONS + name: name for name in parts.functions.names() if not is_named_by_content(name)}
         is_idle = now - self._run_thread.last_work >= parts.config.constants.reload_period_s
         if names and is_idle and parts.config.kvs.host != "embedded":
             # An Anna can only send whole functions, so the next call of each one does the check.
