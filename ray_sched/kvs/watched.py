@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
@@ -22,7 +23,7 @@ class WatchedValues(Generic[T]):
         self._kvs = kvs
         self._changes = ChangeCounters(kvs_host)
         self._parse = parse
-        self._known: dict[str, tuple[object, T]] = {}
+        self._known = BoundedDict[str, tuple[object, T]](MAX_KEYS)
 
     async def get(self, key: str) -> T:
         """Return a parsed value. It is read again if the store counts a change, or else each second.
@@ -32,8 +33,6 @@ class WatchedValues(Generic[T]):
         version, known = self._changes.count(key) or int(time.monotonic()), self._known.get(key)
         if known is None or known[0] != version:
             stored = await asyncio.wrap_future(self._kvs.get_future(key))
-            if len(self._known) >= MAX_KEYS:
-                self._known.clear()
             known = self._known[key] = version, self._parse(None if stored is None else payload_of(stored))
         return known[1]
 

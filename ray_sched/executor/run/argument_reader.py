@@ -23,7 +23,7 @@ from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.run.invocation import Failed, Prepared, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.state.machine_blobs import MachineBlobs
-from ray_sched.executor.state.value_cache import CachedValue, ValueCache, clock_of, revealed
+from ray_sched.executor.state.value_cache import CachedValue, ValueCache, clock_of
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.reference import CloudburstReference
@@ -196,9 +196,7 @@ class ArgumentReader:
         self, key: str, lattice: Lattice | CachedValue, deserialize: bool = True, is_original: bool = False
     ) -> Any:
         """Return the value that was read at a store key. Raises ExecutionError if it is a failed call's."""
-        value = revealed(lattice, deserialize, is_original)
-        if deserialize:
-            self._cache.keep(key, lattice, value)
+        value = self._cache.reveal(key, lattice, deserialize, is_original)
         if (error := as_error(value)) is not None:
             raise ExecutionError(
                 f"the argument at the store key {key!r} failed: {str(error) or type(error).__name__}"

@@ -12,7 +12,7 @@ from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.core.catalog.releases import DEPLOYED
 from ray_sched.errors import BadMessageError, InvalidArgumentError, KeyMissingError
-from ray_sched.executor.state.value_cache import ValueCache, revealed
+from ray_sched.executor.state.value_cache import ValueCache
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime.anna_client import AnnaClient, keys_in, put_as_original
@@ -67,11 +67,11 @@ class UserLibrary:
         Without `deserialize`, values are the stored bytes. Raises TimedOutError or KvsError if the store does
         not answer, and BadMessageError if a value does not load.
         """
-        values: dict[str, Any] = {}
-        for key, lattice in self._cache.get_many(dict.fromkeys(keys_in(ref), deserialize)).items():
-            values[key] = None if lattice is None else revealed(lattice, deserialize, self._is_original)
-            if deserialize:
-                self._cache.keep(key, lattice, values[key])
+        found = self._cache.get_many(dict.fromkeys(keys_in(ref), deserialize))
+        values = {
+            key: None if lattice is None else self._cache.reveal(key, lattice, deserialize, self._is_original)
+            for key, lattice in found.items()
+        }
         return values if isinstance(ref, list) else values[ref]
 
     def put(self, key: str = _NOT_GIVEN, value: Any = _NOT_GIVEN, *, ref: str = _NOT_GIVEN) -> Any:

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.machine_cache import MachineCache
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
@@ -74,7 +75,7 @@ class ValueCache:
         """Files that are mapped already, for the next call."""
         self._small: dict[str, LWW] = {}
         """Small values are kept in the process, not in files."""
-        self._marks: dict[str, tuple[object, bool]] = {}
+        self._marks = BoundedDict[str, tuple[object, bool]](MAX_KEYS)
         self._max_age_s = max_age_s
 
     def get_many(self, keys: Mapping[str, bool]) -> dict[str, Lattice | CachedValue | None]:
@@ -86,17 +87,13 @@ class ValueCache:
         known: dict[str, CachedValue] = {}
         wanted = []
         for key, may_be_cached in keys.items():
-            small = self._small.get(key)
-            if small is not None and self._is_fresh(key, small.timestamp):
-                found[key] = small
-                continue
-            value = self._find(key) if may_be_cached and small is None else None
-            if value is not None and self._is_fresh(key, value.timestamp):
-                found[key] = value
+            cached = self._small.get(key) or (self._find(key) if may_be_cached else None)
+            if cached is not None and self._is_fresh(key, cached.timestamp):
+                found[key] = cached
                 continue
             wanted.append(key)
-            if value is not None:
-                known[key] = value
+            if isinstance(cached, CachedValue):
+                known[key] = cached
         if not wanted:
             return found
         timestamps = {key: value.timestamp for key, value in known.items()}
@@ -130,7 +127,25 @@ class ValueCache:
         """Free the memory of prepared files that were removed. Executors call this periodically."""
         self._prepared = {}
 
-    def keep(self, key: str, lattice: Lattice | CachedValue | None, obj: Any) -> None:
+    def reveal(
+        self, key: str, lattice: Lattice | CachedValue, deserialize: bool, as_original: bool = False
+    ) -> Any:
+        """Return the object in a key's lattice and `keep` it, or return its bytes. A set is a sorted list.
+
+        With `as_original`, the bytes of an unordered set are a Python set.
+        Raises BadMessageError if a value does not load.
+        """
+        if isinstance(lattice, CachedValue):
+            return lattice.load()
+        if deserialize:
+            obj = object_in(lattice)
+            self.keep(key, lattice, obj)
+            return obj
+        if as_original and type(lattice) is SetLattice:
+            return set(lattice.values)
+        return sorted(lattice.values) if isinstance(lattice, SetLattice) else payload_of(lattice)
+
+    def keep(self, key: str, lattice: Lattice, obj: Any) -> None:
         """Cache the object that was read from a lattice, if it is large."""
         if isinstance(lattice, LWW) and len(lattice.value) >= shared_files.LARGE_BYTES:
             self._files.add(key, obj, lattice.timestamp)
@@ -142,8 +157,6 @@ class ValueCache:
         """
         version, known = self._changes.count(key) or int(time.monotonic()), self._marks.get(key)
         if known is None or known[0] != version:
-            if len(self._marks) >= MAX_KEYS:
-                self._marks.clear()
             known = self._marks[key] = version, bool(self._kvs.get_bytes(key))
         return known[1]
 
@@ -190,21 +203,6 @@ class ValueCache:
             return time.time() - os.stat(path).st_mtime < self._max_age_s
         except FileNotFoundError:
             return False
-
-
-def revealed(lattice: Lattice | CachedValue, deserialize: bool, as_original: bool = False) -> Any:
-    """Return the object in a lattice, or its bytes. For a set, returns a sorted list.
-
-    With `as_original`, the bytes of an unordered set are a Python set.
-    Raises BadMessageError if a value does not load.
-    """
-    if isinstance(lattice, CachedValue):
-        return lattice.load()
-    if deserialize:
-        return object_in(lattice)
-    if as_original and type(lattice) is SetLattice:
-        return set(lattice.values)
-    return sorted(lattice.values) if isinstance(lattice, SetLattice) else payload_of(lattice)
 
 
 def clock_of(lattice: Lattice | CachedValue) -> dict[str, int]:

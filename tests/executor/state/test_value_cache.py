@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from ray_sched.blobs.machine_cache import MachineCache
-from ray_sched.executor.state.value_cache import CachedValue, ValueCache, revealed
+from ray_sched.executor.state.value_cache import CachedValue, ValueCache
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
@@ -40,8 +40,7 @@ class Reader:
         """Return the value, and whether it came from the cache's files."""
         lattice = self.cache.get_many({key: True})[key]
         assert lattice is not None
-        value = revealed(lattice, True)
-        self.cache.keep(key, lattice, value)
+        value = self.cache.reveal(key, lattice, True)
         self.cache.prepare([key])
         return value, isinstance(lattice, CachedValue)
 
