@@ -244,11 +244,7 @@ class Exchange:
 
     def fail_all(self, error: RaySchedError) -> list[Effect]:
         """End all operations with an error."""
-        effects: list[Effect] = []
-        for operation in [*self._operations.values()]:
-            operation.errors.append(error)
-            effects += self._finish(operation)
-        return effects
+        return [effect for each in [*self._operations.values()] for effect in self._fail(each, error)]
 
     def tick(self, now: float) -> list[Effect]:
         """Handle the time-outs and pauses that have ended."""
@@ -439,8 +435,7 @@ class Exchange:
     def _retry(self, operation: Operation, now: float) -> list[Effect]:
         """Start a pause, or give up after the last try."""
         if operation.tries > self._retries:
-            operation.errors.append(self._failure(operation))
-            return self._finish(operation)
+            return self._fail(operation, self._failure(operation))
         operation.pending = dict.fromkeys(operation.pending, "")
         operation.unlocated = set()
         pause_s = min(PAUSE_S * 2 ** (operation.tries - 1), MAX_PAUSE_S)
@@ -459,6 +454,10 @@ class Exchange:
             f"no response from the key-value store at {', '.join(silent)} to a {what} of {keys} in {tries} "
             f"of {self._timeout_s:g} s; is it running, and is its address right?"
         )
+
+    def _fail(self, operation: Operation, error: RaySchedError) -> list[Effect]:
+        operation.errors.append(error)
+        return self._finish(operation)
 
     def _finish(self, operation: Operation) -> list[Effect]:
         for request_id in operation.request_ids:

@@ -22,7 +22,7 @@ from typing import ClassVar, Final, TypeVar
 from google.protobuf.message import Message
 
 from ray_sched.errors import BadMessageError, LatticeMismatchError
-from ray_sched.kvs.vector_clock import VectorClock, merge_versions
+from ray_sched.kvs.vector_clock import VectorClock
 from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.codec import parse
 
@@ -141,7 +141,15 @@ class Causal(Lattice):
         return frozenset(value for _, values in self.versions.values() for value in values)
 
     def _merge(self: C, other: C) -> C:
-        return self.of_versions(merge_versions(self.versions, other.versions))
+        """Keep the versions of both that no other one replaces. Of equal clocks, the written one counts."""
+        versions = {**self.versions, **other.versions}
+        return self.of_versions(
+            {
+                clock: content
+                for clock, content in versions.items()
+                if not any(each.dominates(clock) for each in versions)
+            }
+        )
 
     @classmethod
     def of_versions(cls: builtins.type[C], versions: Mapping[VectorClock, Content]) -> C:

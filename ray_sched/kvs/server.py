@@ -196,24 +196,19 @@ class KvsServer:
 
     def _name_servers(self, messages: list[bytes]) -> None:
         """Answer requests to the routing tier: this server holds all keys."""
-        for message in messages:
-            request = self._parse(anna.KeyAddressRequest, message)
-            if request is not None:
-                self._counts["address_requests"] += 1
-                response = anna.KeyAddressResponse(
-                    response_id=request.request_id, all_keys=True, part_bytes=PART_BYTES
-                )
-                for key in request.keys:
-                    response.addresses.add(key=key, ips=self._own_addresses)
-                self._send(request.response_address, response)
+        for request in self._parse(anna.KeyAddressRequest, messages):
+            self._counts["address_requests"] += 1
+            response = anna.KeyAddressResponse(
+                response_id=request.request_id, all_keys=True, part_bytes=PART_BYTES
+            )
+            for key in request.keys:
+                response.addresses.add(key=key, ips=self._own_addresses)
+            self._send(request.response_address, response)
 
     def _apply(self, messages: list[bytes], now: float) -> None:
         """Carry out requests to the storage server. The reads before the first write need no commit."""
         requests: list[anna.KeyRequest] = []
-        for message in messages:
-            request = self._parse(anna.KeyRequest, message)
-            if request is None:
-                continue
+        for request in self._parse(anna.KeyRequest, messages):
             if request.type not in (anna.GET, anna.PUT):
                 self._drop(f"unknown request type {request.type}")
                 continue
@@ -375,12 +370,15 @@ class KvsServer:
     def _store_lattice(self, pair: anna.KeyTuple, lattice: Lattice) -> None:
         self._store.put(pair.key, lattice, ttl_s=pair.ttl_s, replaces=pair.replaces)
 
-    def _parse(self, kind: type[M], message: bytes) -> M | None:
-        try:
-            return parse(kind, message)
-        except BadMessageError as error:
-            self._drop(str(error))
-            return None
+    def _parse(self, kind: type[M], messages: list[bytes]) -> list[M]:
+        """Return the requests in the messages, and drop the malformed ones."""
+        requests = []
+        for message in messages:
+            try:
+                requests.append(parse(kind, message))
+            except BadMessageError as error:
+                self._drop(str(error))
+        return requests
 
     def _drop(self, reason: str) -> None:
         self._counts["bad_messages"] += 1

@@ -428,11 +428,8 @@ def _free_reserve(path: str) -> None:
 
 
 def _allocate(path: str, flags: int, size: int = RESERVE_BYTES) -> None:
-    file = os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o600)
-    try:
-        os.posix_fallocate(file, 0, size)
-    finally:
-        os.close(file)
+    with open(os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o600), "r+b", buffering=0) as file:
+        os.posix_fallocate(file.fileno(), 0, size)
 
 
 def _id_of(number: int, part: int) -> int:

@@ -8,9 +8,6 @@ they are concurrent.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class VectorClock(dict[str, int]):
@@ -31,13 +28,3 @@ class VectorClock(dict[str, int]):
     def dominates(self, other: VectorClock) -> bool:
         """Return whether this clock includes all writes of `other`, and more."""
         return self != other and all(self.get(writer, 0) >= count for writer, count in other.items())
-
-
-def merge_versions(stored: Mapping[VectorClock, T], written: Mapping[VectorClock, T]) -> dict[VectorClock, T]:
-    """Return the versions of both that no other one replaces. Of equal clocks, the written one counts."""
-    versions = {**stored, **written}
-    return {
-        clock: content
-        for clock, content in versions.items()
-        if not any(other.dominates(clock) for other in versions)
-    }

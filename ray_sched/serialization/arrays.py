@@ -186,11 +186,8 @@ def map_private(file: File) -> PrivateMapping:
     """Map the file of a memmap copy-on-write. Raises OSError, and ValueError if the file is empty."""
     if sys.platform != "linux":
         raise FileNotFoundError("executors do not run on this platform")
-    descriptor = open_same(file, os.O_RDONLY)
-    try:
-        mapping = PrivateMapping(descriptor, 0, flags=mmap.MAP_PRIVATE | MAP_NORESERVE)
-    finally:
-        os.close(descriptor)
+    with open(open_same(file, os.O_RDONLY), "rb", buffering=0) as opened:
+        mapping = PrivateMapping(opened.fileno(), 0, flags=mmap.MAP_PRIVATE | MAP_NORESERVE)
     mapping.file, mapping.is_programs = file, True
     return mapping
 
