@@ -309,8 +309,8 @@ class CatalogStore:
                     raise BadMessageError(f"the DAG in it is named {dag.name!r}")
             except RaySchedError as error:
                 log.warning("key=%s has no valid DAG: %s", name, error)
-                continue
-            dags[name] = dag
+            else:
+                dags[name] = dag
         return dags
 
     def erased(self, names: Sequence[str]) -> set[str]:

@@ -158,7 +158,8 @@ class AdmittedKeys:
         keys, key = self._keys, z85.encode(binary_key)
         if key == keys.group:
             return True
-        if key == keys.executor and (admits in (FROM_EXECUTORS, FROM_ALL) or self._admits_functions(admits)):
+        admits_functions = admits == CLIENTS and keys.functions_call
+        if key == keys.executor and (admits in (FROM_EXECUTORS, FROM_ALL) or admits_functions):
             return True
         if admits in (CLIENTS, FROM_ALL) and key in self._read_clients():
             return True
@@ -166,9 +167,6 @@ class AdmittedKeys:
             "a connection was refused: its access key %s is not authorized for %s", key.decode(), admits
         )
         return False
-
-    def _admits_functions(self, admits: str) -> bool:
-        return admits == CLIENTS and self._keys.functions_call
 
     def _read_clients(self) -> Collection[bytes]:
         folder = Path(self._keys.folder, CLIENTS)

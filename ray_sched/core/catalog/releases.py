@@ -233,8 +233,8 @@ class ReleaseTable:
         self.offers[LISTS + id] = now + OFFER_S
 
     def withdraw(self, id: str) -> None:
-        if self.has_offer(id):
-            self.offers[LISTS + id] = 0
+        """End an offer for which `has_offer` is true."""
+        self.offers[LISTS + id] = 0
 
     def end_offers(self, now: float) -> list[str]:
         """End the offers whose time is over, for good. Return the store keys of all ended ones."""

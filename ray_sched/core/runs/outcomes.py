@@ -82,6 +82,8 @@ class Outcomes:
         new_session: Callable[[], int],
         first_report: int,
         now: float,
+        *,
+        keeps_blocks: bool = False,
     ) -> None:
         self.schedulers = [IngressSession(address, new_session(), first_report, now) for address in addresses]
         self.has_news = False
@@ -89,7 +91,7 @@ class Outcomes:
         """
         self.has_ended = False
         """True if the executor has stopped taking runs."""
-        self.keeps_blocks = False
+        self.keeps_blocks = keeps_blocks
         """True if `on_run` may return a `RunBlock` in the place of each item of a map."""
         self._save = save
         self._status = internal.ThreadStatus()

@@ -97,9 +97,6 @@ class _Output:
         """Return the unfinished line, and the note on dropped lines."""
         return self.write("", is_last=True)
 
-    def message(self, lines: list[str], record: cb.LoggedRecord | None = None) -> cb.Progress:
-        return cb.Progress(source=self.source, number=self.count - len(lines), lines=lines, record=record)
-
 
 def _shown(line: str) -> str:
     line = line.rstrip("\r").rpartition("\r")[2]
@@ -207,10 +204,9 @@ class Prints:
                 self.open[request] = _Output(request, self._place)
             output = self.open[request]
             # The program may show the record in place of its lines, so these must not include other text.
-            if record is not None and (lines := output.end_line()):
-                self._send(output, output.message(lines))
-            if lines := output.write(text) if record is None else output.write_record(text):
-                self._send(output, output.message(lines, record))
+            if record is not None:
+                self._send(output, output.end_line())
+            self._send(output, output.write(text) if record is None else output.write_record(text), record)
 
     def of(self, call_id: str) -> list[str]:
         """Return what a call has printed here, in all its attempts."""
@@ -225,15 +221,19 @@ class Prints:
         with self._lock:
             output = self.open.pop(request, None)
             if output is not None:
-                if lines := output.end_line():
-                    self._send(output, output.message(lines))
+                self._send(output, output.end_line())
                 id, text = request.id, "".join(f"{line}\n" for line in output.lines)
                 self._kept[id] = self._kept.get(id, "") + text
                 self._kept_bytes += len(text)
                 while self._kept_bytes > KEPT_BYTES or len(self._kept) > KEPT_BYTES // 1000:
                     self._kept_bytes -= len(self._kept.popitem(last=False)[1])
 
-    def _send(self, output: _Output, progress: cb.Progress) -> None:
+    def _send(self, output: _Output, lines: list[str], record: cb.LoggedRecord | None = None) -> None:
+        if not lines:
+            return
+        progress = cb.Progress(
+            source=output.source, number=output.count - len(lines), lines=lines, record=record
+        )
         if output.request.header.prints:
             self._reports.progress(output.request, progress)
         elif output.request.header.is_for_job:

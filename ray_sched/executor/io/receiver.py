@@ -33,7 +33,7 @@ from ray_sched.wire.codec import check_names, parse, parse_text
 from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.ports import EXECUTOR, Layout
 from ray_sched.wire.readiness import Readiness, Socket, Waker, has_message
-from ray_sched.wire.sockets import bind_pull, receive, take_message
+from ray_sched.wire.sockets import bind_pull, take_message
 
 logger = logging.getLogger(__name__)
 
@@ -281,9 +281,7 @@ class Receiver:
     def _receive_user_messages(self, limit: int) -> bool:
         """As `_receive_batch`. The caller holds `_reading_messages`."""
         for _ in range(limit):
-            try:
-                parts = receive(self._messages)
-            except zmq.Again:
+            if (parts := take_message(self._messages)) is None:
                 return True
             self._handle(self._messages, parts)
         return False

@@ -120,9 +120,9 @@ class Reports:
             lambda: random.SystemRandom().getrandbits(63) + 1,
             int(time.time() * NUMBERS_PER_S),
             now,
+            keeps_blocks=True,
         )
         """The runs and their outcomes. Use the methods of this class to change them: these hold the lock."""
-        self.outcomes.keeps_blocks = True
         self.wants_receipt = False
         self._unsent_bytes = 0
         self._work: dict[RunRequest, cb.WorkDone] = {}

@@ -162,11 +162,10 @@ class AsyncCalls:
         """Return whether a stopped call still runs after its grace period."""
         return call in self.all and now - call.stopped_at > STOP_S
 
-    def abandon(self, call: AsyncCall) -> Callable[[], None] | None:
-        """Remove a call whose task goes on, and return its `answer`."""
+    def abandon(self, call: AsyncCall) -> None:
+        """Remove a call whose task goes on. Its `answer` is left to the caller."""
         self._abandoned.append(call)
         self._remove(call)
-        return call.answer
 
     def close(self) -> None:
         """Send no further results."""

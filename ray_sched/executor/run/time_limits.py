@@ -118,8 +118,8 @@ class TimeLimits:
                 parts.async_calls.extend_stop_deadline(call, now)
                 if parts.async_calls.is_stuck(call, now):
                     parts.occupancy.end_after_calls(f"to stop function {call.request.function}")
-                    answer = parts.async_calls.abandon(call)
-                    self._abandoned.append(_AbandonedFunction(call, (call.request,), now, answer))
+                    parts.async_calls.abandon(call)
+                    self._abandoned.append(_AbandonedFunction(call, (call.request,), now, call.answer))
                     self._check_abandoned(now)
 
     def _stop(self, function: RunningFunction, requests: tuple[RunRequest, ...], error: StoppedError) -> None:
