@@ -62,6 +62,7 @@ class ElasticNodes:
         for executor in executors.values():
             executor.is_there = False
         self._starting: set[Address] = set()
+        group.table.to_add[CPU] = ""  # calls wait while no executor runs, because one will start
 
     def step(self) -> None:
         """Decide and carry out, as a group does each second."""

@@ -73,10 +73,6 @@ class SimulatedGroup:
             CPU, 0
         )
 
-    def expect_executors(self) -> None:
-        """Let calls wait while no executor runs: one will start."""
-        self.table.to_add[CPU] = ""
-
     def submit(self, header: Header, id: str, arguments: bytes) -> None:
         if self._owner.submit(header, [id], [arguments], self._clock.now):
             self._world.send_answer(id, b"refused")

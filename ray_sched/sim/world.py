@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Header
@@ -44,7 +44,7 @@ class World:
         self._rng = random.Random(f"{scenario.seed}/world")
         self._traffic = arrivals(scenario)
         self._calls: dict[str, Arrival] = {}
-        self._values: dict[str, cb.Value] = {}
+        self._reference_to = cache(lambda key: to_value(CloudburstReference(key)))
         self._positions = {
             name: position for functions in scenario.function_names for position, name in enumerate(functions)
         }
@@ -71,19 +71,16 @@ class World:
                 (ip, tid), groups, self._caches[ip], self._clock, self, scenario.reports == "load"
             )
         self._outcome = SimulationResult(self._executors, scenario.warm_up_s, scenario.duration_s)
-        self._elastic: ElasticNodes | None = None
-        if scenario.node_start_s:
-            (group,) = self._groups
-            group.expect_executors()
-            self._elastic = ElasticNodes(self._executors, group, config, self._clock, scenario.node_start_s)
 
     def run(self) -> SimulationResult:
         clock, scenario = self._clock, self._scenario
-        if self._elastic is None:
-            self._pin_functions()
+        if scenario.node_start_s:
+            (group,) = self._groups
+            elastic = ElasticNodes(self._executors, group, self._config, clock, scenario.node_start_s)
+            clock.every(PERIOD_S, -SETTLE_S, elastic.step)
+            self._outcome.timeline = elastic.timeline
         else:
-            clock.every(PERIOD_S, -SETTLE_S, self._elastic.step)
-            self._outcome.timeline = self._elastic.timeline
+            self._pin_functions()
         self._start_periods()
         self._schedule_next_call()
         clock.run(scenario.duration_s)
@@ -143,10 +140,7 @@ class World:
         self._clock.after(self._network_s, group.work, cost_us / 1e6, group.submit, *call)
 
     def _arguments(self, arrival: Arrival) -> bytes:
-        for key in arrival.keys:
-            if key not in self._values:
-                self._values[key] = to_value(CloudburstReference(key))
-        arguments = cb.Arguments(values=[self._values[key] for key in arrival.keys])
+        arguments = cb.Arguments(values=[self._reference_to(key) for key in arrival.keys])
         if self._scenario.call == "one-shot":
             return arguments.SerializeToString()
         first = self._scenario.function_names[arrival.dag][0]
