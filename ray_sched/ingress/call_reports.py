@@ -357,16 +357,9 @@ def _has_name(owner: CallOwner, call: Call, name: str) -> bool:
         name in (header.name, header.key, header.to.key)
         or _has_id(call, name)
         or (header.is_step and name == _whole_id(call))
-        or (header.is_dag and name in _functions_of(owner, call))
+        or (header.is_dag and name in owner.plans.functions_of(header.target))
         or (":" in name and name in _executors_of(call))
     )
-
-
-def _functions_of(owner: CallOwner, call: Call) -> tuple[str, ...]:
-    """Return the functions that go to executors together with a call."""
-    target = call.header.target
-    plan = owner.plans.of(target.name, target.generation) if target.is_dag else None
-    return (call.header.name,) if plan is None else plan.names
 
 
 def _current(owner: CallOwner, call: Call, now: float) -> str:
@@ -431,7 +424,7 @@ def _lines(owner: CallOwner, call: Call, policy: str, executors: ExecutorTable) 
         if event in (events.SEND, events.HAND_OVER):
             if at > since:
                 yield at, f"it waited for {at - since:.3f} s until an executor had capacity"
-            yield from _picks(each, _functions_of(owner, call), policy, executors)
+            yield from _picks(each, owner.plans.functions_of(header.target), policy, executors)
         elif event == events.RETRY and isinstance(state, Paused):
             attempts += 1
             yield at, f"attempt {attempts} has failed: {_without_text(state.error or '')}"

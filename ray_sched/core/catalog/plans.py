@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import lru_cache
 
-from ray_sched.core.calls.call import Header, header_of
+from ray_sched.core.calls.call import Header, Target, header_of
 from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.catalog.dag_plans import Plan, plan_of
 from ray_sched.errors import NoSuchDagError
@@ -50,6 +50,11 @@ class Plans(dict[str, Plan]):
     def of(self, name: str, generation: int) -> Plan | None:
         """Return the plan for an accepted call. If its generation has drained, that is the present plan."""
         return self.draining.get(DagId(name, generation)) or self.get(name)
+
+    def functions_of(self, target: Target) -> tuple[str, ...]:
+        """Return the functions of a call's DAG. For a function or an unknown DAG, return only its name."""
+        plan = self.of(target.name, target.generation) if target.is_dag else None
+        return (target.name,) if plan is None else plan.names
 
     def of_continuation(self, before: Header | None, name: str) -> Plan | None:
         """Return the plan of a continuation. `before` is the header of its call, if that is known."""

@@ -52,8 +52,7 @@ class Cancellations:
         run = self._dag_runs.of_call(call)
         self._waiting.remove(call)
         self._attempts.end_as_cancelled(call, now, has_begun=has_begun)
-        if run is not None:
-            self.stop_steps(run, scope, now)
+        self.stop_steps(run, scope, now)
         return not has_begun
 
     def _stop_run(self, call: Call, scope: Cancellation.Scope, now: float) -> None:
@@ -62,9 +61,9 @@ class Cancellations:
             self._table.mark(call, CANCEL, now, scope)
             self._sessions.cancel(session, call.run, scope)
 
-    def stop_steps(self, run: DagRun, scope: Cancellation.Scope, now: float) -> None:
-        """Begin no further steps of a DAG, and cancel the open ones."""
-        if run.has_failed:
+    def stop_steps(self, run: DagRun | None, scope: Cancellation.Scope, now: float) -> None:
+        """Begin no further steps of a DAG, and cancel the open ones. A call without steps has no `run`."""
+        if run is None or run.has_failed:
             return
         run.has_failed = True
         for step in run.steps.values():
@@ -76,8 +75,7 @@ class Cancellations:
         self._waiting.remove(call)
         self._sessions.take_back(call)
         self._attempts.fail(call, kind, error, answer, now)
-        if run is not None:
-            self.stop_steps(run, Cancellation.WAITING, now)
+        self.stop_steps(run, Cancellation.WAITING, now)
 
     def take_back(self, call: Call, until: float, now: float) -> None:
         """Pause a call whose run was never sent. Do nothing if the call no longer has that run."""
@@ -94,5 +92,4 @@ class Cancellations:
         elif run is not None or isinstance(call.state, Queued):
             self._waiting.remove(call)
             self._table.transition([call], HOLD, now, Paused(now))
-            if run is not None:
-                self.stop_steps(run, Cancellation.WAITING, now)
+            self.stop_steps(run, Cancellation.WAITING, now)

@@ -384,13 +384,12 @@ class Pinning:
         pin.rejected |= pin.state is SENT
         self._replace(pin, now)
         if pin.state is LEAVING:
-            self._leftovers.lose(pin, now)
             self._executors.assume_free(pin.address)
         else:
             self._pins.named.discard(pin.address)  # another executor may have answered with this name
             if pin.state is SENT:
                 self._pins.move(pin, CANCELLED, now, "did not respond in time")
-            self._leftovers.lose(pin, now)
+        self._leftovers.lose(pin, now)
 
     # --- from one executor to the next ---
 

@@ -79,10 +79,9 @@ def policy_names() -> list[str]:
 
 def load_policy(config: PolicyConfig) -> CallPolicy:
     """Return the policy `config.name`. Raises ConfigError if it is not installed."""
-    for point in entry_points(group=ENTRY_POINTS):
-        if point.name == config.name:
-            policy: CallPolicy = point.load()(config)
-            return policy
+    for point in entry_points(group=ENTRY_POINTS, name=config.name):
+        policy: CallPolicy = point.load()(config)
+        return policy
     raise ConfigError(
         f"policy.name: {config.name!r} is not installed; available policies: {', '.join(policy_names())}"
     )

@@ -83,8 +83,7 @@ class Books:
 
     def on_returned(self, target: Target, count: int) -> None:
         """Count runs in which a function, or each function of a chain, has returned."""
-        plan = self._plans.of(target.name, target.generation) if target.is_dag else None
-        for name in (plan.names if plan else (target.name,)) if count else ():
+        for name in self._plans.functions_of(target) if count else ():
             self._counts.add(name, count, 0)
 
     def on_failed(self, function: str) -> None:

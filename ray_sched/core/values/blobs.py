@@ -440,15 +440,13 @@ class Blobs:
         machine = self._machine(session.address[0], now)
         if any(self._orders[copy].executor is session for copy in self.copies.values()):
             return False
-        if not any(stays for other, stays in machine.sessions.items() if other is not session):
-            blobs = self._only_on(machine)
-            if blobs and not {blob.call for blob in blobs}.isdisjoint(needed):
-                return False
-            for blob in blobs:
-                if not _was_just_refused(blob, now):
-                    self.keep(blob, now)
-            if blobs:
-                return False
+        is_last = not any(stays for other, stays in machine.sessions.items() if other is not session)
+        if is_last and (blobs := self._only_on(machine)):
+            if {blob.call for blob in blobs}.isdisjoint(needed):
+                for blob in blobs:
+                    if not _was_just_refused(blob, now):
+                        self.keep(blob, now)
+            return False
         if session in machine.sessions:
             machine.on_executor(session, stays=False)
         return True
