@@ -110,7 +110,7 @@ class IngressActor:
 
     def statuses(self) -> list[tuple[Status, float]]:
         """Return the status of each executor and when it came, for a restarted Policy."""
-        return self._in_loop(lambda now: self._loop.executors.statuses())
+        return self._in_loop(lambda now: self._loop.calls.table.statuses())
 
     def ended_programs(self, programs: set[str]) -> set[str]:
         """Return which of these programs are not running."""

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 from typing import Any
 
 from ray_sched.cluster import actor_process
 from ray_sched.config import Config
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.server import KvsServer
-from ray_sched.kvs.shared_file import SUFFIXES
+from ray_sched.kvs.shared_file import remove_store
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import keep_room_to_open
 from ray_sched.wire.curve import Keys
@@ -34,7 +33,7 @@ class KvsActor:
             self._store = Store(self._config.kvs.path, max_bytes=max_bytes)
         else:
             if not self._was_restarted:
-                _remove(self._temporary)
+                remove_store(self._temporary)
             self._store = Store(str(self._temporary), scratch=True, max_bytes=max_bytes)
         return self._store
 
@@ -55,11 +54,6 @@ class KvsActor:
         self._server.stop()
         self._store.close()
         if self._temporary is not None:
-            _remove(self._temporary)
+            remove_store(self._temporary)
         else:
             keep_room_to_open(self._store.path)
-
-
-def _remove(path: Path) -> None:
-    for suffix in ("", *SUFFIXES):
-        path.with_name(path.name + suffix).unlink(missing_ok=True)

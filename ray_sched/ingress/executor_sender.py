@@ -95,11 +95,14 @@ class ExecutorSender:
         """Messages for the next `flush`. A schedule should arrive before its trigger."""
         self._held: dict[Address, dict[str, deque[tuple[float, bytes]]]] = {}
         """Held messages and their times, by executor and kind. The one that is tried next is first."""
-        self.held = 0
-        """Number of held messages. Any thread may read it."""
         self._retry_at = 0.0
         self._unpins: dict[Address, tuple[float, list[bytes]]] = {}
         """Unpins that wait for a connection, and until when."""
+
+    @property
+    def held(self) -> int:
+        """Number of held messages."""
+        return sum(len(messages) for by_kind in self._held.values() for messages in by_kind.values())
 
     def send_typed(self, address: Address, body: bytes, message_type: bytes) -> None:
         """Send one of our messages to an executor's port for calls."""
@@ -185,7 +188,6 @@ class ExecutorSender:
         of_executor = self._held[address]
         room = max(0, MAX_HELD - sum(map(len, of_executor.values())))
         of_executor[kind].extend([(now, message) for message in messages[:room]])
-        self.held += min(room, len(messages))
         self._drop_all(address, kind, messages[room:])
 
     def _drop_all(self, address: Address, kind: str, messages: Iterable[bytes]) -> None:
@@ -207,10 +209,8 @@ class ExecutorSender:
                     left = self._send(address, kind, some)
                     for _ in range(len(some) - len(left)):
                         messages.popleft()
-                    self.held -= len(some) - len(left)
                 while messages and now - messages[0][0] > HOLD_S:
                     self._drop_all(address, kind, (messages.popleft()[1],))
-                    self.held -= 1
                 if kind == SCHEDULE:
                     schedules_left = bool(left)
             if any(of_executor.values()) or not self._has_room(address, of_executor):
@@ -234,7 +234,6 @@ class ExecutorSender:
         held = self._held.pop(address, {})
         for kind in EXECUTOR_PORTS:
             messages = [message for _, message in held.get(kind, ())]
-            self.held -= len(messages)
             messages += self._next[kind].pop(address, ())
             if messages and linger_ms:
                 messages = self._send(address, kind, messages)

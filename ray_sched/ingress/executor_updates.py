@@ -447,10 +447,6 @@ class ExecutorUpdates:
 
     # --- reports ---
 
-    def statuses(self) -> list[tuple[Status, float]]:
-        """Return the status of each executor and when it came, for a restarted Policy."""
-        return self._table.statuses()
-
     def describe_executors(self, now: float) -> list[dict[str, Any]]:
         return [_describe(executor, now) for _, executor in sorted(self._table.executors.items())]
 

@@ -25,7 +25,7 @@ from ray_sched.core.slices import in_slices
 from ray_sched.core.values.idempotency_keys import REMEMBERED_S
 from ray_sched.errors import KvsError
 from ray_sched.kvs import history_table
-from ray_sched.kvs.shared_file import SUFFIXES, SharedConnection
+from ray_sched.kvs.shared_file import SharedConnection
 from ray_sched.kvs.store_file import PAGE_BYTES, RESERVE_BYTES, open_shared, sync_folder
 from ray_sched.wire import jobs_pb2
 
@@ -155,12 +155,6 @@ class JobFile:
         if self._log >= 0:
             os.close(self._log)
             self._log = -1
-
-    def remove(self) -> None:
-        """Delete the file. Call this only if no store shares it."""
-        for suffix in ("", *SUFFIXES):
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(self.path + suffix)
 
     @contextlib.contextmanager
     def _as_kvs_error(self) -> Iterator[None]:

@@ -322,21 +322,29 @@ class JobHandler:
             found, next_page = self.file.page(request, unix_s)
             return pb.JobPage(jobs=map(_with_note, found), next_page=next_page)
 
-        def reply(result: Future[pb.JobPage], now: float) -> None:
-            error = _error_of(result)
-            self._outside.reply(peer, self._with_work(result.result()) if error is None else refusal(error))
-
         self.when_settled(
-            lambda _, now: self._lists.run(partial(page, self.ledger.unix_s(now)), reply, now), now
+            lambda _, now: self._read_for(peer, partial(page, self.ledger.unix_s(now)), self._with_work, now),
+            now,
         )
 
-    def _with_work(self, page: pb.JobPage) -> Reply:
-        """Return the reply for a page, with the progress of its running jobs. Only the table has that."""
+    def _read_for(
+        self, peer: Peer, read: Callable[[], Any], serialize: Callable[[Any], bytes], now: float
+    ) -> None:
+        """Call `read` in the thread for lists. Then, in the loop, reply with its result or its error."""
+
+        def reply(result: Future[Any], now: float) -> None:
+            error = _error_of(result)
+            self._outside.reply(peer, Reply(serialize(result.result())) if error is None else refusal(error))
+
+        self._lists.run(read, reply, now)
+
+    def _with_work(self, page: pb.JobPage) -> bytes:
+        """Serialize a page, with the progress of its running jobs. Only the table has that."""
         for job in page.jobs:
             call = self._owner.table.calls.get(job.id) if job.state == rows.RUNNING else None
             if call is not None and call.work is not None:
                 job.work.CopyFrom(call.work)
-        return Reply(page.SerializeToString())
+        return page.SerializeToString()
 
     def on_retry(self, body: bytes, peer: Peer, now: float) -> None:
         ids, ledger, retried = [*dict.fromkeys(parse(pb.Retry, body).ids)], self.ledger, pb.Retried()
@@ -400,13 +408,8 @@ class JobHandler:
 
     def on_history(self, body: bytes, peer: Peer, now: float) -> None:
         read = partial(self.file.history, parse(pb.ReadHistory, body), self.ledger.unix_s(now))
-
-        def reply(result: Future[pb.History], now: float) -> None:
-            error = _error_of(result)
-            self._outside.reply(peer, refusal(error) if error else Reply(result.result().SerializeToString()))
-
         self.ledger.note_history(now)
-        self.after_commit(lambda _, now: self._lists.run(read, reply, now))
+        self.after_commit(lambda _, now: self._read_for(peer, read, pb.History.SerializeToString, now))
 
     def on_limit(self, body: bytes, peer: Peer, now: float) -> None:
         message = parse(pb.SetLimit, body)

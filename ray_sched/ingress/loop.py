@@ -26,13 +26,11 @@ from ray_sched.blobs.shared_memory import NearMark
 from ray_sched.client import options
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Worker
-from ray_sched.cluster.messages import Known
 from ray_sched.cluster.metrics_publisher import metrics_enabled
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import SHARED_VALUES, Destination
 from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.programs import Program
-from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.ingress import member_rules
@@ -60,6 +58,7 @@ from ray_sched.ingress.stalls import Collector, TurnTimer
 from ray_sched.ingress.startup import DAGS, EXECUTORS
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.shared_file import remove_store
 from ray_sched.observe.metrics import Histogram, Sample, refusals
 from ray_sched.wire import internal_pb2, kinds, message_types, ports
 from ray_sched.wire.authentication import Authenticator
@@ -138,7 +137,7 @@ class IngressLoop:
             # Otherwise the jobs are in the store's file, or in a durable one.
             self._has_own_file = not config.has_own_store and not config.kvs.path
             if self._has_own_file and not is_restart:
-                self._files.jobs.remove()
+                remove_store(self._files.jobs.path)
             if config.paused and not is_restart:
                 self._files.start_paused.touch()
             self.calls = calls = CallHandler(
@@ -191,12 +190,9 @@ class IngressLoop:
         self._gossip_worker.close()
         self._files.journal.close(keep=bool(self._config.kvs.path) and not self._has_written_jobs)
         if self._has_own_file:
-            self._files.jobs.remove()
+            remove_store(self._files.jobs.path)
         self._files.programs.close(forget=True)
         self.links.close()
-
-    def is_running(self) -> bool:
-        return self._thread.is_alive()
 
     def status(self, now: float) -> dict[str, Any]:
         """Return the Ingress's part of `ray-sched status`."""
@@ -501,18 +497,14 @@ class IngressLoop:
             return
         self._state_requested_at = now
 
-        def got_dags(update: Update | None, error: BaseException | None) -> None:
-            if update is not None:
-                self.mailbox.put(lambda now: self.calls.learn(update, now))
-
-        def got_executors(known: Known | None, error: BaseException | None) -> None:
-            if known is not None:
-                self.mailbox.put(lambda now: self.calls.learn_executors(known, now))
+        def on_state(learn: Callable[[Any, float], None], state: object, error: BaseException | None) -> None:
+            if state is not None:
+                self.mailbox.put(partial(learn, state))
 
         if DAGS in self.calls.startup.lacks:
-            self._worker.ask(self._scheduler, "whole_update", (), got_dags)
+            self._worker.ask(self._scheduler, "whole_update", (), partial(on_state, self.calls.learn))
         if EXECUTORS in self.calls.startup.lacks:
-            self._worker.ask(self._policy, "known", (), got_executors)
+            self._worker.ask(self._policy, "known", (), partial(on_state, self.calls.learn_executors))
 
     def write(self, writes: Sequence[Write], fallbacks: Sequence[tuple[Destination, bytes]]) -> None:
         self._writer.write(writes, fallbacks)

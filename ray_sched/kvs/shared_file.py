@@ -235,6 +235,13 @@ def kept_closed(path: str) -> Iterator[None]:
         yield
 
 
+def remove_store(path: str | os.PathLike[str]) -> None:
+    """Delete a store's file and the files beside it. No process may have it open."""
+    for suffix in ("", *SUFFIXES):
+        with suppress(FileNotFoundError):
+            os.unlink(f"{path}{suffix}")
+
+
 def mark_as_copy(file: int) -> None:
     """Change the header of a closed file so that no log belongs to it."""
     os.pwrite(file, _ROLLBACK_MODE, _MODE_OFFSET)

@@ -84,7 +84,7 @@ class Ingress(Process, ingress.Ingress):
             world = self.world
             world.seen["the Ingress is killed"] += 1
             if EXECUTORS not in self.handler.startup.lacks:
-                self._known = self.handler.executors.statuses() if world.rng.random() < 0.8 else []
+                self._known = self.handler.table.statuses() if world.rng.random() < 0.8 else []
             self.kill()
             world.after(world.rng.choice([0.1, 0.5, 2.0]), self.start)
 

@@ -52,7 +52,7 @@ def test_statuses_with_invalid_addresses_are_refused(ingress: Ingress) -> None:
     for tid in (1_000_000, 2**32 - 1):
         with pytest.raises(BadMessageError):
             ingress.report(tid=tid)
-    assert ingress.executors.statuses() == []
+    assert ingress.handler.table.statuses() == []
 
 
 def test_there_is_a_limit_for_the_number_of_executors(tmp_path: Path) -> None:
@@ -72,13 +72,13 @@ def test_there_is_a_limit_for_the_number_of_executors(tmp_path: Path) -> None:
 def test_the_utilization_is_between_0_and_1(ingress: Ingress, reported: float, taken: float) -> None:
     for _ in range(2):
         ingress.report(utilization=reported)
-        ((status, _),) = ingress.executors.statuses()
+        ((status, _),) = ingress.handler.table.statuses()
         assert status.utilization == taken
 
 
 def test_functions_with_too_long_names_are_left_out(ingress: Ingress) -> None:
     ingress.report(functions=["f", "n" * (CONFIG.constants.max_name_bytes + 1)])
-    ((status, _),) = ingress.executors.statuses()
+    ((status, _),) = ingress.handler.table.statuses()
     assert status.functions == ("f",)
 
 
@@ -154,7 +154,7 @@ def test_executors_of_the_original_cloudburst_may_be_silent_for_longer_while_a_f
     while now < 1002.0 + CONFIG.scheduler.executor_timeout_s:
         now += 1.0
         ingress.handler.tick(now)
-    assert ingress.ended == [] and not ingress.executors.statuses()
+    assert ingress.ended == [] and not ingress.handler.table.statuses()
     ingress.handler.tick(now + CONFIG.scheduler.silent_call_timeout_s)
     assert ingress.ended == [A]
 
