@@ -122,7 +122,7 @@ class IngressActor:
         return self._in_loop(lambda now: self._loop.calls.owner.handed_over.latest_keys(dags))
 
     def drained_dags(self, dags: list[DagId]) -> dict[DagId, HandedOverResults]:
-        """Return which of these deleted DAGs have no open calls: see `DrainSearch.run`."""
+        """Return which of these deleted DAGs have no pending calls: see `DrainSearch.run`."""
         return self._report(lambda now: self._loop.calls.drained_dags(dags))
 
     def ready(self) -> dict[str, Any]:

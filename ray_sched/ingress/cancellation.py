@@ -14,7 +14,7 @@ from ray_sched.wire.calls_pb2 import Cancellation
 
 
 class Reached(enum.Flag):
-    """The open calls that a cancel has found."""
+    """The pending calls that a cancel has found."""
 
     NOTHING = 0
     WAITING = enum.auto()

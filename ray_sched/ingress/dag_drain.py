@@ -1,4 +1,4 @@
-"""Finds the open calls of deleted DAGs, in slices. `scheduler/draining_dags.py` asks for them."""
+"""Finds the pending calls of deleted DAGs, in slices. `scheduler/draining_dags.py` asks for them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class DrainSearch:
         self._originals: dict[DagId, set[Address]] = defaultdict(set)
 
     def run(self) -> Work[dict[DagId, HandedOverResults]]:
-        """Return the DAGs whose only open calls are with original executors. Raises KvsError."""
+        """Return the DAGs whose only pending calls are with original executors. Raises KvsError."""
         for calls in in_slices([*self._owner.table.calls.values()]):
             own = [call for call in calls if not self._dags.isdisjoint(call.header.dags)]
             for call in own:

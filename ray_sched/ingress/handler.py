@@ -559,7 +559,7 @@ class CallHandler:
         }
 
     def drained_dags(self, dags: Sequence[DagId]) -> Work[dict[DagId, HandedOverResults]]:
-        """Return which of these deleted DAGs have no open calls: see `DrainSearch.run`."""
+        """Return which of these deleted DAGs have no pending calls: see `DrainSearch.run`."""
         return DrainSearch(
             self._ledger, self.table, self.work, dags if self.startup.is_restored else ()
         ).run()

@@ -77,7 +77,7 @@ class Caller:
     read_variables: frozenset[str] = field(default=frozenset(), init=False)
     """The environment variables that it has read, and that were reported to its program."""
     polled_at: float = field(default=math.inf, init=False)
-    """When it first asked whether an open call is done, or last made room for one."""
+    """When it first asked whether a pending call is done, or last made room for one."""
 
     @property
     def program(self) -> str:

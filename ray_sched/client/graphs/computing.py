@@ -45,7 +45,7 @@ If it made one call for each that ends, the scheduler would get producers long b
 could not hold them back.
 """
 MAX_OPEN_BYTES: Final = 1 << 28
-"""The limit for the arguments of all open calls."""
+"""The limit for the arguments of all pending calls."""
 SMALL_TASK_BYTES: Final = 1000
 """`call_many` takes no larger arguments."""
 MAX_NAMES: Final = 200
@@ -134,7 +134,7 @@ class _GraphCalls:
         self._batch_function: RemoteFunction[..., Any] | None = None
         self._open: dict[Future[Any], Key] = {}
         self._aliases: dict[Future[Any], list[Key]] = {}
-        """The further keys of open calls."""
+        """The further keys of pending calls."""
         self._open_bytes = 0
         self._ended = queue.SimpleQueue[Future[Any]]()
 

@@ -26,7 +26,7 @@ class Write(NamedTuple):
     writer: str = ""
     """If set, the value is stored as a causal value, with this name in its vector clock."""
     early_answer: bytes | None = None
-    """What the caller of an open call gets after this write: see `Results.deliver_sink`."""
+    """What the caller of a pending call gets after this write: see `Results.deliver_sink`."""
     yields: bool = False
     """True for an error value that any result at the store key wins over, whichever comes first."""
 

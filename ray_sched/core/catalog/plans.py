@@ -2,7 +2,8 @@
 
 A deleted DAG's name is free at once. So a name has *generations*: the next one begins when the DAG is
 deleted. A call belongs to the generation that existed when the call was accepted. Its header names that
-generation, unless it is the first one. Replacing a DAG keeps its generation, so open calls get the new plan.
+generation, unless it is the first one. Replacing a DAG keeps its generation, so pending calls get the new
+plan.
 """
 
 from __future__ import annotations

@@ -91,7 +91,7 @@ def row_of(call: Call, owner: CallOwner, inputs: KeptInputs, config: Config) -> 
 
 
 def _state_of(call: Call, owner: CallOwner) -> RowState:
-    """Return what the row of an open call says."""
+    """Return what the row of a pending call says."""
     if owner.dag_runs.phase_of(call) == SENT or call.is_provisional:
         return RowState(states.RUNNING, call.failures + 1, call.last_error)
     state = call.state

@@ -70,7 +70,7 @@ class Cancellations:
             self.cancel(step, scope, now)
 
     def interrupt(self, call: Call, kind: int, error: str, answer: bytes, now: float) -> None:
-        """End an open call's attempt, or its wait, with an error. A `Queued` call must not be repeated."""
+        """End a pending call's attempt, or its wait, with an error. A `Queued` call must not be repeated."""
         run = self._dag_runs.of_call(call)
         self._waiting.remove(call)
         self._sessions.take_back(call)

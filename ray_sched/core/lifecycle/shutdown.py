@@ -62,7 +62,7 @@ class Shutdown:
         return len({self._dag_runs.whole(call) for call in calls})
 
     def end_calls(self, now: float) -> Work[None]:
-        """End all open calls with an error. Durable jobs go on waiting; a running one loses an attempt."""
+        """End all pending calls with an error. Durable jobs go on waiting; a running one loses an attempt."""
         for call in [*self._table.calls.values()]:
             if not call.is_over and not isinstance(call.state, Forgotten):
                 self._end(call, now)

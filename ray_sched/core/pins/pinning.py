@@ -9,8 +9,8 @@ What happens to a pin that is:
   its DAG exists. Lost pins get free executors before new DAGs do.
 - accepted too late: the executor gets an unpin message (`leftovers.py`).
 
-A deleted DAG keeps the pins that its open calls need, under another name (`retire`). The next DAG of its name
-shares them, or waits for their executors if there are no others.
+A deleted DAG keeps the pins that its pending calls need, under another name (`retire`). The next DAG of its
+name shares them, or waits for their executors if there are no others.
 
 Our executors name themselves and the function when they answer a pin. The original ones do not, but they send
 a status after each pin. If it names the function, they have accepted the pin. If as many pins were rejected

@@ -157,7 +157,7 @@ class GivenValues:
     def move_linked(self, call: Call, now: float) -> bool:
         """Let the Ingress move a call's arguments. Return False if it has no links to them.
 
-        The client's other open calls follow. Otherwise an executor would first try in vain to fetch each.
+        The client's other pending calls follow. Otherwise an executor would first try in vain to fetch each.
         """
         self.follow_table(now)
         if not self.links_of(call) or call.has_ended:

@@ -4,7 +4,7 @@ A large result is a *blob*: it stays in the folder of the machine that has made 
 says where it is. Machines that run calls with it get copies. The key-value store gets a copy if the last
 machine leaves, or if somebody cannot fetch it. `blob_states.py` has the states of a blob.
 
-A blob is removed when nothing holds its call: no future of its caller, and no open call. A call with
+A blob is removed when nothing holds its call: no future of its caller, and no pending call. A call with
 `retries` keeps its arguments, and its inputs stay in the table without their blobs. So a lost blob can be
 made again.
 

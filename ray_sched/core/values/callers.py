@@ -1,7 +1,7 @@
 """Sends answers to clients, and keeps them until a client has confirmed them (see `core/calls/numbering.py`).
 
 Each client has a stream of `Answers` messages. Streams are not in the journal: a client that sees a new one
-looks its open calls up in the table, which still has every result that was not confirmed.
+looks its pending calls up in the table, which still has every result that was not confirmed.
 """
 
 from __future__ import annotations

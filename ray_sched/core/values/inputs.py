@@ -64,7 +64,7 @@ class Inputs:
         self.bytes = 0
         """The size of the waiting calls' arguments."""
         self.of: dict[Call, list[Call]] = {}
-        """The inputs of each open call."""
+        """The inputs of each pending call."""
         self.ended: list[Call] = []
         """The inputs that have ended. The ledger empties the list."""
         self.pending: Final = self.due, blobs.settled
@@ -95,7 +95,7 @@ class Inputs:
             yield self.due.popleft()
 
     def take(self, call: Call) -> list[Call]:
-        """Hold the inputs of an open call, and return those that are known."""
+        """Hold the inputs of a pending call, and return those that are known."""
         if (inputs := self.of.get(call)) is None:
             known = self._table.calls
             inputs = self.of[call] = [known[id] for id in call.inputs if id in known]
@@ -230,7 +230,7 @@ class Inputs:
         self._wait(call, [], now)
 
     def waiters_of(self, call: Call) -> Sequence[Call]:
-        """Return the calls that wait for an open call's result. Some may have ended meanwhile."""
+        """Return the calls that wait for a pending call's result. Some may have ended meanwhile."""
         return self._waiters.get(call, ())
 
     def _wait(self, call: Call, awaited: Sequence[Call | Blob], now: float) -> None:
