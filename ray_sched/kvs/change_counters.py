@@ -102,9 +102,8 @@ class ChangeCounters:
         with contextlib.suppress(OSError, ValueError), open(self._path, "rb", buffering=0) as file:
             status = os.fstat(file.fileno())
             if status.st_blocks * 512 >= BYTES:
-                self._counters = memoryview(mmap.mmap(file.fileno(), BYTES, access=mmap.ACCESS_READ)).cast(
-                    "Q"
-                )
+                mapping = mmap.mmap(file.fileno(), BYTES, access=mmap.ACCESS_READ)
+                self._counters = memoryview(mapping).cast("Q")
                 self._inode = status.st_ino
 
 

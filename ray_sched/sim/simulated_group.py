@@ -69,9 +69,8 @@ class SimulatedGroup:
 
     def needed(self) -> int:
         """Return how many executors the calls can use."""
-        return needed_by_calls(self._owner.dispatcher.waiting, self.table, self._plans, self._clock.now).get(
-            CPU, 0
-        )
+        waiting = self._owner.dispatcher.waiting
+        return needed_by_calls(waiting, self.table, self._plans, self._clock.now).get(CPU, 0)
 
     def submit(self, header: Header, id: str, arguments: bytes) -> None:
         if self._owner.submit(header, [id], [arguments], self._clock.now):

@@ -318,9 +318,8 @@ class Functions:
         body = self._stored(name)
         put_off = _Loaded(body, None, None, library=self._library)
         with suppress(BadMessageError):  # loading reports it
-            if stored_value(
-                body
-            ).setup:  # its calls usually go to its release, so it must leave no trace here
+            # The calls of a function with `setup` usually go to its release, so it must leave no trace here.
+            if stored_value(body).setup:
                 return put_off
         try:
             return self._load(name, body)
