@@ -13,7 +13,7 @@ gets their answers with each run. It fails with the first input that fails, with
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call, Holder
@@ -67,8 +67,6 @@ class Inputs:
         """The inputs of each pending call."""
         self.ended: list[Call] = []
         """The inputs that have ended. The ledger empties the list."""
-        self.pending: Final = self.due, blobs.settled
-        """The collections that `take_due` empties."""
         self._table = table
         self._blobs = blobs
         self._holds = holds
@@ -84,6 +82,11 @@ class Inputs:
     @property
     def is_used(self) -> bool:
         return bool(self.of or self._waiters or self.waiting)
+
+    @property
+    def pending(self) -> tuple[Sized, ...]:
+        """The collections that `take_due` empties."""
+        return self.due, self._blobs.settled
 
     def take_due(self, most: int) -> Iterator[Call]:
         """Yield up to `most` calls for `check`. Some may no longer wait for inputs."""
