@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import signal
 from collections.abc import Generator, Iterator
 from pathlib import PurePosixPath
 from typing import Any
@@ -16,6 +17,10 @@ from ray_sched.cluster.ray_environment import OWN_CLUSTER
 from tests.without_extras import extras_hidden
 
 os.environ.update(OWN_CLUSTER)  # before a test imports Ray
+
+# A shell ignores SIGINT in a background job. Programs that tests interrupt would inherit that.
+if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Hypothesis must not fail a test because the machine is busy.
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
