@@ -299,11 +299,15 @@ class Executors:
             assert watched.partner is not None
             if watched.info and not watched.is_leaving and self._watched.is_lost(watched.partner):
                 watched.depart()
-        placed = {name: self._described(each, False)._replace(kind=EXTRA) for name, each in own.items()}
+        placed = {name: self._described_extra(each, now) for name, each in own.items()}
         change = state.extras.change(self._demand.calls.get(of_extra(kind), 0), placed, now)
         self._end_surplus(change)
         if change.start and now >= state.start_at:
             self._start(kind, now, is_extra=True)
+
+    def _described_extra(self, watched: Watched, now: float) -> Placed:
+        is_restarting = watched.is_restarting and now - watched.since < START_S
+        return self._described(watched, False)._replace(kind=EXTRA, is_restarting=is_restarting)
 
     def _of_others(self, kind: str) -> int:
         """Return how many known executors of a kind this group did not start."""

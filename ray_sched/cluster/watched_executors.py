@@ -51,6 +51,11 @@ class Watched:
         return self.is_placed and not self.is_extra
 
     @property
+    def is_restarting(self) -> bool:
+        """Whether the executor's process has ended, and the next one has not answered yet."""
+        return self.address is not None and self.info is None
+
+    @property
     def phase(self) -> ReleasePhase | None:
         return self.info.release.phase if self.info and self.info.release else None
 

@@ -91,6 +91,8 @@ class Placed(NamedTuple):
     idle_s: float = 0.0
     """How long the executor has been idle; 0 if it has work, or pins that would be lost."""
     is_leaving: bool = False
+    is_restarting: bool = False
+    """If true, it is not withdrawn: only its next process can report why the last one has ended."""
 
 
 class Change(NamedTuple):
@@ -133,7 +135,8 @@ class Scaling:
         starting = [name for name, executor in own.items() if not executor.node]
         missing = min(wanted - len(own), MAX_STARTING - len(starting))
         surplus = len(own) - self._needed_within(SETTLE_S, now)
-        withdraw = tuple(starting[len(starting) - min(surplus, len(starting)) :]) if surplus > 0 else ()
+        new = [name for name in starting if not own[name].is_restarting]
+        withdraw = tuple(new[-surplus:]) if surplus > 0 else ()
         there = len(own) - len(starting)
         staying = self._needed_within(SETTLE_S if makes_room else self._idle_timeout_s, now)
         leave: tuple[str, ...] = ()

@@ -144,6 +144,12 @@ def test_the_executors_of_the_node_leave_first_that_was_idle_for_the_longest_tim
     assert fleet.step(0, 2 * IDLE_S) == 1, "the busy one stays"
 
 
+def test_an_executor_that_restarts_is_not_withdrawn() -> None:
+    scaling, executors = Scaling("cpu", IDLE_S), {"new": Placed(), "old": Placed(is_restarting=True)}
+    scaling.change(2, executors, 0.0)
+    assert scaling.change(0, executors, 2 * SETTLE_S).withdraw == ("new",)
+
+
 def test_what_finds_no_room_is_withdrawn_when_it_is_not_needed_any_more() -> None:
     fleet = Fleet(room=2)
     assert fleet.step(5, 30) == 5 and fleet.started == 5
