@@ -12,18 +12,21 @@ a file of a pending call has one of its parts already, the argument only names t
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any, Final, NamedTuple
 
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.shared_files import LARGE_BYTES, Content, digest
 from ray_sched.serialization import arrays
 from ray_sched.wire import cloudburst_pb2 as cb
+
+log = logging.getLogger(__name__)
 
 IN_PARTS: Final = "ray_sched/in-parts"
 """`Value.shared` of a value with `parts`. No file has this name, so older executors ask for the bytes."""
@@ -34,6 +37,8 @@ MAX_CANDIDATES: Final = 4
 """How many parts with the same sample are compared."""
 CHUNK_BYTES: Final = 1 << 17
 """Parts are compared in chunks that fit into the processor's cache."""
+HINT_BYTES: Final = 2_000_000_000
+"""Comparing this much of one part takes about half a second, and gets a hint."""
 
 expects_reuse: Final = ContextVar("expects_reuse", default=False)
 """True if later calls will probably name the parts of a new file."""
@@ -128,6 +133,7 @@ class _Candidate:
     def __init__(self, file: OwnFile, index: int) -> None:
         self.file, self.index = weakref.ref(file), index
         self._differed_at = 0
+        self._equal_bytes = 0
 
     def equals(self, part: memoryview, file: OwnFile) -> bool:
         """Compare the bytes. This begins where the last difference was, because that usually remains."""
@@ -137,7 +143,18 @@ class _Candidate:
             if not bytes(own[at : at + CHUNK_BYTES]).startswith(part[at : at + CHUNK_BYTES]):
                 self._differed_at = at
                 return False
+        self._equal_bytes += size
+        if self._equal_bytes >= HINT_BYTES:
+            _suggest_sharing()
         return True
+
+
+@cache
+def _suggest_sharing() -> None:
+    log.warning(
+        "Many calls have the same large argument, and each compares all of it for changes. If it does not "
+        'change, pass client.share(value), or an array from numpy.load(path, mmap_mode="r").'
+    )
 
 
 class _Candidates:

@@ -75,6 +75,18 @@ def test_each_call_has_the_array_as_it_was(changes: list[tuple[int, int]]) -> No
     assert all(np.array_equal(from_value(written.value), before) for written, before in calls)
 
 
+def test_many_comparisons_of_one_array_give_one_hint(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    array = new()
+    monkeypatch.setattr(own_files, "HINT_BYTES", 3 * array.nbytes)
+    own_files._suggest_sharing.cache_clear()
+    calls = [write(array) for _ in range(3)]
+    assert not caplog.messages
+    calls += [write(array) for _ in range(3)]
+    assert ["client.share" in message for message in caplog.messages] == [True]
+
+
 def test_a_reader_changes_only_its_own_array() -> None:
     array = new()
     first, both = write(array), write([array, array.copy()])
