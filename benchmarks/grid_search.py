@@ -81,7 +81,7 @@ def measure(only: str, rounds: int | None = None) -> Iterator[Result]:
         yield compare(
             f"{NAME}: time",
             {name: partial(search_ms, name) for name in backends},
-            {"loky": 1.1},
+            {"loky": 1},
             rounds or ROUNDS,
         )
         check = Check("times loky", peaks["ours"] / peaks["loky"], MOST_TIMES_MEMORY, at_least=False)

@@ -3,10 +3,9 @@
     PYTHONPATH=build/packages python -m benchmarks.pipelines [--rounds N] [WORD ...]
 
 The program and the three schedulers are on a third machine. Each contender runs one call at a time on each of
-the two, and gets the same graph at once. Ours may take 0.8 of the faster rival's time (1.2 in "chain"), and
-move no more bytes than the rival that moves fewer. A further run gives the peak memory, ours and Dask's.
-Three rows limit only that: to half of Dask's in "fold", and to Dask's in "anomaly" and "transposed". Words
-select rows.
+the two, and gets the same graph at once. Ours may take 0.8 of the faster rival's time, and move no more bytes
+than the rival that moves fewer. A further run gives the peak memory, ours and Dask's. Three rows limit
+only that: to half of Dask's in "fold", and to Dask's in "anomaly" and "transposed". Words select rows.
 """
 
 from __future__ import annotations
@@ -31,8 +30,6 @@ from benchmarks.peak_memory import Memory
 MB: Final = 1_000_000
 PARTS: Final = 16
 TIME_LIMIT: Final = 0.8
-CHAIN_LIMIT: Final = 1.2
-"""Dask passes a result on within its process. Ours is copied, so that it outlives its executor."""
 QUIET_S: Final = 1.25
 """Ray stops workers that have been idle for a second, which takes half a second of CPU time."""
 NOISE_MB: Final = 1.0
@@ -223,9 +220,8 @@ def _compare(
             Check("times Dask's memory", peaks["ours"] / peaks["Dask"], MEMORY_LIMITS[row], at_least=False)
         ]
     else:
-        limit = CHAIN_LIMIT if row == "chain" else TIME_LIMIT
         checks = [
-            Check("times the faster one", times[0] / min(times[1:]), limit, at_least=False),
+            Check("times the faster one", times[0] / min(times[1:]), TIME_LIMIT, at_least=False),
             Check("MB more", sizes[0] - min(sizes[1:]), NOISE_MB, at_least=False),
         ]
     figures = (
