@@ -186,9 +186,8 @@ class Pipelines:
         while left := [*self._left()]:
             require(world.now < until, "a large result that nobody needs is removed", left)
             for program in self._programs if world.had_faulty_messages else ():
-                program.after(
-                    0.0, program.calls.channel.answers.confirm
-                )  # only a further call repeats a lost one
+                # Only a further call repeats a lost confirmation.
+                program.after(0.0, program.calls.channel.answers.confirm)
             world.run(world.now + 2)
 
     def _left(self) -> Iterator[object]:
