@@ -1,6 +1,8 @@
 """A plugin for pytest that is copied among the tests of a release. It applies its part of `releases.yaml`."""
 
 import importlib
+import os
+import shlex
 import sys
 from pathlib import Path
 
@@ -22,6 +24,9 @@ def reason_for(nodeid, section):
 
 
 def pytest_collection_modifyitems(items):
+    # A test may run other tests with a pytest of its own, which does not have this plugin.
+    corrected = [test for tests in RELEASE.get("corrected", {}).values() for test in tests]
+    os.environ["PYTEST_ADDOPTS"] = shlex.join(f"--deselect={test}" for test in corrected)
     for item in items:
         if reason := reason_for(item.nodeid, "corrected"):
             item.add_marker(pytest.mark.xfail(reason=f"corrected: {reason}", strict=True))

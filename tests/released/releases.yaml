@@ -21,7 +21,6 @@
   corrected:
     records of logging go to the program's handlers, which pytest has, instead of standard error: &log-records
       - tests/system/test_prints.py::test_prints_and_logs_are_there_before_the_result
-      - tests/system/test_one_port.py::test_all_tests_of_the_api_pass_over_one_port  # it runs the test above
 
 0.3.0:
   commit: 4967ebc7
