@@ -23,6 +23,8 @@ from ray_sched.wire.ports import tcp
 ARRIVAL_S: Final = 5.0
 """How long the last messages of a load may be on their way to the executors."""
 IDLE_POLL_S: Final = 0.25
+QUIET_S: Final = 1.25
+"""Ray stops workers that have been idle for a second, which takes half a second of CPU time."""
 IDLE_CORES: Final = 0.6
 """Several idle clusters together stay below this load."""
 MAX_IDLE_POLLS: Final = 40
@@ -213,8 +215,8 @@ def _turned(names: Sequence[str], number: int) -> list[str]:
     return [*names[start:], *names[:start]]
 
 
-def await_idle(quiet_s: float = IDLE_POLL_S) -> None:
-    """Wait until the machine has been idle for this time, so that no contender pays for the one before it.
+def await_idle() -> None:
+    """Wait until the machine has been idle for `QUIET_S`, so that no contender pays for the one before it.
 
     On a busy machine, this gives up after `MAX_IDLE_POLLS`.
     """
@@ -222,7 +224,7 @@ def await_idle(quiet_s: float = IDLE_POLL_S) -> None:
     for _ in range(MAX_IDLE_POLLS):
         is_idle = sum(psutil.cpu_percent(IDLE_POLL_S, percpu=True)) < 100 * IDLE_CORES
         idle_s = idle_s + IDLE_POLL_S if is_idle else 0.0
-        if idle_s >= quiet_s:
+        if idle_s >= QUIET_S:
             return
 
 

@@ -30,8 +30,6 @@ from benchmarks.peak_memory import Memory
 MB: Final = 1_000_000
 PARTS: Final = 16
 TIME_LIMIT: Final = 0.8
-QUIET_S: Final = 1.25
-"""Ray stops workers that have been idle for a second, which takes half a second of CPU time."""
 NOISE_MB: Final = 1.0
 """All three clusters send heartbeats while one is measured."""
 DASK: Final = f"tcp://{HEAD}:8786"
@@ -207,7 +205,7 @@ def _compare(
     results = set()
     for _ in range(1 + (1 if row in MEMORY_LIMITS else rounds)):
         for name, run in contenders.items():
-            await_idle(QUIET_S)
+            await_idle()
             before, began = link_bytes(), time.perf_counter()
             results.add(run())
             seconds[name].append(time.perf_counter() - began)

@@ -18,7 +18,7 @@ from ray_sched.client.dags import RemoteDag
 from ray_sched.client.functions import RemoteFunction, applying, plain, with_handler
 from ray_sched.client.future import Future
 from ray_sched.client.graphs import computing
-from ray_sched.client.jobs import Job, wait_for_own_jobs
+from ray_sched.client.jobs import Job
 from ray_sched.client.mapping import MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
 from ray_sched.client.options import DEFAULTS, Changes
@@ -291,7 +291,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         if has_filters(id, filters):
             return self._cancel_jobs(Selection(**filters), force)
         name, timeout_s = check_name("a call", id), self.timeout_or_default(timeout_s)
-        wait_for_own_jobs()
+        self._wait_for_own_jobs(timeout_s)
         answers = [
             each.futures.cancel(name, force, timeout_s)
             for each in self.calls.router.holders_of(name, timeout_s)
@@ -318,7 +318,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             ```
         """
         name, timeout_s = check_name("a call", id_or_key), self.timeout_or_default(timeout_s)
-        wait_for_own_jobs()
+        self._wait_for_own_jobs(timeout_s)
         return self.calls.router.holder_of(name, timeout_s).finder.find(name, timeout_s)
 
     def register(

@@ -44,13 +44,8 @@ IDS_AT_ONCE: Final = 500
 """The most ids in one request. The scheduler answers other requests in between."""
 WINDOWS_S: Final = {"s": 1.0, "min": 60.0, "h": 3600.0, "d": 86_400.0, "day": 86_400.0}
 
-before_lookups: Final[dict[int, Callable[[], None]]] = {}
+before_lookups: Final[dict[int, Callable[[float], None]]] = {}
 """By process id: waits for the jobs that Django's outbox is sending, so that their process can find them."""
-
-
-def wait_for_own_jobs() -> None:
-    if (wait := before_lookups.get(os.getpid())) is not None:
-        wait()
 
 
 @dataclass(frozen=True)
@@ -476,9 +471,14 @@ class Jobs(StoredValues):
             )
         return requests
 
+    def _wait_for_own_jobs(self, timeout_s: float) -> None:
+        if (wait := before_lookups.get(os.getpid())) is not None:
+            # A callback may block the thread that receives the sender's reply.
+            wait(0.0 if self._connection.is_in_callback() else timeout_s)
+
     def _job_requests(self) -> JobRequests:
         self.peer.require(Feature.JOBS)
-        wait_for_own_jobs()
+        self._wait_for_own_jobs(self._timeout_s)
         return JobRequests(lambda: self.calls.router.primary().connection, self._timeout_s)
 
 

@@ -233,7 +233,7 @@ class Executors:
         new: Supply = {}
         # Nameless releases come first, because they need executors of the other kinds as partners.
         for group in (filter(is_nameless, self._kinds), filterfalse(is_nameless, self._kinds)):
-            placed = self._placed()
+            placed = self._placed(now)
             new |= {kind: self._scale_kind(kind, placed, new, now) for kind in group}
         new = {
             kind: each for kind, each in new.items() if each.wanted or each.there or self._is_lasting(kind)
@@ -299,15 +299,11 @@ class Executors:
             assert watched.partner is not None
             if watched.info and not watched.is_leaving and self._watched.is_lost(watched.partner):
                 watched.depart()
-        placed = {name: self._described_extra(each, now) for name, each in own.items()}
+        placed = {name: self._described(each, False, now)._replace(kind=EXTRA) for name, each in own.items()}
         change = state.extras.change(self._demand.calls.get(of_extra(kind), 0), placed, now)
         self._end_surplus(change)
         if change.start and now >= state.start_at:
             self._start(kind, now, is_extra=True)
-
-    def _described_extra(self, watched: Watched, now: float) -> Placed:
-        is_restarting = watched.is_restarting and now - watched.since < START_S
-        return self._described(watched, False)._replace(kind=EXTRA, is_restarting=is_restarting)
 
     def _of_others(self, kind: str) -> int:
         """Return how many known executors of a kind this group did not start."""
@@ -390,14 +386,15 @@ class Executors:
             )
         return "; ".join(reasons)
 
-    def _placed(self) -> dict[str, Placed]:
+    def _placed(self, now: float) -> dict[str, Placed]:
         partners, placed = self._watched.partners(), self._watched.items()
-        return {name: self._described(each, name in partners) for name, each in placed if each.is_scaled}
+        return {name: self._described(each, name in partners, now) for name, each in placed if each.is_scaled}
 
-    def _described(self, watched: Watched, is_partner: bool) -> Placed:
+    def _described(self, watched: Watched, is_partner: bool, now: float) -> Placed:
         info = watched.info
         if info is None:
-            return Placed(watched.kind, is_leaving=watched.is_leaving)
+            is_restarting = watched.is_restarting and now - watched.since < START_S
+            return Placed(watched.kind, is_leaving=watched.is_leaving, is_restarting=is_restarting)
         idle_s = 0.0 if info.address in self._demand.holders or is_partner else info.idle_s
         return Placed(info.kind, info.node, idle_s, watched.is_leaving)
 

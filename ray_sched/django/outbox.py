@@ -132,7 +132,7 @@ def _must_wait() -> bool:
 @functools.cache
 def _sender_of(pid: int) -> OutboxSender:
     """Return the sender of a process. A forked process needs its own."""
-    before_lookups[pid] = lambda: _sender_of(pid).wait()
+    before_lookups[pid] = lambda timeout_s: _sender_of(pid).wait(timeout_s)
     return OutboxSender(_send, _delete_sent)
 
 

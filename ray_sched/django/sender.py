@@ -5,7 +5,8 @@ The row is the guarantee, so nothing here has to succeed: a sweep sends whatever
 - A row after an idle time is sent at once. Rows that follow it closely share one write of the group.
 - Sent rows are deleted together, by a later commit. The thread deletes the last ones, and then exits.
 - A process waits for its first rows, and for the remaining ones at its exit.
-- If the group is silent, nobody waits for it any more, and new rows are left to the sweeps.
+- If the group is silent, commits do not wait for it any more. A lookup of a job still does, because it would
+  report an unsent job as unknown. If that send fails, the rows behind it are left to the sweeps.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ log = logging.getLogger("django.ray_sched_outbox")
 ROWS_AT_ONCE: Final = 500
 """The most rows in one query. Some databases take no more than 999 parameters."""
 MAX_UNSENT: Final = 10_000
-"""For back-pressure, a commit waits while so many rows are not sent."""
+"""For back-pressure, a commit waits while so many rows are not sent. If the group is silent, further rows are
+left to the sweeps."""
 WAIT_S: Final = 1.0
 WAIT_PER_JOB_S: Final = 0.01
 """The group counts as silent if a send takes longer than this."""
@@ -69,7 +71,8 @@ class OutboxSender:
 
     def add(self, jobs: Sequence[TaskJob]) -> None:
         with self._changed:
-            if time.monotonic() >= self._overdue_at or not self._start_thread():
+            is_full = len(self._unsent) >= MAX_UNSENT and time.monotonic() >= self._overdue_at
+            if is_full or not self._start_thread():
                 return
             if not self._unsent:
                 self._changed.notify_all()
@@ -97,15 +100,18 @@ class OutboxSender:
             self._flushes_at_exit = True
             at_exit(self._on_exit)  # the first send has made a client, whose own exit hook has to run later
 
-    def wait(self) -> None:
-        """Wait until the group has the rows that were added so far, unless it is silent."""
+    def wait(self, patience_s: float = 0.0) -> None:
+        """Wait until the group has the rows added so far. If it is silent, give up after `patience_s`."""
+        patient_until = time.monotonic() + patience_s
         with self._changed:
             target = self._added
             if self._finished >= target or threading.current_thread() is self._thread:
                 return
             self._awaited = target
             self._changed.notify_all()
-            while self._finished < target and (left_s := self._overdue_at - time.monotonic()) > 0:
+            while self._finished < target:
+                if (left_s := max(self._overdue_at, patient_until) - time.monotonic()) <= 0:
+                    return
                 self._changed.wait(min(left_s, WAIT_S))
 
     def _flush(self) -> None:
@@ -154,6 +160,9 @@ class OutboxSender:
 
     def _on_finished(self, count: int, sent: list[str]) -> None:
         with self._changed:
+            if count and not sent and time.monotonic() >= self._overdue_at:  # the group is down
+                count += len(self._unsent)
+                self._unsent = []
             self._overdue_at = math.inf
             self._finished += count
             if sent:

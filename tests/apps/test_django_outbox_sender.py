@@ -11,4 +11,4 @@ PROGRAM = (SCRIPTS / "outbox_sender.py").read_text()
 
 
 def test_rows_are_sent_and_deleted_together_and_at_the_exit(tmp_path: Path) -> None:
-    assert Program(tmp_path, "").run("-c", PROGRAM).strip() == "['slow', 'last']"
+    assert Program(tmp_path, "").run("-c", PROGRAM).strip() == "['slow', 'queued', 'last']"

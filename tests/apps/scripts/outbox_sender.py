@@ -19,7 +19,7 @@ atexit.register(lambda: print(deleted[-1]))  # it runs after the sender's hook
 def send(jobs):
     sends.append([*jobs])
     is_open.wait()
-    return [*jobs]
+    return [job for job in jobs if job != "lost"]
 
 
 def commit(*jobs):
@@ -50,12 +50,24 @@ own.wait()
 assert sends[1:] == [["alone"], ["a", "b"]]
 until(lambda: [*itertools.chain(*deleted[1:])] == ["alone", "a", "b"] and threading.active_count() == 1)
 
-is_open.clear()  # nobody waits for a silent group twice, and its rows are left to the sweeps
-sender.WAIT_S, sender.LAST_DELETE_S = 0.05, 60
+is_open.clear()  # commits give up on a silent group, and too many rows are left to the sweeps
+sender.WAIT_S, sender.LAST_DELETE_S, sender.MAX_UNSENT = 0.05, 60, 1
 commit("slow")
 own.wait()
+commit("queued")
 commit("left")
+sender.WAIT_S, sender.MAX_UNSENT = 60, 10
+threading.Timer(0.2, is_open.set).start()
+own.wait(60)  # a lookup does not give up
+assert sends[3:] == [["slow"], ["queued"]]
+
+is_open.clear()  # after a send to a group that is down, the sweeps get the rows behind it
+sender.WAIT_S = 0.05
+commit("lost")
+own.wait()
+commit("behind")
 sender.WAIT_S = 60
 is_open.set()
-until(lambda: own._sent)
+own.wait(60)
+assert sends[5:] == [["lost"]]
 commit("last")
