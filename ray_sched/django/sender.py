@@ -101,8 +101,7 @@ class OutboxSender:
             at_exit(self._on_exit)  # the first send has made a client, whose own exit hook has to run later
 
     def wait(self, patience_s: float = 0.0) -> None:
-        """Wait until the group has the rows added so far. If it is silent, give up after `patience_s`."""
-        patient_until = time.monotonic() + patience_s
+        """Wait until the group has the rows added so far, or has been silent for `patience_s`."""
         with self._changed:
             target = self._added
             if self._finished >= target or threading.current_thread() is self._thread:
@@ -110,7 +109,7 @@ class OutboxSender:
             self._awaited = target
             self._changed.notify_all()
             while self._finished < target:
-                if (left_s := max(self._overdue_at, patient_until) - time.monotonic()) <= 0:
+                if (left_s := self._overdue_at + patience_s - time.monotonic()) <= 0:
                     return
                 self._changed.wait(min(left_s, WAIT_S))
 

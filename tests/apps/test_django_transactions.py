@@ -84,6 +84,10 @@ def test_a_commit_does_not_wait_for_a_group_that_is_silent(bank: Project) -> Non
     run(bank, "while_silent.py")
 
 
+def test_a_task_is_found_while_a_slow_group_has_not_confirmed_it(bank: Project) -> None:
+    run(bank, "while_slow.py")
+
+
 def test_attempts_are_apart_and_their_last_failure_is_mailed(bank: Project) -> None:
     run(bank, "attempts.py")
 
