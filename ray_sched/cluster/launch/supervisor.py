@@ -60,7 +60,7 @@ OnEvent = Callable[[Mapping[str, Any]], None]
 INTERRUPTED: Final = 130
 FIRST_CALL_S: Final = 0.2
 """Time for a program to connect before Ray's helpers and further actors start, and take all cores."""
-CALLS_FIRST_S: Final = 3.0
+CALLS_FIRST_S: Final = 5.0
 """Time in which the first calls of `start()` may keep all cores, before the remaining actors start."""
 MAX_LOG_BYTES: Final = 50_000_000
 """A larger log becomes `HOST.log.1`, and replaces the one before it."""
