@@ -37,7 +37,8 @@ def with_private_arrays(tasks: Sequence[Task]) -> Iterator[Task]:
 
 
 def _is_large_array(obj: Any) -> bool:
-    return arrays.is_array(obj) and obj.nbytes >= arrays.LARGE_BYTES and not arrays.writes_to_file(obj)
+    is_numeric = issubclass(type(obj), arrays.classes()) and not obj.dtype.hasobject
+    return is_numeric and obj.nbytes >= arrays.LARGE_BYTES and not arrays.writes_to_file(obj)
 
 
 def _has_large_array(obj: Any) -> bool:
@@ -55,7 +56,7 @@ class _Finder(Pickler):
         super().__init__(io.BytesIO(), 5)
 
     def reducer_override(self, obj: Any) -> Any:
-        if obj is not int and (is_code(obj) or arrays.is_array(obj)):
+        if obj is not int and (is_code(obj) or arrays.is_array(obj) or _is_large_array(obj)):
             self.has_found |= _is_large_array(obj)
             return int, ()
         return NotImplemented
@@ -74,7 +75,7 @@ class _Copier(Pickler):
     def persistent_id(self, obj: Any) -> int | None:
         key = id(obj)
         if key not in self.objects:
-            if _is_large_array(obj):
+            if arrays.is_array(obj) and _is_large_array(obj):  # the pickle copies subclasses
                 self.objects[key] = obj, self._private(obj)
             elif key in self._kept or is_code(obj) or arrays.writes_to_file(obj):
                 self.objects[key] = obj, obj

@@ -219,10 +219,20 @@ class _CopyPickler(_Parts):
         """What all copies share. The pickle has their positions."""
         self.shared: Collection[int] = ()
         """The ids of the containers that no call changes."""
+        self._shares_bytes = True
+
+    def reducer_override(self, obj: Any) -> Any:
+        # Subclasses and arrays of dates are pickled with a state instead of a buffer. NumPy uses the `bytes`
+        # in that state as the array's writable memory, so each copy needs its own.
+        if issubclass(type(obj), arrays.classes()) and len(obj.__reduce_ex__(5)) > 2:
+            self._shares_bytes &= obj.nbytes < LARGE_BYTES
+        return super().reducer_override(obj)
 
     def persistent_id(self, obj: Any) -> int | None:
         if type(obj) is _Kept:
             obj = obj.value
+        elif type(obj) is bytes and not self._shares_bytes:
+            return None
         elif id(obj) not in self.shared and not _stays(obj):
             self.can_change |= type(obj) not in _NOT_CHANGED
             return None

@@ -192,6 +192,25 @@ def test_large_arrays_are_copied_in_a_python_without_memfd(monkeypatch: pytest.M
     assert [each() for _ in range(3)] == [1, 1, 1]
 
 
+@pytest.mark.parametrize(
+    "array",
+    [
+        np.ma.array(np.zeros(LARGE_BYTES)),
+        np.zeros(LARGE_BYTES).view(np.recarray),
+        np.zeros(LARGE_BYTES, "timedelta64[s]"),
+        np.zeros(2 * LARGE_BYTES)[::2],
+    ],
+    ids=["masked", "recarray", "durations", "strided"],
+)
+def test_calls_do_not_see_changes_of_a_large_array_that_is_pickled_without_a_buffer(array: Any) -> None:
+    def count() -> int:
+        array[0] = array[0] + np.ones((), array.dtype)
+        return int(array[0].astype(int))
+
+    each = fresh(count)
+    assert [each() for _ in range(3)] == [1, 1, 1]
+
+
 def test_a_large_object_that_no_call_changes_is_not_loaded_again() -> None:
     before, each = Model.loads, fresh(Model().read)
     assert [each(number) for number in range(3)] == ["0", "1", "2"]
