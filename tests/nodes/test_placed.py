@@ -76,7 +76,10 @@ def test_long_calls_run_on_all_nodes_which_hash_alike_and_whose_prints_are_in_th
     nodes, hashes = zip(*[call.result(timeout=START_S) for call in calls], strict=True)
     assert {*nodes} == {"127.0.0.1", RIGHT, LEFT} and len({*hashes}) == 1
     ray.get(ray.remote(num_cpus=0)(lambda: print("printed on behalf of another program")).remote())
-    lines, _, silent = RemoteGroup(client._connection, WAIT_S).logs({}, 1000)
+    group, deadline = RemoteGroup(client._connection, WAIT_S), time.monotonic() + WAIT_S
+    lines, _, silent = group.logs({}, 1000)
+    while silent and time.monotonic() < deadline:  # on a busy machine, a node's reader may start too late
+        lines, _, silent = group.logs({}, 1000)
     printed = sorted(line for line in lines if line.startswith("printed on"))
     assert (printed, silent) == ([f"printed on {node}" for node in sorted(nodes)], [])
 
