@@ -20,7 +20,7 @@ from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.states import END, SEND, SUCCEEDED, Sent, Transition
 from ray_sched.core.calls.table import TransitionLog
 from ray_sched.core.catalog.plans import Plans
-from ray_sched.core.stats.books import Books
+from ray_sched.core.stats.call_stats import CallStats
 from ray_sched.wire.calls_pb2 import CallHeader
 
 LIMIT: Final = 0.03
@@ -30,14 +30,14 @@ CALLS: Final = 200
 
 def main() -> int:
     log: TransitionLog = defaultdict(list)
-    books, target = Books(log, Plans()), header_of(CallHeader(name="f").SerializeToString()).target
+    stats, target = CallStats(log, Plans()), header_of(CallHeader(name="f").SerializeToString()).target
     sent = Transition(SEND, 1.0, Sent(("10.0.0.1", 0), 1, ((1, 0),)), None)
     ended = Transition(END, 2.0, SUCCEEDED, sent)
 
     def count() -> None:
         log[target, SEND].append((sent, 0.0, 1))
         log[target, END].append((ended, 0.0, 1))
-        books.update()
+        stats.update()
 
     with ray_sched.start(executors=1) as client:
         function = client.function(abs)

@@ -1,4 +1,4 @@
-"""Reads from a function's byte code which variables it uses, and how."""
+"""Reads from a function's bytecode which variables it uses, and how."""
 
 from __future__ import annotations
 

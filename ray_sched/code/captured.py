@@ -1,7 +1,7 @@
 """Finds everything that a function refers to: the program's functions, classes, modules and variables.
 
 A pickler walks through the objects, so it finds a function wherever it is: in a bound method, a partial
-function, a list, or an attribute. The byte code of each function then says which global variables it reads.
+function, a list, or an attribute. The bytecode of each function then says which global variables it reads.
 If code uses a module in another way than `module.name`, all variables of that module count.
 """
 

@@ -28,7 +28,7 @@ def hash_of(value: Any, on_code: Callable[[Any], None] = lambda code: None) -> s
 
 
 def describe_code(code: CodeType) -> str:
-    """Return a text that says what byte code does. Comments and line numbers do not change it."""
+    """Return a text that says what bytecode does. Comments and line numbers do not change it."""
     return repr([*_parts(code)])
 
 

@@ -1,4 +1,4 @@
-"""The source lines of functions that are sent as byte code, so that tracebacks from executors show them.
+"""The source lines of functions that are sent as bytecode, so that tracebacks from executors show them.
 
 Such functions are those of scripts and notebooks, lambdas and closures. Their pickles have no file names.
 """

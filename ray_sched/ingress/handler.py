@@ -368,7 +368,7 @@ class CallHandler:
     def sweep(self, now: float) -> None:
         """Do what is due several times between two heartbeats."""
         self.startup.refuse_expired(now)
-        self.owner.books.update_if_long()
+        self.owner.stats.update_if_long()
         self.requests.send_acceptances()
         if self._reported and self._config.ray_address and self.owner.sender.sent == self._sent_before:
             self._report_needed(now, repeats=False)  # calls wait for nodes, or the last ones end
@@ -456,13 +456,13 @@ class CallHandler:
             self._outside.request_state(now)
         if outcome is not UpdateOutcome.APPLIED:
             return
-        self.owner.books.update()
+        self.owner.stats.update()
         self._dispatcher.routes.clear()
         if update.is_snapshot:
             plans.clear()
         plans.learn(update.dags, update.draining)
         for name in update.dags.keys() - plans.keys():
-            self.owner.books.arrivals.forget_dag(name)
+            self.owner.stats.arrivals.forget_dag(name)
         self.executors.store.identity = update.store_id
         has_other_apps = update.kinds != self._functions.kinds
         self._functions.learn(update.settings, update.kinds, update.versions)

@@ -441,7 +441,7 @@ class JobHandler:
         if name == ALL_JOBS or name in rules.limits or name in rules.paused:
             return True
         dags = {each.partition(GENERATED_MARK)[0] for each in self._owner.plans}
-        return name in dags or name in self._owner.books.counts.by_function(dispatcher.waiting)
+        return name in dags or name in self._owner.stats.counts.by_function(dispatcher.waiting)
 
     def _await_recalls(self, peer: Peer) -> None:
         self._pausing.append(peer)

@@ -555,6 +555,6 @@ class IngressLoop:
         threading.Thread(target=shared_files.remove_abandoned, name="abandoned-files", daemon=True).start()
 
     def _flush_statistics(self) -> None:
-        batch = self.calls.owner.books.arrivals.take()
+        batch = self.calls.owner.stats.arrivals.take()
         if batch is not None:
             self._worker.notify(self._stats, "record", batch)

@@ -113,7 +113,7 @@ def module_of(name: str) -> ModuleType | None:
 
 
 def _refusing(*code: Any) -> CodeType:
-    """Return what stands for byte code of the executors' Python. The arguments are those of `CodeType`."""
+    """Return what stands for bytecode of the executors' Python. The arguments are those of `CodeType`."""
     name, free_variables = code[11], code[-2]
     return _refuse.__code__.replace(co_name=name, co_freevars=free_variables)
 

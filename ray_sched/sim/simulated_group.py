@@ -118,5 +118,5 @@ class SimulatedGroup:
         self.table.remove_silent(now)
         self._owner.tick(now)
         self._owner.handed_over.expire(now, lambda address: False)
-        self._owner.books.arrivals.take()
+        self._owner.stats.arrivals.take()
         self._flush()

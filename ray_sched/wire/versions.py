@@ -14,7 +14,7 @@ ONLY_OURS: Final = "only-ours"
 
 class Versions(NamedTuple):
     python: str
-    """Major and minor: byte code differs between them."""
+    """Major and minor: bytecode differs between them."""
     ray_sched: str
 
     @classmethod

@@ -155,7 +155,7 @@ class SchedulerWorld(World):
         self._carry_out(self.pinning.create(message.name, requests, self.now)[1])
 
     def do_delete(self, name: str) -> None:
-        self.owner.books.update()
+        self.owner.stats.update()
         del self.dags[name], self.plans[name]
         self.dispatcher.routes.clear()
         self._carry_out(self.pinning.release(name, self.now))
@@ -292,7 +292,7 @@ class SchedulerWorld(World):
 
     def do_statistics(self) -> None:
         """Show which calls were counted since the last time."""
-        batch = self.owner.books.arrivals.take()
+        batch = self.owner.stats.arrivals.take()
         if batch is not None:
             self._say(f"functions: {batch.functions}, seconds between calls of DAGs: {batch.dags}")
 

@@ -15,7 +15,8 @@ There is no final state. A result, an error or a cancellation can end a call in 
 
 Events come from several threads: the caller's, the one that receives, and timers. An event that is not legal
 in the current state is stale, and is ignored. Transitions take no lock, because each reply or timer belongs
-to an attempt, and a call has only one attempt at a time.
+to an attempt, and a call has only one attempt at a time. Whoever handles a reply compares `sent_at` to
+recognize that of an earlier attempt. A *reply* accepts or refuses a call; an *answer* has its outcome.
 """
 
 from __future__ import annotations

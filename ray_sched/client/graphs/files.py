@@ -61,7 +61,7 @@ def _reduce_hdf5(item: Any, names: set[str]) -> Any:
     """Pickle a file, group or data set of h5py by its path, so that tasks can read it."""
     file = item.file
     if file.driver not in _DRIVERS_FOR_PATHS or item.name is None:
-        raise TypeError(f"executors cannot open {item!r}: give it a name in a file, or read it into an array")
+        raise TypeError(f"executors cannot open {item!r}: save it under a name, or read it into an array")
     is_written = file.mode != "r"
     if is_written:
         file.flush()

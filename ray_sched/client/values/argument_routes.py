@@ -1,15 +1,15 @@
 """The routes of a call's large arguments: `choose_route` returns the first, and `TRANSITIONS` the later ones.
 
 All large arguments of a call take the same route, which is `SentArguments.route`. `large_arguments.py` moves
-the bytes, and `core/values/arguments.py` is the scheduler's side.
+the bytes and applies the events. `core/values/arguments.py` is the scheduler's side.
 
     FILES, LINKED_FILES ---+
                            +--> STORE --> MESSAGE
     MESSAGE_THEN_STORE ----+
 
-A fallback only leads to the right: to a route that needs less of the program and of the executor. The route
-changes only when the bytes have moved. If an upload fails, "upload failed" applies to the old route.
-docs/large-values.md has the size limits. `kvs.path` is the setting that makes the store persistent.
+A fallback only leads to the right, and may skip STORE: the new route needs less of the program and of the
+executor. The route changes only when the bytes have moved. If an upload fails, "upload failed" applies to
+the old route. docs/large-values.md has the size limits. The setting `kvs.path` makes the store persistent.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Route = Literal["files", "linked files", "store", "message, then store", "messag
 
 FILES: Final = "files"
 """The program's files in shared memory. Another machine fetches them from the program. This is the fastest
-route, but it ends with the program. So do calls that are not jobs and have no idempotency key."""
+route, but it ends if the program is killed. So do calls that are not jobs and have no idempotency key."""
 LINKED_FILES: Final = "linked files"
 """The same, but the scheduler makes hard links before it accepts the call. So they outlive the program.
 They would not survive a reboot, so jobs do not take this route."""

@@ -153,7 +153,7 @@ class CallTable:
         """How many calls have ended. Steps do not count."""
         self.latest_ended: deque[Call] = deque(maxlen=LATEST_ENDED)
         self.log: TransitionLog = defaultdict(list)
-        """The transitions that are not counted yet. `Books` empties this."""
+        """The transitions that are not counted yet. `CallStats` empties this."""
         self._on_ruled = on_ruled
         self._held_by_rules = held_by_rules
         self._has_ledger = has_ledger

@@ -1,7 +1,8 @@
 """The durability of a job: how its row on disk relates to its call in memory.
 
-A job, or a call with an idempotency key, has a row in the store's file. The `Ledger` writes the rows in
-commits. One commit is in flight at a time, and calls go on changing meanwhile. A job usually goes this way:
+A job, or a call with an idempotency key, has a row in an SQLite file. The `Ledger` commits the rows.
+Errors and large results are not in the row: the key-value store, another process, writes them.
+One commit is in flight at a time, and calls go on changing meanwhile. A job usually goes this way:
 
     UNTRACKED -accept-> URGENT -begin-> WRITING_URGENT -commit-> PERSISTED    `enqueue` returns
     PERSISTED -change-> DIRTY  -begin-> WRITING        -commit-> PERSISTED    an attempt starts
@@ -39,7 +40,7 @@ from ray_sched.core.calls.table import IllegalTransitionError
 # --- states ---
 
 UNTRACKED: Final = "untracked"
-"""The row, if there is one, needs nothing from memory. In all other states, the call stays in the table."""
+"""The row, if there is one, needs nothing from memory. In other states, the `CallTable` keeps the call."""
 PERSISTED: Final = "persisted"
 """The row is up to date."""
 SHELVED: Final = "shelved"
@@ -64,11 +65,11 @@ WRITING_EARLY: Final = "writing early"
 ACCEPT: Final = "accept"
 """A call has no row yet. CHANGE or END follows at once, and puts the call into the queue."""
 LOAD: Final = "load"
-"""A pending call was read from its row, or from the journal after a restart."""
+"""A pending call was read from its row, or from the journal. If the journal is ahead, CHANGE follows."""
 CHANGE: Final = "change"
 """A call has changed, and its row can be written. That includes the arrival of its result in the store."""
 END: Final = "end"
-"""A call has ended, and the store lacks its result or a large input."""
+"""A call has ended, and the store lacks its result or a large input. Any other end is a CHANGE."""
 EXPEDITE: Final = "expedite"
 """A row becomes urgent."""
 BEGIN: Final = "begin"

@@ -160,7 +160,7 @@ class Ledger:
 
     def note_history(self, now: float) -> None:
         """Add the counts of all calls so far to the next commit. If that commit fails, they are lost."""
-        self.changes.history += self.owner.books.tallies.take(self.unix_s(now))
+        self.changes.history += self.owner.stats.tallies.take(self.unix_s(now))
 
     def set_limit(self, name: str, settings: LimitSettings) -> None:
         """Create or change a limit, and add it to the next commit. Raises BadMessageError."""
@@ -337,7 +337,7 @@ class Ledger:
 
     def tick(self, now: float) -> None:
         self.note_changes(now)
-        if self.owner.books.tallies.is_due(self.unix_s(now)):
+        if self.owner.stats.tallies.is_due(self.unix_s(now)):
             self.note_history(now)
         self._inputs.poll()
         self._note_inputs(now)

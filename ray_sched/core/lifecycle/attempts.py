@@ -48,7 +48,7 @@ from ray_sched.core.lifecycle.options import is_delay
 from ray_sched.core.lifecycle.pauses import Pauses
 from ray_sched.core.policies import Rng
 from ray_sched.core.runs.run_log import CANCELLED
-from ray_sched.core.stats.books import Books
+from ray_sched.core.stats.call_stats import CallStats
 from ray_sched.core.values.arguments import GivenValues
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.core.values.results import Results
@@ -121,7 +121,7 @@ class Attempts:
         pauses: Pauses,
         dag_runs: DagRuns,
         plans: Plans,
-        books: Books,
+        stats: CallStats,
         notices: Notices,
         rng: Rng,
     ) -> None:
@@ -133,7 +133,7 @@ class Attempts:
         self._pauses = pauses
         self._dag_runs = dag_runs
         self._plans = plans
-        self._books = books
+        self._stats = stats
         self._notices = notices
         self._rng = rng
 
@@ -181,7 +181,7 @@ class Attempts:
         continuation = call.header.fields.continuation
         plan = self._plans.of_continuation(call.header, continuation.name)
         if isinstance(call.state, Sent):  # it has no END for this run
-            self._books.on_returned(call.header.target, 1)
+            self._stats.on_returned(call.header.target, 1)
         self._table.transition([call], RETURN if isinstance(call.state, Sent) else RELEASE, now, IN_QUEUE)
         try:
             header, arguments = original_messages.continued(

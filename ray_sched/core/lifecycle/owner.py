@@ -55,7 +55,7 @@ from ray_sched.core.placement.limits import Start
 from ray_sched.core.placement.rules import Rules
 from ray_sched.core.policies import CallPolicy, Rng
 from ray_sched.core.slices import Work, finish
-from ray_sched.core.stats.books import Books
+from ray_sched.core.stats.call_stats import CallStats
 from ray_sched.core.values.arguments import GivenValues
 from ray_sched.core.values.blobs import Blobs
 from ray_sched.core.values.holds import Holds
@@ -111,7 +111,7 @@ class CallOwner:
         self.pauses = pauses = Pauses(table, sessions, shelved_s)
         self.dag_runs = dag_runs = DagRuns(table, holds, rules, notices, nonce >> 32)
         self.plans = plans = Plans()
-        self.books = books = Books(table.log, plans)
+        self.stats = stats = CallStats(table.log, plans)
         self._executors = executors
 
         waiting = WaitingCalls()
@@ -138,7 +138,7 @@ class CallOwner:
         )
 
         self.attempts = attempts = Attempts(
-            mode, table, results, given, inputs, pauses, dag_runs, plans, books, notices, rng
+            mode, table, results, given, inputs, pauses, dag_runs, plans, stats, notices, rng
         )
         self._cancellations = cancellations = Cancellations(
             table, waiting, sessions, results.keys, pauses, dag_runs, attempts, splitter
@@ -158,7 +158,7 @@ class CallOwner:
             mode, table, results.keys, given, validation, self._queue_limits, self._amendments, admission
         )
         self._reports = RunReports(
-            table, executors, sessions, results.callers, blobs, inputs, rules, books, dag_runs, attempts,
+            table, executors, sessions, results.callers, blobs, inputs, rules, stats, dag_runs, attempts,
             splitter, router.leave_to_cloudburst,
         )  # fmt: skip
         self._store_failures = StoreFailures(mode, blobs, results, inputs, waiting, pauses, attempts)
@@ -428,7 +428,7 @@ class CallOwner:
 
     def tick(self, now: float) -> None:
         """Do what is due at each heartbeat."""
-        self.books.update()
+        self.stats.update()
         self._reports.tick(now)
         self._pass_on(now)
         self.dispatcher.tick(now)

@@ -16,7 +16,7 @@ from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import Rules
 from ray_sched.core.runs.retry_rule import outcome_after
-from ray_sched.core.stats.books import Books
+from ray_sched.core.stats.call_stats import CallStats
 from ray_sched.core.values.blobs import Blobs
 from ray_sched.core.values.callers import Callers
 from ray_sched.core.values.inputs import Inputs
@@ -38,7 +38,7 @@ class RunReports:
         blobs: Blobs,
         inputs: Inputs,
         rules: Rules,
-        books: Books,
+        stats: CallStats,
         dag_runs: DagRuns,
         attempts: Attempts,
         splitter: BlockSplitter,
@@ -52,7 +52,7 @@ class RunReports:
         self._blobs = blobs
         self._inputs = inputs
         self._rules = rules
-        self._books = books
+        self._stats = stats
         self._dag_runs = dag_runs
         self._attempts = attempts
         self._splitter = splitter
@@ -122,7 +122,7 @@ class RunReports:
     def _on_lost(self, calls: list[Call], reason: str, now: float) -> None:
         error = failure(reason, cause=cb.RemoteError.EXECUTOR_DIED)
         for call in [item for each in calls for item in self._splitter.into_items(each, now)]:
-            self._books.on_failed(call.header.name)
+            self._stats.on_failed(call.header.name)
             self._attempts.fail(call, pb.Outcome.MAY_RETRY, reason, error, now)
 
     # --- runs ---
@@ -211,7 +211,7 @@ class RunReports:
             self._attempts.give_back(call, now)
         else:
             if kind != pb.Outcome.CANCELLED:
-                self._books.on_failed(outcome.function or call.header.name)
+                self._stats.on_failed(outcome.function or call.header.name)
             self._attempts.fail(call, _judged(outcome, call.header), outcome.error, outcome.value, now)
 
     def _on_not_started(self, call: Call, outcome: pb.Outcome, now: float) -> None:

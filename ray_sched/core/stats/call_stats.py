@@ -26,7 +26,7 @@ from ray_sched.wire.calls_pb2 import Outcome
 _HAS_RETURNED = Outcome.DONE, Outcome.INVALID
 
 
-class Books:
+class CallStats:
     """The counts of one Ingress. Call `update` before a DAG changes in `plans`."""
 
     def __init__(self, log: TransitionLog, plans: Plans) -> None:
