@@ -62,8 +62,10 @@ class SavedFiles:
         """Wait for changes, and return their paths in the project."""
         changed: set[str] = set()
         while not changed:
-            for _, path in next(self._changes):
-                if path in self._source_folders and not os.path.isdir(path):
+            for change, path in next(self._changes):
+                if change.name == "modified" and os.path.isdir(path):  # only its times or permissions
+                    continue
+                if path in self._source_folders:  # it was removed or replaced
                     changed.add(path)
                 changed.update(filter(self._is_source, self._new_files(path)))
             changed.update(self._poll_env_files())
@@ -75,8 +77,7 @@ class SavedFiles:
         """Return a changed file, or the files of a folder that may have been moved here."""
         if not os.path.isdir(path):
             return [path]
-        is_skipped = path in self._source_folders or self._project.why_left_out(path)
-        return [] if is_skipped else [*map(str, own_modules.files_in(Path(path)))]
+        return [] if self._project.why_left_out(path) else [*map(str, own_modules.files_in(Path(path)))]
 
     def _is_source(self, path: str) -> bool:
         is_template = "templates" in Path(self._project.relative(path)).parts[:-1]

@@ -26,3 +26,19 @@ def test_moved_folders_and_replaced_env_files_count(tmp_path):
         (tmp_path / "draft").write_text(f"MODE={value}")
         (tmp_path / "draft").replace(env_file)
         assert saved.wait() == ["../outside.env"]
+
+
+def test_a_replaced_folder_counts_and_is_still_watched(tmp_path):
+    folder = tmp_path / "project"
+    for package in folder / "shop", folder / "blog", tmp_path / "new":
+        package.mkdir(parents=True)
+        (package / "tasks.py").write_text("")
+    saved = SavedFiles(project_of(ReleaseSettings(), folder), [])
+
+    (folder / "blog").chmod(0o700)
+    (folder / "shop").rename(tmp_path / "old")
+    (tmp_path / "new").rename(folder / "shop")
+    assert saved.wait() == ["shop", "shop/tasks.py"]
+    (folder / "shop/more.py").write_text("")
+    while "shop/more.py" not in (changed := saved.wait()):  # events of the move may come late
+        assert changed == ["shop", "shop/tasks.py"]
