@@ -81,7 +81,8 @@ def with_changed_code(found: Captured) -> Captured:
         if CODE in changed and not is_sent and "<" not in function.__qualname__:  # or it has its code with it
             warnings.warn(
                 f"{module.__file__} has changed since {function.__qualname__} was imported, and executors "
-                "run the code in the file: reload the module, or restart the program",
+                "run the code in the file: reload the module and those that import from it, or restart the "
+                "program",
                 stacklevel=1,
             )
     return captured
