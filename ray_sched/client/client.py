@@ -32,6 +32,7 @@ from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.client.values.aliases import CallableObjects
 from ray_sched.code.captured import Captured
 from ray_sched.code.function_code import build_function
+from ray_sched.code.variables import expire_hashes
 from ray_sched.errors import InvalidArgumentError, NotRunningError
 from ray_sched.wire import ports
 from ray_sched.wire.blocks import MAX_ITEMS
@@ -354,6 +355,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
                 "cannot schedule new futures after interpreter shutdown: submit calls before the program "
                 "exits"
             )
+        expire_hashes()
         if isinstance(function, RemoteFunction) and tracing.current() is None:
             return function.of_client(self)
         if isinstance(function, (RemoteFunction, RemoteDag)):

@@ -102,6 +102,7 @@ def _pickled(body: Any, name: str, captured: Captured, large: list[Piece] | None
     has_array = any(is_large_array(each) for _, each in captured.values)
     file = None if large is None else Pieces(large)
     on_buffer = file.on_buffer if file and has_array else None
+    variables.expire_hashes()
     sent = variables.pickle_variables(captured, large)
     references = variables.references_of(captured, sent)
     code, named = pickling.dumps_by_name(body, 5 if on_buffer else PROTOCOL, on_buffer, file, references)

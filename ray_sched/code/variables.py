@@ -9,18 +9,23 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import logging
 import pickle
+import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from ray_sched import pickling
+from ray_sched.blobs.shared_files import digest
 from ray_sched.code import sources
 from ray_sched.code.captured import CONSTANTS, Captured, Place, is_code, is_defined_at
 from ray_sched.code.changed_code import with_changed_code
 from ray_sched.code.hashes import hash_of
 from ray_sched.code.large_variables import Piece, Pieces, is_large_array
-from ray_sched.serialization import unpickling
+from ray_sched.serialization import arrays, unpickling
 from ray_sched.serialization.values import PROTOCOL
+
+log = logging.getLogger(__name__)
 
 DEFINED: Final = b"."
 """The value is what the source file defines. For code with caches, a hash of its variables follows."""
@@ -36,9 +41,32 @@ MAX_PIECE_BYTES: Final = 2_000_000_000
 """The limit for the large arrays of a variable. Above it, executors rely on their own import."""
 MAX_ARGUMENT_BYTES: Final = 1 << 16
 """The limit for a variable that travels with an argument, and therefore with each call."""
+HINT_AFTER_S: Final = 1.0
+SLOW_CHECKS: Final = (
+    "The code in an argument refers to %s, which is large, and each submit checks all of it for changes. If "
+    "it does not change in place, call remote = client.function(f) once and then remote(x), or use one "
+    "client.map."
+)
 
 set_on_executor: Callable[[Mapping[str, bytes]], None] | None = None
 """Sets the variables that come with an argument. It is None unless this process is an executor."""
+_generation = 0
+
+
+def expire_hashes() -> None:
+    """Let the next arguments check their large variables for changes in place.
+
+    An argument has only the hashes of these. If a hash is outdated, an executor uses the value from its
+    import without a warning, even instead of a newer one from the function. A check for each item of a map
+    would take too long, so this is called for each `submit` and `map`, and when a function is pickled.
+    """
+    global _generation
+    _generation += 1
+
+
+def is_too_large(sent: bytes) -> bool:
+    """Return whether only the hash of a variable is sent."""
+    return sent[:1] == NOT_SENT and b" " in sent
 
 
 def _homes(captured: Captured) -> dict[int, Place]:
@@ -109,6 +137,41 @@ def _pickled(value: Any, large: list[Piece] | None, max_bytes: int) -> bytes:
     return body
 
 
+def _checksum(value: Any) -> object:
+    """Return something that changes with a value. It is faster than `hash_of`, but only for this process."""
+    buffers: list[pickle.PickleBuffer] = []
+    try:
+        body, _ = pickling.dumps_by_name(value, 5, buffers.append)
+    except Exception:  # it has changed, and cannot be pickled any more
+        return None
+    return digest(body), [arrays.range_of(each.raw()) or digest(each.raw()) for each in buffers]
+
+
+class _LargeVariables:
+    """Detects changes in the variables of an argument that are too large to be sent."""
+
+    def __init__(self, values: dict[Place, Any]) -> None:
+        self._values = values
+        self._generation = _generation
+        self._checksums = [*map(_checksum, values.values())]
+        self._total_s = 0.0
+
+    def check(self) -> bool:
+        """Return whether they are unchanged. They are read once after each `expire_hashes`."""
+        generation = _generation  # another thread may raise it during the check
+        if not self._values or self._generation == generation:
+            return True
+        began = time.monotonic()
+        if [*map(_checksum, self._values.values())] != self._checksums:
+            return False
+        check_s = time.monotonic() - began
+        if self._total_s < HINT_AFTER_S <= self._total_s + check_s:
+            log.warning(SLOW_CHECKS, ", ".join(map(str, self._values)))
+        self._total_s += check_s
+        self._generation = generation
+        return True
+
+
 class _ArgumentVariables:
     """The variables that the functions and classes in an argument use."""
 
@@ -126,21 +189,23 @@ class _ArgumentVariables:
         captured = with_changed_code(captured)
         sent = pickle_variables(captured, max_bytes=MAX_ARGUMENT_BYTES)
         mutable = [
-            (value, sent[str(place)])
+            (place, value, sent[str(place)])
             for place, value in captured.variables.items()
-            if type(value) not in CONSTANTS and not is_code(value) and sent[str(place)][:1] == pickle.PROTO
+            if type(value) not in CONSTANTS and not is_code(value)
         ]
+        small = [(value, body) for _, value, body in mutable if body[:1] == pickle.PROTO]
+        large = _LargeVariables({place: value for place, value, body in mutable if is_too_large(body)})
         prefix = pickling.call_before(_set, pickle.dumps(sent, PROTOCOL))
         self._version = sources.version()
-        self._latest = captured, mutable, (prefix, references_of(captured, sent))
+        self._latest = captured, small, large, (prefix, references_of(captured, sent))
 
     def current(self) -> tuple[bytes, pickling.References]:
         """Return the start of a pickle that sets the variables, and the references to them."""
-        captured, mutable, _ = self._latest
-        is_same = captured.is_same() and self._version == sources.version()
-        if not is_same or any(_pickled(value, None, MAX_BYTES) != sent for value, sent in mutable):
+        captured, small, large, _ = self._latest
+        is_same = captured.is_same() and self._version == sources.version() and large.check()
+        if not is_same or any(_pickled(value, None, MAX_BYTES) != sent for value, sent in small):
             self._read()
-        return self._latest[2]
+        return self._latest[-1]
 
 
 _of_argument: Final = functools.lru_cache(maxsize=100)(_ArgumentVariables)

@@ -270,3 +270,17 @@ same(lambda function: (settings.table[0], function()), settings.first)
     warnings = machine.run(START + source)
     assert warnings.count("settings:connection cannot be pickled") == 1
     assert warnings.count("settings:table is too large") == 1
+
+
+def test_slow_checks_of_an_arguments_variable_give_one_hint(machine: Machine) -> None:
+    source = """
+import logging.handlers
+from ray_sched.code import variables
+variables.HINT_AFTER_S, settings.table = 1e-9, bytearray(100_000)
+variables.log.addHandler(hints := logging.handlers.BufferingHandler(10))
+for _ in range(4):
+    variables.expire_hashes()
+    same(lambda function: (settings.table[0], function()), settings.first)
+assert [hint.args for hint in hints.buffer] == [("settings:table",)]
+"""
+    assert machine.run(START + source) == ""

@@ -331,3 +331,25 @@ def test_a_map_keeps_no_result_that_was_taken(client):
         reference = weakref.ref(result)
         del result
         assert reference() is None
+
+
+def change_in_place(program, way):
+    """Return the program's results, and its warnings."""
+    program.copy(Path(__file__).with_name("scripts") / "changed_in_place")
+    with program.start("main.py", way) as process:
+        output, errors = process.communicate()
+    assert process.returncode == 0, errors
+    return output.splitlines(), errors
+
+
+@pytest.mark.parametrize("way", ["joblib", "submit", "map", "function"])
+def test_an_argument_does_not_undo_a_change_in_a_large_variable(program, way):
+    results, warnings = change_in_place(program, way)
+    assert results == ["0 0", "1 0", "1 2", "0 0"]
+    assert "too large" not in warnings
+
+
+def test_a_change_in_a_large_variable_that_is_not_sent_gives_a_warning(program):
+    _, warnings = change_in_place(program, "only the argument")
+    assert "tables:weights is too large" in warnings
+    assert "tables:counts is too large" in warnings

@@ -16,7 +16,7 @@ from typing import Any
 from ray_sched.code.captured import MISSING, Place, caches_of, is_generic, parts_of
 from ray_sched.code.changed_code import CODE
 from ray_sched.code.hashes import hash_of
-from ray_sched.code.variables import DEFINED, MEMBERS, NOT_SENT, SAME_AS
+from ray_sched.code.variables import DEFINED, MEMBERS, NOT_SENT, SAME_AS, is_too_large
 from ray_sched.serialization import unpickling
 
 
@@ -44,7 +44,7 @@ class ModuleVariables:
         if not self.has(variables):
             before_change()
         for name, value in variables.items():
-            if value[:1] == NOT_SENT and b" " in value:
+            if is_too_large(value):
                 self._check_large(Place.parse(name), value)
             elif value[:1] != SAME_AS and self.sent.get(name) != value:
                 self._set(Place.parse(name), value)

@@ -1,0 +1,10 @@
+"""Variables that are too large to be sent with an argument."""
+
+import numpy as np
+
+weights = np.zeros(300_000)
+counts = dict.fromkeys(range(30_000), 0)
+
+
+def first():
+    return int(weights[0]), counts[0]
