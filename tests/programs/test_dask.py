@@ -44,6 +44,8 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture
 def client(group):
+    if results_here():
+        gc.collect()  # errors of earlier tests refer to their futures
     with ray_sched.connect(group) as client:
         yield client
 

@@ -1,5 +1,6 @@
 """A plugin for pytest that is copied among the tests of a release. It applies its part of `releases.yaml`."""
 
+import gc
 import importlib
 import os
 import shlex
@@ -15,6 +16,11 @@ RELEASE = yaml.safe_load((Path(__file__).parents[1] / "release.yaml").read_text(
 def pytest_sessionstart():
     for former, present in RELEASE.get("moved", {}).items():
         sys.modules[former] = importlib.import_module(present)
+
+
+def pytest_runtest_setup(item):
+    if hasattr(item.module, "results_here"):  # it counts large results, which errors of earlier tests hold
+        gc.collect()
 
 
 def reason_for(nodeid, section):
