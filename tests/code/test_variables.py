@@ -267,9 +267,10 @@ call(settings.connected), call(apply, settings.first)
 same(settings.first)
 same(lambda function: (settings.table[0], function()), settings.first)
 """
-    warnings = machine.run(START + source)
-    assert warnings.count("settings:connection cannot be pickled") == 1
-    assert warnings.count("settings:table is too large") == 1
+    for _ in range(3):  # Python shows a warning once in a process, but each program needs it
+        warnings = machine.run(START + source)
+        assert warnings.count("settings:connection cannot be pickled") == 1
+        assert warnings.count("settings:table is too large") == 1
 
 
 def test_slow_checks_of_an_arguments_variable_give_one_hint(machine: Machine) -> None:

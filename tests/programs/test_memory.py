@@ -1,5 +1,6 @@
 """A slow step behind many quick loads holds few of their results at once."""
 
+import gc
 import glob
 import time
 
@@ -42,6 +43,7 @@ def test_a_fold_holds_at_most_a_quarter_of_its_parts(group, fold):
         time.sleep(0.03)
         return max(most, len(glob.glob(pattern)))
 
+    gc.collect()  # errors of earlier tests refer to their futures
     eventually(lambda: not results_here(), "the results of earlier tests are freed")
     with ray_sched.connect(group) as client:
         assert 0 < fold(client, load, step) <= PARTS // 4

@@ -121,9 +121,8 @@ def _get_umask() -> int:
 
 
 def _set_warning_filters(filters: list[Any]) -> None:
-    if warnings.filters != filters:
-        warnings.resetwarnings()  # so that Python forgets which warnings it has ignored
-        warnings.filters[:] = filters  # type: ignore[index]
+    warnings.resetwarnings()  # so that Python forgets which warnings another program has had
+    warnings.filters[:] = filters  # type: ignore[index]
 
 
 def _get_logging() -> tuple[Any, ...]:
