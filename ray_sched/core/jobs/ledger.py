@@ -463,7 +463,7 @@ class Ledger:
             return
         rows = self.rows.shelved(self.unix_s(now) + NEARLY_DUE_S, most)
         self._has_more = len(rows) == most
-        for row in rows:
+        for row in filterfalse(self._is_removed, rows):
             if (call := self._table.calls.get(row.id)) is None:
                 self._loaded.add(self._load(row, now))
             elif owner.pauses.is_far(call):
@@ -544,12 +544,27 @@ class Ledger:
         if row is None and not call.header.fields.schedule:  # its client has no reply yet
             self._track(call, durability.ACCEPT)
             self.unconfirmed.add(call)
+            if call.header.key and not call.has_ended:
+                self._remove_refused_predecessor(call)
         else:
             self._track(call, durability.LOAD)
         if row is not None and call.inputs:
             self._inputs.resume(call, row.inputs)
         if row is None or not is_as_accepted(call, row):
             self._table.changed[call] = True
+
+    def _remove_refused_predecessor(self, call: Call) -> None:
+        """Remove an older pending row that has a new call's idempotency key, or both would run.
+
+        The call would have joined an accepted job. So that job was refused because only the sync of its row
+        had failed, and the Ingress died before it could remove the row.
+        """
+        scope, key = idempotency_keys.identity(call.header)
+        row = self.rows.by_key(key, scope)
+        if row is None or row.ended_at or row.id in self._table.calls:
+            return
+        if row.accepted_at <= self.unix_s(call.came_at):
+            self.changes.removed.add(row.id)
 
     def _has_ended(self, call: Call, row: Row) -> bool:
         """Return whether a row has its call's end, or has ended since the call came, perhaps elsewhere."""

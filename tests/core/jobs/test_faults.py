@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from ray_sched.errors import RaySchedError
+from ray_sched.errors import KvsError, RaySchedError
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.job_handler import SETTLE_S
 from ray_sched.wire import calls_pb2 as pb
@@ -117,3 +117,31 @@ def test_a_delayed_job_that_is_run_again_keeps_its_place_in_a_restart(head: Head
     head.submit("last", lock="l")
     head.restart_ingress()
     assert head.finish_all() == ["first", "again", "last"]
+
+
+@pytest.mark.parametrize("delay_s", [10, 1000], ids=["due soon", "shelved"])
+def test_a_refused_job_does_not_come_back_beside_the_next_one_with_its_key(head: Head, delay_s: int) -> None:
+    class KilledError(BaseException):
+        pass
+
+    def fail_to_sync(changes):
+        if changes.rows:
+            JobFile.commit(head.files.jobs, changes)
+        if changes.rows or changes.removed:
+            raise KvsError("the disk has not synced")
+
+    def kill(changes):
+        raise KilledError if changes.rows else KvsError("the disk is full")
+
+    head.submit("other", key="other", delay_s=1000)
+    head.before_commit = fail_to_sync
+    with pytest.raises(RaySchedError, match="not synced"):
+        head.submit("refused", key="order", delay_s=delay_s)
+    head.before_commit = kill
+    with pytest.raises(KilledError):
+        head.submit("again", key="order", delay_s=delay_s)
+    head.before_commit = lambda changes: None
+    head.now += 990  # the restart loads shelved rows that are nearly due
+    head.restart_ingress()
+    head.later(11)
+    assert sorted(head.finish_all()) == ["again", "other"]
