@@ -29,7 +29,7 @@ LAYERS = (
     {"code", "runtime"},
     {"kvs", "observe", "sim"},
     {"core"},
-    {"blobs", "serialization", "journal", "config", "pickling", "reference"},
+    {"blobs", "serialization", "journal", "config", "pickling", "policy", "reference"},
     {"wire"},
     {"errors", "moved"},
 )

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class CallOptions(_message.Message):
-    __slots__ = ("retries", "retry_on", "time_limit_ms", "priority", "key", "detached", "kind", "delay_s", "at_unix_s", "limit", "lock", "retry_delay_s", "on_failure", "key_ttl_s", "max_waiting")
+    __slots__ = ("retries", "retry_on", "time_limit_ms", "priority", "key", "detached", "kind", "delay_s", "at_unix_s", "limit", "lock", "retry_delay_s", "on_failure", "key_ttl_s", "max_waiting", "affinity")
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     RETRY_ON_FIELD_NUMBER: _ClassVar[int]
     TIME_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
@@ -24,6 +24,7 @@ class CallOptions(_message.Message):
     ON_FAILURE_FIELD_NUMBER: _ClassVar[int]
     KEY_TTL_S_FIELD_NUMBER: _ClassVar[int]
     MAX_WAITING_FIELD_NUMBER: _ClassVar[int]
+    AFFINITY_FIELD_NUMBER: _ClassVar[int]
     retries: int
     retry_on: _containers.RepeatedScalarFieldContainer[str]
     time_limit_ms: int
@@ -39,7 +40,8 @@ class CallOptions(_message.Message):
     on_failure: FailureHandler
     key_ttl_s: float
     max_waiting: int
-    def __init__(self, retries: _Optional[int] = ..., retry_on: _Optional[_Iterable[str]] = ..., time_limit_ms: _Optional[int] = ..., priority: _Optional[int] = ..., key: _Optional[str] = ..., detached: bool = ..., kind: _Optional[str] = ..., delay_s: _Optional[float] = ..., at_unix_s: _Optional[float] = ..., limit: _Optional[str] = ..., lock: _Optional[str] = ..., retry_delay_s: _Optional[_Iterable[float]] = ..., on_failure: _Optional[_Union[FailureHandler, _Mapping]] = ..., key_ttl_s: _Optional[float] = ..., max_waiting: _Optional[int] = ...) -> None: ...
+    affinity: str
+    def __init__(self, retries: _Optional[int] = ..., retry_on: _Optional[_Iterable[str]] = ..., time_limit_ms: _Optional[int] = ..., priority: _Optional[int] = ..., key: _Optional[str] = ..., detached: bool = ..., kind: _Optional[str] = ..., delay_s: _Optional[float] = ..., at_unix_s: _Optional[float] = ..., limit: _Optional[str] = ..., lock: _Optional[str] = ..., retry_delay_s: _Optional[_Iterable[float]] = ..., on_failure: _Optional[_Union[FailureHandler, _Mapping]] = ..., key_ttl_s: _Optional[float] = ..., max_waiting: _Optional[int] = ..., affinity: _Optional[str] = ...) -> None: ...
 
 class FailureHandler(_message.Message):
     __slots__ = ("function", "options")

@@ -1,0 +1,43 @@
+"""The policies `random` and `round-robin`. They ignore data, affinity and failures, and never wait."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from ray_sched.policy.default import Policy
+from ray_sched.policy.views import Call, Candidates, Choice, Executor
+
+MAX_FUNCTIONS: Final = 100_000
+
+
+class _Baseline(Policy):
+    def _usable(self, candidates: Candidates) -> Sequence[Executor]:
+        """Return the free executors. The share `policy.random_threshold` also gets the overloaded ones."""
+        if candidates.overloaded and (not candidates.free or self._takes_random_share(candidates)):
+            return [*candidates.free, *candidates.overloaded]
+        return candidates.free
+
+
+class RandomPolicy(_Baseline):
+    """Chooses a free executor at random."""
+
+    def place_call(self, call: Call, candidates: Candidates) -> Choice:
+        usable = self._usable(candidates)
+        return self._any_of(usable) if usable else None
+
+
+class RoundRobinPolicy(_Baseline):
+    """Chooses the free executors in turn, separately for each function."""
+
+    def __init__(self) -> None:
+        self._positions: dict[str, int] = {}
+
+    def place_call(self, call: Call, candidates: Candidates) -> Choice:
+        if not (usable := self._usable(candidates)):
+            return None
+        if len(self._positions) >= MAX_FUNCTIONS:
+            self._positions.clear()
+        position = self._positions.get(call.function, 0) % len(usable)
+        self._positions[call.function] = position + 1
+        return usable[position]

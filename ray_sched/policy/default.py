@@ -1,0 +1,175 @@
+"""The default policy, `locality`. Its rules, in order: earlier failures, data, affinity, loaded code, load.
+
+Under a backlog only one executor is free at a time, so a choice among free executors would be no choice. A
+call therefore waits for a better executor for as long as a worse one would cost (delay scheduling).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from operator import attrgetter
+from random import Random
+from typing import Final
+
+from ray_sched.policy.views import Call, Candidates, Choice, Executor, Pin, Prefer
+
+SAMPLE_SIZE: Final = 8
+"""How many free executors are compared, so that a decision costs the same in a large group."""
+CHEAP_S: Final = 0.001
+"""No call waits to save less than this."""
+RETRY_WAIT_S: Final = 2.0
+RETRY_WAIT_FACTOR: Final = 4
+"""Each further failure on one executor makes a retry wait this many times longer for another."""
+MAX_RETRY_WAIT_S: Final = 60.0
+CLOUDBURST_RANDOM_THRESHOLD: Final = 0.2
+"""Calls do not wait for Cloudburst executors, so only random choices replicate popular keys there."""
+LOADED_CODE: Final = "loaded code"
+
+_load_of: Final = attrgetter("load_s")
+
+
+class Policy:
+    """The default policy, and the base class of all others. Call `super()` to delegate to the default.
+
+    The constructor gets the setting `policy.options` as keyword arguments. The Ingress and the Policy actor
+    each make one instance. Its methods must not block.
+    """
+
+    rng: Random
+    """Random numbers that follow `policy.seed`. The scheduler sets this before it asks the policy."""
+    random_threshold: float | None = None
+    """The setting `policy.random_threshold`."""
+
+    def place_call(self, call: Call, candidates: Candidates) -> Choice:
+        """Choose the executor for a call. The scheduler asks when a candidate can take the call."""
+        if call.failed_on and (choice := self._avoid_failures(call, candidates)):
+            return choice
+        return self._rank(call, candidates)
+
+    def place_pin(self, pin: Pin, candidates: Sequence[Executor]) -> Executor:
+        """Choose the executor for a pin. The default is one of those with the fewest functions."""
+        fewest = min(len(each.functions) for each in candidates)
+        return self._any_of([each for each in candidates if len(each.functions) == fewest])
+
+    def _rank(self, call: Call, candidates: Candidates) -> Prefer:
+        if not candidates.free and not candidates.overloaded:  # a subclass has left out the free ones
+            return Prefer(candidates.all, math.inf)
+        if named := self._at_locations(call, candidates):
+            return named
+        if not candidates.free or not candidates.free[0].is_native:
+            return self._among_cloudburst(call, candidates)
+        return (
+            self._near_data(call, candidates)
+            or self._by_affinity(call, candidates)
+            or self._by_code_and_load(call, candidates)
+        )
+
+    # --- the rules ---
+
+    def _avoid_failures(self, call: Call, candidates: Candidates) -> Prefer | None:
+        """Prefer a node, and then an executor, on which the call has not failed."""
+        failed = [each.name for each in call.failed_on]
+        failed_nodes = {each.node for each in call.failed_on}
+        better = candidates.where(lambda each: each.node not in failed_nodes)
+        if not better.all:
+            better = candidates.where(lambda each: each.name not in failed)
+        if better.free:
+            return self._rank(call, better)._replace(reason="earlier failures")
+        if not better.all:
+            return None
+        repeats = min(max(map(failed.count, failed)) - 1, 10)
+        wait_s = RETRY_WAIT_S * RETRY_WAIT_FACTOR**repeats
+        # The wait starts again while these executors take calls, because this call's turn will come.
+        wait_s += max(0.0, call.waited_s - min(each.last_call_age_s for each in better.all))
+        otherwise = min(candidates.free, key=lambda each: failed.count(each.name), default=None)
+        return Prefer(better.all, min(wait_s, MAX_RETRY_WAIT_S), "earlier failures", otherwise)
+
+    def _at_locations(self, call: Call, candidates: Candidates) -> Prefer | None:
+        nodes = call.locations
+        there = [each for each in candidates.free if each.node in nodes] if nodes else []
+        native = [each for each in there if each.is_native]
+        return Prefer([self._any_of(native or there)], reason="locations") if there else None
+
+    def _near_data(self, call: Call, candidates: Candidates) -> Prefer | None:
+        """Prefer the nodes where the least is missing. Wait as long as the best free node would fetch."""
+        nodes = candidates.nodes
+        if len(nodes) == 1 or not call.inputs:
+            return None
+        if self._takes_random_share(candidates):
+            return Prefer([self._any_of(candidates.free)], reason="random share")
+        saved_s: dict[str, float] = {}
+        for value in call.inputs:
+            for node in filter(nodes.__contains__, value.nodes if value.miss_s else ()):
+                saved_s[node] = saved_s.get(node, 0.0) + value.miss_s
+        most_s = max(saved_s.values(), default=0.0)
+        best = sorted(node for node, seconds in saved_s.items() if seconds == most_s)
+        if call.options["affinity"] and (most_s <= call.warm_up_s or len(best) == len(nodes)):
+            return None
+        if not best and call.warm_on:
+            return None
+        otherwise = min(
+            self._sample(candidates.free),
+            key=lambda each: (-saved_s.get(each.node, 0.0), each.load_s, each.cached_inputs),
+        )
+        wait_s = most_s - saved_s.get(otherwise.node, 0.0)
+        if not wait_s and not call.warm_on:
+            best = [otherwise.node]
+        warm, loaded = call.warm_on, call.loaded_on
+        ranked = sorted(
+            (each for node in best for each in candidates.on(node)),
+            key=lambda each: (each.load_s, each not in warm, each not in loaded),
+        )
+        return Prefer(ranked, _unless_cheap(wait_s), "data" if most_s else "load", otherwise)
+
+    def _by_affinity(self, call: Call, candidates: Candidates) -> Prefer | None:
+        """Prefer the executors with the call's state. A new value goes to the one with the fewest values."""
+        warm = [each for each in call.warm_on if each in candidates]
+        if not call.options["affinity"]:
+            idle = [each for each in warm if not each.load_s and each in candidates.free]
+            return Prefer(idle, reason="lock") if idle else None
+        otherwise = min(self._sample(candidates.free), key=attrgetter("affinities", "load_s"))
+        if not warm:
+            return Prefer([otherwise], reason="new affinity value")
+        return Prefer(sorted(warm, key=_load_of), _unless_cheap(call.warm_up_s), "affinity", otherwise)
+
+    def _by_code_and_load(self, call: Call, candidates: Candidates) -> Prefer:
+        free = candidates.free
+        for executor in call.loaded_on:
+            if not executor.load_s and executor in free:
+                return Prefer([executor], reason=LOADED_CODE)
+        return Prefer([min(self._sample(free), key=_load_of)], reason="load")
+
+    def _among_cloudburst(self, call: Call, candidates: Candidates) -> Prefer:
+        """Choose as Cloudburst's scheduler does: a node that caches most of the keys, without waiting."""
+        free = candidates.free
+        if self._takes_random_share(candidates) or not free:
+            return Prefer([self._any_of([*free, *candidates.overloaded])], reason="random share")
+        if call.inputs:
+            nodes = {each.node for each in free}
+            cached = {node: sum(node in value.nodes for value in call.inputs) for node in nodes}
+            if most := max(cached.values()):
+                node = self.rng.choice(sorted(node for node, count in cached.items() if count == most))
+                return Prefer([self._any_of([each for each in free if each.node == node])], reason="data")
+        return Prefer([self._any_of(free)], reason="load")
+
+    # --- random choices ---
+
+    def _takes_random_share(self, candidates: Candidates) -> bool:
+        threshold = self.random_threshold
+        if threshold is None:
+            is_native = candidates.free and candidates.free[0].is_native
+            threshold = 0.0 if is_native else CLOUDBURST_RANDOM_THRESHOLD
+        return self.rng.random() < threshold
+
+    def _any_of(self, executors: Sequence[Executor]) -> Executor:
+        return executors[int(self.rng.random() * len(executors))]
+
+    def _sample(self, executors: Sequence[Executor]) -> list[Executor]:
+        count = len(executors)
+        start = int(self.rng.random() * count)
+        return [executors[(start + offset) % count] for offset in range(min(count, SAMPLE_SIZE))]
+
+
+def _unless_cheap(seconds: float) -> float:
+    return seconds if seconds >= CHEAP_S else 0.0
