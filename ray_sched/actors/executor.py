@@ -15,6 +15,7 @@ from ray_sched.cluster.actor_process import exit_for_restart, freeze_loaded_obje
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import ExecutorInfo, Partner
 from ray_sched.cluster.names import executor_role
+from ray_sched.cluster.ray_nodes import own_labels
 from ray_sched.config import Config
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.runs.run_log import MAX_RETURNED, FinishedRun
@@ -64,6 +65,7 @@ class ExecutorActor:
             kind=kind,
             ip=ip,
             is_extra=is_extra,
+            labels=own_labels(),
             can_restart=not local_mode.is_on(),
             on_stuck=exit_for_restart,
             on_departed=self._leave,

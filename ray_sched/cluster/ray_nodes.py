@@ -20,6 +20,17 @@ def living_nodes() -> list[dict[str, Any]]:
     return [node for node in ray.nodes() if node["Alive"]]
 
 
+def own_labels() -> dict[str, str]:
+    """Return the labels of this actor's node. In local mode there are none.
+
+    The node's ID is left out: every status carries the labels, and most nodes have no others.
+    """
+    if not ray_internals.is_in_mode(ray.WORKER_MODE):
+        return {}
+    labels = ray.get_runtime_context().get_node_labels()
+    return {name: str(value) for name, value in labels.items() if name != "ray.io/node-id"}
+
+
 def host_node(nodes: Sequence[dict[str, Any]], host: str, here: str) -> dict[str, Any]:
     """Return the node for a group at the address `host`. `here` is the id of this process's node.
 

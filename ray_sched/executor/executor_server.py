@@ -55,6 +55,7 @@ class ExecutorServer:
             Otherwise functions use those of this process.
         can_restart: Whether a new process follows `on_stuck`.
         is_extra: Whether the executor is only for calls that others have refused.
+        labels: The labels of the executor's Ray node.
     """
 
     def __init__(
@@ -70,11 +71,13 @@ class ExecutorServer:
         owns_process: bool = False,
         can_restart: bool = True,
         is_extra: bool = False,
+        labels: dict[str, str] | None = None,
     ) -> None:
         self.ip = ip or config.host
         self.tid = tid
         self.kind = kind
         self.is_extra = is_extra
+        self._labels = labels or {}
         self.history = History(config.constants.remembered)
         self.history.report_to(entry_logger(logger, logging.DEBUG))
         self._config = config
@@ -101,6 +104,7 @@ class ExecutorServer:
             can_restart=self._can_restart,
         )  # fmt: skip
         parts.reports.is_extra = self.is_extra
+        parts.reports.labels = self._labels
         self._run_thread = RunThread(parts, self._on_departed)
         io_thread = IoThread(parts, self.ip, self._run_thread, self._on_stuck)
         for name, target in (("io", io_thread.run), ("run", self._run_thread.run)):

@@ -122,8 +122,9 @@ class ExecutorUpdates:
         if running and not is_ours:
             self._look_for_restart(address, message, now)
         if self._table.on_unchanged_status(
-            address, message.functions, message.utilization, running, kind, message.process, now, is_ours
-        ):
+            address, message.functions, message.utilization, running, kind, message.process, now, is_ours,
+            message.labels,
+        ):  # fmt: skip
             self._counts["statuses"] += 1
         elif not self._apply_status(self._status_of(message, size), now):
             return
@@ -234,7 +235,7 @@ class ExecutorUpdates:
             utilization = 1.0 if utilization > 1.0 else 0.0  # NaN becomes 0
         return Status(
             ip, tid, functions, utilization, message.running or message.serves_ours, kinds.of_status(message),
-            message.process, bool(message.session), message.is_extra,
+            message.process, bool(message.session), message.is_extra, tuple(message.labels.items()),
         )  # fmt: skip
 
     def _apply_status(self, status: Status, now: float) -> bool:

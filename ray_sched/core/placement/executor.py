@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -35,6 +36,8 @@ class Status(NamedTuple):
     takes_runs: bool = False
     """True if the executor speaks our protocol for calls, and not only the original one."""
     is_extra: bool = False
+    labels: tuple[tuple[str, str], ...] = ()
+    """The names and values of the Ray node's labels."""
 
     @property
     def address(self) -> Address:
@@ -51,6 +54,8 @@ class Executor:
     kind: str = CPU
     process: int = 0
     """The process that sent the last status, as in `Status`."""
+    labels: Mapping[str, str] = field(default_factory=dict)
+    """The labels of the executor's Ray node."""
     last_seen: float = 0.0
     utilization: float = 0.0
     """The busy share of the executor's last period, 0 to 1."""

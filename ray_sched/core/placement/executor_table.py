@@ -19,7 +19,7 @@ before it, use different connections and can overtake each other.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from ray_sched.config import Config
 from ray_sched.core.bounded_dict import BoundedDict
@@ -101,6 +101,7 @@ class ExecutorTable(Availability):
             status.process,
             now,
             status.takes_runs,
+            status.labels,
         ):
             return False
         executor = self.executors.get(address)
@@ -118,6 +119,9 @@ class ExecutorTable(Availability):
         executor.last_seen = now
         executor.reported = True
         executor.is_extra = status.is_extra
+        if executor.labels != (labels := dict(status.labels)):
+            executor.labels = labels
+            changed = True
         executor.process = status.process or executor.process
         executor.utilization = status.utilization
         if (executor.kind, executor.takes_runs) != (status.kind, status.takes_runs):
@@ -152,6 +156,7 @@ class ExecutorTable(Availability):
         process: int,
         now: float,
         takes_runs: bool = False,
+        labels: Mapping[str, str] | tuple[tuple[str, str], ...] = (),
     ) -> bool:
         """Process the fields of a status, if they change nothing but the time and the utilization.
 
@@ -171,6 +176,7 @@ class ExecutorTable(Availability):
             or (executor.unconfirmed and not executor.is_ours)
             or executor.kind != kind
             or executor.takes_runs != takes_runs
+            or ((labels or executor.labels) and executor.labels != dict(labels))
             or executor.free != self._is_free(executor)
             or executor.is_booked
             or not 0.0 <= utilization <= self._usual_utilization
@@ -420,6 +426,7 @@ class ExecutorTable(Availability):
                     kind=e.kind,
                     process=e.process,
                     takes_runs=e.takes_runs,
+                    labels=tuple(e.labels.items()),
                 ),
                 e.last_seen,
             )

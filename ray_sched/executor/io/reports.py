@@ -97,6 +97,7 @@ class Reports:
         self.running = True
         self.origin, self.is_departing = "", False
         self.is_ending = self.is_extra = False
+        self.labels: dict[str, str] = {}
         self.stopping_runs: tuple[int, ...] = ()
         self.on_blob_orders: Callable[[pb.BlobOrders], None] = lambda orders: None
         self.last_utilization = 0.0
@@ -445,6 +446,7 @@ class Reports:
             is_departing=self.is_departing,
             is_ending=self.is_ending,
             is_extra=self.is_extra,
+            labels=self.labels,
             stopping_runs=self.stopping_runs,
             reads_stored_arguments=True,
             stateless=self._stateless,
