@@ -23,6 +23,7 @@ from ray_sched.cluster import local_mode, names
 from ray_sched.cluster.group import Group, OnReady
 from ray_sched.cluster.launch import ray_cluster
 from ray_sched.cluster.launch.bound_ports import check_free
+from ray_sched.cluster.launch.policy_check import with_checked_policy
 from ray_sched.config import Config
 from ray_sched.errors import NoLocalModeError
 
@@ -41,7 +42,7 @@ def start(config: Config | None = None, on_ready: OnReady | None = None) -> Grou
 
     Raises:
         NoLocalModeError: This version of Ray has no local mode, or this process is in a Ray cluster.
-        ConfigError: The host is not an address of this machine.
+        ConfigError: The host is not an address of this machine, or the policy cannot be loaded.
         PortTakenError: A port is taken.
         AlreadyRunningError: A group of this name runs here.
         RaySchedError: An actor could not start. This is its error.
@@ -55,7 +56,7 @@ def start(config: Config | None = None, on_ready: OnReady | None = None) -> Grou
         raise NoLocalModeError(
             "this process is connected to a Ray cluster; call ray.shutdown() before you use local mode"
         )
-    config = config or Config()
+    config = with_checked_policy(config or Config())
     if names.actor_name(config.group_name, names.INGRESS) not in local_mode.actor_names():
         check_free(config)
     if not ray.is_initialized():

@@ -12,6 +12,7 @@ import click
 
 from ray_sched.cluster.launch import config_loading
 from ray_sched.config import Config
+from ray_sched.errors import ConfigError
 
 _SETTINGS: Final = {
     "host": "host",
@@ -38,15 +39,33 @@ keys_option = click.option(
     type=click.Path(file_okay=False, path_type=Path),
     help="Folder with your access keys, if the group requires them.  [default: RAY_SCHED_KEYS]",
 )
+policy_option = click.option(
+    "--policy-option",
+    "policy_options",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Keyword argument for a custom policy. VALUE is JSON or a string. Can be repeated.",
+)
 
 
-def load_config(file: str | None = None, **options: Any) -> Config:
+def policy_flags(policy_options: Iterable[str]) -> dict[str, tuple[str, Any]]:
+    """Return the values of `--policy-option` as flags for `config_loading.load`. Raises ConfigError."""
+    flags = {}
+    for text in policy_options:
+        name, equals, value = text.partition("=")
+        if not name or not equals:
+            raise ConfigError(f"--policy-option must be NAME=VALUE, got {text!r}")
+        flags[f"{config_loading.POLICY_OPTIONS}.{name}"] = "--policy-option", value
+    return flags
+
+
+def load_config(file: str | None = None, policy_options: Iterable[str] = (), **options: Any) -> Config:
     given = {
         _SETTINGS[name]: (f"--{name.replace('_', '-')}", value)
         for name, value in options.items()
         if value is not None
     }
-    return config_loading.load(file, os.environ, given)
+    return config_loading.load(file, os.environ, given | policy_flags(policy_options))
 
 
 def given_host(host: str | None) -> str:

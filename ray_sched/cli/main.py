@@ -16,12 +16,21 @@ from typing import Any, Final, NoReturn
 import click
 
 from ray_sched.cli import apps, job_commands, schedule_commands, tokens
-from ray_sched.cli.common import connect_to, host_option, keys_option, load_config, print_lines
+from ray_sched.cli.common import (
+    connect_to,
+    host_option,
+    keys_option,
+    load_config,
+    policy_flags,
+    policy_option,
+    print_lines,
+)
 from ray_sched.cli.node.commands import node
 from ray_sched.cluster.launch import config_loading
+from ray_sched.cluster.launch.policy_check import with_checked_policy
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
-from ray_sched.sim.scenario_options import SimulationCommand, cases, scenario_options
+from ray_sched.sim.scenario_options import SimulationCommand, cases, each_policy, scenario_options
 from ray_sched.wire.ports import LAYOUTS
 
 _WATCH_S: Final = 1.0
@@ -93,8 +102,9 @@ def main() -> None:
 @click.option(
     "--policy",
     metavar="NAME",
-    help="Scheduling policy: locality, random, round-robin or a custom one.  [default: locality]",
+    help="Scheduling policy: locality, random, round-robin or module:Class.  [default: locality]",
 )
+@policy_option
 @click.option(
     "--kvs",
     metavar="embedded|HOST",
@@ -144,7 +154,7 @@ def up(file: str | None, detach: bool, **options: Any) -> None:
     """
     from ray_sched.cli import starting
 
-    sys.exit(starting.start(load_config(file, **options), detach))
+    sys.exit(starting.start(with_checked_policy(load_config(file, **options)), detach))
 
 
 @main.command()
@@ -404,8 +414,10 @@ def dag_call(
     "policies",
     multiple=True,
     metavar="NAME",
-    help="Policy to simulate. Can be repeated.  [default: all installed policies]",
+    help="Policy to simulate: a name, or module:Class. Can be repeated.  [default: all installed policies, "
+    "and policy.name]",
 )
+@policy_option
 @click.option(
     "--vary", default="", metavar="NAME=V1,V2,...", help="Run the simulation once for each of these values."
 )
@@ -427,6 +439,7 @@ def dag_call(
 @scenario_options
 def sim(
     policies: tuple[str, ...],
+    policy_options: tuple[str, ...],
     vary: str,
     settings: tuple[str, ...],
     file: str | None,
@@ -446,26 +459,24 @@ def sim(
     ray-sched sim --schedulers 4 --statuses all --vary gossip.period_s=1,5,20
     ray-sched sim --policy locality --arrivals day --duration-s 7200 --service-ms 5000 --node-start-s 60
     """
-    from ray_sched.core.policies import policy_names
     from ray_sched.sim import report
     from ray_sched.sim.world import simulate
 
     def load(fields: dict[str, tuple[str, Any]]) -> Config:
-        return config_loading.load(file, os.environ, fields)
+        return config_loading.load(file, os.environ, policy_flags(policy_options) | fields)
 
-    names = list(dict.fromkeys(policies)) or policy_names()
-    for name in names:
-        load({"policy.name": ("--policy", name)})
+    names = [load({"policy.name": ("--policy", name)}).policy.name for name in policies]
     varied, to_run = cases(scenario, settings, vary, load)
+    compared = [
+        (case, with_checked_policy(config)) for case in to_run for config in each_policy(case.config, names)
+    ]
     title = report.heading([case.scenario for case in to_run])
-    width = max(12, *map(len, names))
+    width = max(12, *(len(config.policy.name) for _, config in compared))
     click.echo(f"{title}\n\n{report.header(varied, width)}")
     runs = []
-    for case in to_run:
-        for name in names:
-            outcome = simulate(case.scenario, case.config.replace(**{"policy.name": name}))
-            runs.append(report.Simulated(name, case.value, outcome))
-            click.echo(report.line(runs[-1], varied, width))
+    for case, config in compared:
+        runs.append(report.Simulated(config.policy.name, case.value, simulate(case.scenario, config)))
+        click.echo(report.line(runs[-1], varied, width))
     if csv_file:
         report.write_csv(csv_file, runs, varied)
     if timeline:

@@ -43,12 +43,13 @@ class PolicyConfig:
     name: str = setting(
         "locality",
         "The scheduling policy that selects an executor: `random`, `round-robin`, `locality`, or a custom "
-        "policy.",
+        "policy as `module:Class` or the name of its entry point.",
         kind="policy",
     )
-    random_threshold: float = setting(
-        0.2,
-        "The fraction of calls (0 to 1) that are sent to a random executor, even an overloaded one.",
+    random_threshold: float | None = setting(
+        None,
+        "The fraction of calls (0 to 1) that are sent to a random executor, even an overloaded one. If "
+        "empty, it is 0.2 for Cloudburst executors and 0 for native executors.",
         minimum=0,
         maximum=1,
     )
@@ -78,6 +79,20 @@ class PolicyConfig:
         minimum=0.1,
     )
     seed: int = setting(0, "The seed for random selection. 0 means a new seed at each start.", minimum=0)
+    options: Mapping[str, Any] = setting(
+        {},
+        "The keyword arguments for the constructor of a custom policy, as JSON values. "
+        "`--policy-option NAME=VALUE` sets one of them.",
+    )
+    path: tuple[str, ...] = setting(
+        (),
+        "The folders from which a `module:Class` policy is imported. If empty, they are the script's folder "
+        "and the working directory at the start. Installed modules are always found.",
+        kind="folder",
+    )
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({"options": {}, **state})  # pickles of version 0.5 have no options
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypeVar, get_type_hints
 
 import click
@@ -112,6 +112,20 @@ def cases(given: dict[str, Any], settings: tuple[str, ...], vary: str, load: Loa
         case.scenario.check()
         varied.append(case)
     return name, varied
+
+
+def each_policy(config: Config, names: Sequence[str]) -> Iterator[Config]:
+    """Yield the settings for each named policy, by default for the installed ones and `policy.name`.
+
+    The policies that a custom one is compared with do not get its options.
+    """
+    from ray_sched.core.policies.loading import BUILT_IN, policy_names  # slow to import
+
+    custom = {*(names or [config.policy.name])} - BUILT_IN.keys()
+    for name in dict.fromkeys(names or [*policy_names(), config.policy.name]):
+        is_misplaced = not custom and config.policy.name in BUILT_IN  # loading reports such options
+        options = config.policy.options if name in custom or is_misplaced else {}
+        yield config.replace(**{"policy.name": name, "policy.options": options})
 
 
 def _pair(flag: str, text: str) -> tuple[str, str]:

@@ -12,8 +12,9 @@ from typing import Any, Final
 
 from ray_sched.cli.node.ray_command import RayCommand
 from ray_sched.cluster.launch import config_loading
+from ray_sched.cluster.launch.policy_check import with_checked_policy
 from ray_sched.cluster.launch.running_groups import state_folder
-from ray_sched.config import Config
+from ray_sched.config import Config, PolicyConfig
 from ray_sched.errors import ConfigError
 from ray_sched.wire.curve import check_keys
 
@@ -68,7 +69,7 @@ class Node:
 
     def config(self) -> Config:
         """Return the settings, and create the folder of the store if it is missing. Raises ConfigError."""
-        flags = {}
+        flags = {"policy.name": ("default", PolicyConfig.name)}  # a worker may lack the head's policy
         if self.ray.is_head:
             ip = self.ray.own_ip()
             flags = {"host": ("ray start", ip), "ray_address": ("ray start", f"{ip}:{self.ray.gcs_port}")}
@@ -78,6 +79,7 @@ class Node:
         config = config_loading.load(self.settings, self.variables, flags)
         if self.ray.is_head:
             check_keys(config.security.curve)
+            config = with_checked_policy(config)
         return config
 
 

@@ -11,6 +11,7 @@ import difflib
 import ipaddress
 import json
 import logging
+import math
 import os
 import re
 import socket
@@ -65,6 +66,8 @@ _REMOVED: Final = frozenset((
 # fmt: on
 """Settings of former versions. They are ignored with a warning."""
 
+POLICY_OPTIONS: Final = "policy.options"
+
 _Given = dict[str, tuple[Any, str]]
 """Values by the name of their setting, each with its source."""
 
@@ -97,18 +100,23 @@ def load(
     """Return the configuration that all sources give together. Raises ConfigError.
 
     `flags` has the name and the value of a flag by its setting: `{"executor.count": ("--executors", 3)}`.
+    A flag for `policy.options.NAME` sets one option, and keeps the others.
     """
     known = {field.name: field for field in fields()}
     given = _from_file(file, known) | _from_environment(environ, known)
+    options = {}
     for name, (flag, value) in flags.items():
-        if name not in known:
+        if name.startswith(f"{POLICY_OPTIONS}."):
+            options[name.removeprefix(f"{POLICY_OPTIONS}.")] = _json_or_text(value)
+        elif name in known:
+            given[name] = value, flag
+        else:
             raise _no_setting(flag, name, known)
-        given[name] = value, flag
     config = (defaults or Config()).replace(
         **{name: _converted(known[name], *item) for name, item in given.items()}
     )
     _check_together(config, given)
-    return config
+    return config.replace(**{POLICY_OPTIONS: {**config.policy.options, **options}})
 
 
 def fields() -> Iterator[Field]:
@@ -205,6 +213,11 @@ def _converted(field: Field, value: Any, source: str) -> Any:
     try:
         if field.name == "executor.kinds":
             return {name: _kind(name, given, source) for name, given in _mapping(value).items()}
+        if field.name == POLICY_OPTIONS:
+            return _json_mapping(value)
+        if field.type == float | None:
+            is_unset = str(value).strip().lower() in ("none", "null")
+            return None if is_unset else _checked(field, _parsed(float, value))
         if get_origin(field.type) is Mapping:
             return _mapping(value)
         if field.kind == "size":
@@ -229,6 +242,25 @@ def _mapping(value: Any) -> dict[str, Any]:
     if not isinstance(found, dict):
         raise ValueError("a mapping")
     return found
+
+
+def _json_mapping(value: Any) -> dict[str, Any]:
+    """Return a mapping of plain data. All nodes get the settings, and may lack the classes of others."""
+    found = _mapping(value)
+    try:
+        return dict(json.loads(json.dumps(found)))
+    except (TypeError, ValueError):
+        raise ValueError("a mapping of strings, numbers, booleans, lists and mappings") from None
+
+
+def _json_or_text(text: str) -> Any:
+    """Return the value of a policy's option. `False` counts as JSON, because as a string it would be true."""
+    if text in ("inf", ".inf"):
+        return math.inf
+    try:
+        return json.loads(text.lower() if text.lower() in ("true", "false") else text)
+    except ValueError:
+        return text
 
 
 def _kind(name: str, given: Any, source: str) -> KindConfig:
@@ -326,9 +358,7 @@ def _checked(field: Field, value: Any) -> Any:
                 raise ValueError("a file in an existing folder")
             return str(path)
         case "policy":
-            from ray_sched.core.policies import policy_names
-
-            return _one_of(policy_names(), value)
+            return _policy_name(value)
         case "name":
             if not all(c.isalnum() or c in "._-" for c in value):
                 raise ValueError("made of letters, digits, dots, dashes and underscores")
@@ -341,6 +371,19 @@ def _checked(field: Field, value: Any) -> Any:
             if value != "auto" and not (host and "/" not in host and port.isdigit()):
                 raise ValueError("HOST:PORT of the cluster's head node, or auto")
     return value
+
+
+def _policy_name(value: str) -> str:
+    """Check a policy's name without importing it: only the group's host needs the module."""
+    module, _, cls = value.partition(":")
+    if all(part.isidentifier() for part in f"{module}.{cls}".split(".")) and not module.endswith(".py"):
+        return value
+    from ray_sched.core.policies.loading import policy_names
+
+    try:
+        return _one_of(policy_names(), value)
+    except ValueError as names:
+        raise ValueError(f"{names}, or module:Class (mine:MyPolicy for a class in mine.py)") from None
 
 
 def _user_id(value: str) -> str:
@@ -418,7 +461,8 @@ def _check_together(config: Config, given: _Given) -> None:
 def read_yaml(file: Path) -> Any:
     """Return the content of a file: mappings, lists, texts and None.
 
-    Scalars stay texts, because YAML would read 0123 as 83, 1.10 as 1.1, 10:20 as 620, and no as False.
+    Scalars stay texts, because YAML would read 0123 as 83, 1.10 as 1.1, 10:20 as 620, and no as False. Only
+    the options of a policy have no declared types, so their unquoted scalars are read as JSON if possible.
 
     Raises ConfigError if it cannot be read, and for a key that is there twice.
     """
@@ -438,13 +482,16 @@ def read_yaml(file: Path) -> Any:
         raise ConfigError(f"{file}: cannot be read as a YAML file: {where}{error.problem}") from None
 
 
-def _content(node: Any, file: Path) -> Any:
+def _content(node: Any, file: Path, prefix: str = "") -> Any:
     import yaml
 
     if isinstance(node, yaml.ScalarNode):
-        return None if node.tag == "tag:yaml.org,2002:null" else node.value
+        if node.tag == "tag:yaml.org,2002:null":
+            return None
+        is_typed = prefix.startswith(f"{POLICY_OPTIONS}.") and not node.style
+        return _json_or_text(node.value) if is_typed else node.value
     if isinstance(node, yaml.SequenceNode):
-        return [_content(item, file) for item in node.value]
+        return [_content(item, file, prefix) for item in node.value]
     lines: dict[str, int] = {}
     for key, _ in node.value:
         name, line = str(_content(key, file)), key.start_mark.line + 1
@@ -452,4 +499,6 @@ def _content(node: Any, file: Path) -> Any:
             raise ConfigError(f"{file}: duplicate key {name} in lines {lines[name]} and {line}")
         lines[name] = line
     yaml.constructor.SafeConstructor().flatten_mapping(node)  # for `<<`, which inserts another mapping
-    return {str(_content(key, file)): _content(value, file) for key, value in node.value}
+    return {
+        str(_content(key, file)): _content(value, file, f"{prefix}{key.value}.") for key, value in node.value
+    }

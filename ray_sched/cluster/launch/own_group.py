@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import ray_sched
 from ray_sched.cluster.launch import config_loading
+from ray_sched.cluster.launch.policy_check import with_checked_policy
 from ray_sched.config import Config, SecurityConfig
 from ray_sched.errors import ConfigError, NotRunningError
 
@@ -49,7 +50,7 @@ def start(
         env: See `connect`. Executors also inherit this program's current environment variables.
 
     Raises:
-        ConfigError: A setting is invalid.
+        ConfigError: A setting is invalid, or the policy cannot be loaded.
         NotRunningError: The group failed to start.
 
     Example:
@@ -74,7 +75,7 @@ def start(
         settings = config_loading.load(source, variables, flags, private)
     if settings.ray_address:
         raise ConfigError("start() does not support ray_address: use ray-sched up and connect()")
-    group = _Group(settings, is_last=settings.group_name == free_host)
+    group = _Group(with_checked_policy(settings), is_last=settings.group_name == free_host)
     try:
         # Only now, while the supervisor imports Ray.
         from ray_sched.client.connecting import connect

@@ -7,6 +7,7 @@ constructor gets the `PolicyConfig`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from importlib.metadata import entry_points
 from typing import NamedTuple, Protocol
 
@@ -79,6 +80,8 @@ def policy_names() -> list[str]:
 
 def load_policy(config: PolicyConfig) -> CallPolicy:
     """Return the policy `config.name`. Raises ConfigError if it is not installed."""
+    if config.random_threshold is None:
+        config = replace(config, random_threshold=0.2)
     for point in entry_points(group=ENTRY_POINTS, name=config.name):
         policy: CallPolicy = point.load()(config)
         return policy
