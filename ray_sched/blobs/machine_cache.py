@@ -27,6 +27,7 @@ with contextlib.suppress(ImportError):  # as in `shared_files`
 
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.shared_memory import address_path, shared_folder
+from ray_sched.core.runs.load import CacheLog
 
 CONSTANTS: Final = "ray_sched/constants/"
 """Prefix of the names that have the hash of their content."""
@@ -48,13 +49,14 @@ class MachineCache:
     `ip` is the address of the machine's executors. With `max_bytes` of 0, nothing is cached.
     """
 
-    def __init__(self, ip: str, max_bytes: int) -> None:
+    def __init__(self, ip: str, max_bytes: int, log: CacheLog | None = None) -> None:
+        self.log = log or CacheLog()
         self._max_bytes = max_bytes
         self._folder = address_path("cache", ip) if max_bytes and shared_files.folder() else ""
         self._has_constants = False
 
     def path_of(self, name: str) -> str:
-        """Return the path of a value's file; "" if it cannot have one. The file's time is its last use."""
+        """Return the path of a value's file; "" if it cannot have one."""
         file = quote(name, safe="")
         if not self._folder or len(file) > MAX_NAME_LENGTH or file.startswith("."):
             return ""
@@ -64,11 +66,18 @@ class MachineCache:
         files = shared_files.files_in(self._folder)
         return sorted(unquote(file.name) for file in files if not file.name.startswith("."))
 
-    def add(self, name: str, obj: Any, note: int) -> None:
-        """Write an object, unless it is small or memory is full. For `note` see `shared_files.HEAD`."""
+    def add(self, name: str, obj: Any, note: int) -> bool:
+        """Write an object with a note (`shared_files.HEAD`). Return False if it is small or does not fit."""
         path = self.path_of(name)
-        if path and self._create_folder() and shared_files.write_to(path, obj, note):
-            self.make_room()
+        if (
+            not path
+            or not self._create_folder()
+            or not shared_files.write_to(path, obj, note, self._max_bytes)
+        ):
+            return False
+        mark_used(path)
+        self.make_room()
+        return os.path.exists(path)
 
     def constant(
         self,
@@ -101,7 +110,7 @@ class MachineCache:
             if not may_exist:
                 path = beginning + quote(ending(), safe="")
                 os.rename(beginning, path)
-            os.utime(path)
+            mark_used(path)
             content = shared_files.Content(path)
         self.make_room()
         self._has_constants = True
@@ -120,7 +129,14 @@ class MachineCache:
                 return
             if not self._is_in_use(file):
                 total -= file.size
-                Path(file.path).unlink(missing_ok=True)
+                self._evict(file.path)
+
+    def _evict(self, path: str) -> None:
+        with contextlib.suppress(FileNotFoundError):  # another executor has evicted it
+            os.unlink(path)
+            name = unquote(os.path.basename(path))
+            if not name.startswith((CONSTANTS, ".")):
+                self.log.evicted(name)
 
     def _is_in_use(self, file: _File) -> bool:
         return file.path.startswith(self.path_of(CONSTANTS)) and shared_files.is_read(file.path)
@@ -150,7 +166,7 @@ class MachineCache:
             with contextlib.suppress(FileNotFoundError):  # another executor has removed it
                 status = entry.stat()
                 if status.st_size:  # the others are locks
-                    files.append(_File(status.st_mtime, status.st_size, entry.path))
+                    files.append(_File(max(status.st_atime, status.st_mtime), status.st_size, entry.path))
         return files
 
     def _create_folder(self) -> bool:
@@ -160,3 +176,12 @@ class MachineCache:
                 Path(self._folder).mkdir(0o700, exist_ok=True)
                 return True
         return False
+
+
+def mark_used(path: str, *, keeps_age: bool = False) -> None:
+    """Make a file the most recently used one. With `keeps_age`, its modification time stays."""
+    now_ns = time.time_ns()  # the file system's own clock only ticks every few milliseconds
+    try:
+        os.utime(path, ns=(now_ns, os.stat(path).st_mtime_ns if keeps_age else now_ns))
+    except FileNotFoundError:
+        return

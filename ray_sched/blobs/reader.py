@@ -10,7 +10,6 @@ import contextlib
 import enum
 import time
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from typing import NamedTuple, TypeVar
 
 from ray_sched.blobs import shared_files
@@ -55,6 +54,13 @@ class Ref(NamedTuple):
         return cls(Kind.ARGUMENT, name, [origin] if origin and not key else (), key)
 
 
+class Opened(NamedTuple):
+    content: Content
+    was_fetched: bool
+    is_cached: bool
+    """Whether this machine has the value now."""
+
+
 class NowhereError(FileNotFoundError):
     """A value was found at none of its places."""
 
@@ -84,15 +90,29 @@ class Reader:
 
     def open(self, ref: Ref, store: Store) -> Content:
         """Return the content of a value. Raises NowhereError, and what `store` raises."""
+        return self.find_or_fetch(ref, store).content
+
+    def find_or_fetch(self, ref: Ref, store: Store) -> Opened:
+        """Return the content of a value, and where it was. Raises as `open` does."""
         if (content := self._here(ref)) is not None:
-            return content
+            return Opened(content, was_fetched=False, is_cached=True)
+        was_fetched = False
+
+        def write(file: int) -> None:
+            nonlocal was_fetched
+            was_fetched = True
+            self._write(ref, store, file)
+
         try:
-            content = self._make_copy(ref, partial(self._write, ref, store))
+            content = self._make_copy(ref, write)
         except (NowhereError, TimeoutError):
             raise
         except OSError:  # there is no room
             content = None
-        return content or self._from_origins(ref, self._fetcher.read) or _stored(ref, store)
+        if content is not None:
+            return Opened(content, was_fetched, is_cached=True)
+        content = self._from_origins(ref, self._fetcher.read) or _stored(ref, store)
+        return Opened(content, was_fetched=True, is_cached=False)
 
     def _here(self, ref: Ref) -> Content | None:
         if ref.kind is Kind.ARGUMENT:

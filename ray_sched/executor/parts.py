@@ -184,7 +184,7 @@ class Components:
             config, ip, tid, kind, time.monotonic(), self.load, journal, keys,
             on_channel=self.receiver.add_channel, replaces_process=has_ended,
         )  # fmt: skip
-        self.blobs = MachineBlobs(config, ip, tid, keys, self.kvs, self.reports.kept)
+        self.blobs = MachineBlobs(config, ip, tid, keys, self.kvs, self.reports.kept, self.load.cache)
         self.reports.origin, self.reports.on_blob_orders = self.blobs.origin, self.blobs.carry_out
         self.prints = Prints(self.reports, self.place)
         self.previous_end = DIED

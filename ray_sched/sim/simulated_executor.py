@@ -6,15 +6,15 @@ It takes the bytes that a scheduler sends, and reports as a real executor does.
 from __future__ import annotations
 
 import math
+from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.cloudburst.original_messages import CALL, TRIGGER
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.placement.references import references_of
 from ray_sched.core.runs.events import Loaded, PinArrived, Run, ScheduleArrived, TriggerArrived
-from ray_sched.core.runs.load import ExecutorLoad, Utilization
+from ray_sched.core.runs.load import CacheLog, ExecutorLoad, Utilization
 from ray_sched.core.runs.outcomes import Outcomes
 from ray_sched.core.runs.requests import DagRequest, OriginalRequest, RunRequest
 from ray_sched.core.runs.run_queue import ExecutorQueue
@@ -29,19 +29,30 @@ class Cache:
     """The keys that a node has cached. The least recently read one is replaced."""
 
     def __init__(self, capacity: int) -> None:
-        self._keys = BoundedDict[str, None](capacity)
+        self._capacity = capacity
+        self._keys = OrderedDict[str, None]()
+        self.published: tuple[str, ...] = ()
+        """The list of keys in the store, which schedulers read."""
 
-    def read(self, keys: Iterable[str]) -> tuple[int, int]:
-        """Return how many of the keys were cached (hits), and how many were not (misses)."""
-        hits = misses = 0
+    def read(self, keys: Iterable[str]) -> list[str]:
+        """Mark the cached keys as used, and return the others."""
+        missing = []
         for key in keys:
             if key in self._keys:
-                hits += 1
                 self._keys.move_to_end(key)
             else:
-                misses += 1
-                self._keys[key] = None
-        return hits, misses
+                missing.append(key)
+        return missing
+
+    def add(self, key: str, fetch_s: float, log: CacheLog) -> None:
+        """Cache a key whose fetch has ended."""
+        if self._capacity:
+            self._keys[key] = None
+            self._keys.move_to_end(key)
+        if len(self._keys) > self._capacity:
+            oldest, _ = self._keys.popitem(last=False)
+            log.evicted(oldest)
+        log.fetched(key, fetch_s, is_cached=key in self._keys)
 
     def keys(self) -> tuple[str, ...]:
         return tuple(self._keys)
@@ -51,6 +62,7 @@ class Surroundings(Protocol):
     """What an executor needs of its world."""
 
     def run_time_s(self, id: str, function: str, misses: int) -> float: ...
+    def fetch_time_s(self) -> float: ...
     def send(self, address: Address, kind: str | bytes, message: bytes) -> None: ...
     def send_answer(self, id: str, answer: bytes) -> None: ...
     def on_report(self, group: str, status: Status, load: ThreadStatus | None) -> None: ...
@@ -117,9 +129,10 @@ class SimulatedExecutor:
         self._run_next()
 
     def report_period(self) -> None:
-        """Report the utilization of the last period."""
+        """Report the utilization of the last period, and publish the node's cached keys."""
         if self.is_there:
             self.report(self._utilization.take(self._clock.now))
+            self._cache.published = self._cache.keys()
 
     def report(self, utilization: float = 0.0) -> None:
         status = Status(
@@ -147,7 +160,7 @@ class SimulatedExecutor:
         if self._busy or not isinstance(run := self._queue.next_work(), Run):
             return
         self._busy, now, (request,) = True, self._clock.now, run.requests
-        hits, misses = self._cache.read(references_of(request.arguments().values))
+        hits, misses = self._read(references_of(request.arguments().values))
         self._utilization.begin(now)
         run_times_s, ends_at = dict[str, float](), now
         for name in request.header.functions:
@@ -156,6 +169,14 @@ class SimulatedExecutor:
                 self._clock.at(ends_at + late_s, self._return_calls)
             ends_at += run_s
         self._clock.at(ends_at, self._end, request, run_times_s, now, hits, misses)
+
+    def _read(self, keys: Sequence[str]) -> tuple[int, int]:
+        """Begin to fetch the keys that are not cached. Return the numbers of hits and misses."""
+        missing = dict.fromkeys(self._cache.read(keys))
+        for key in missing:  # one request fetches all of them
+            fetch_s = self._world.fetch_time_s()
+            self._clock.after(len(missing) * fetch_s, self._cache.add, key, fetch_s, self._load.cache)
+        return len(keys) - len(missing), len(missing)
 
     def _return_calls(self) -> None:
         self._load.is_late = True

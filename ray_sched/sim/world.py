@@ -105,7 +105,10 @@ class World:
     def run_time_s(self, id: str, function: str, misses: int) -> float:
         scenario, call = self._scenario, self._calls.get(id)  # its group may have given it up
         service_s = call.service_s[self._positions[function]] if call else 0.0
-        return service_s + (scenario.overhead_ms + misses * scenario.miss_ms) / 1e3
+        return service_s + scenario.overhead_ms / 1e3 + misses * self.fetch_time_s()
+
+    def fetch_time_s(self) -> float:
+        return self._scenario.miss_ms / 1e3
 
     def send(self, address: Address, kind: str | bytes, message: bytes) -> None:
         self._clock.after(self._network_s, self._executors[address].receive, kind, message)
@@ -179,7 +182,11 @@ class World:
 
     def _read_cached_keys(self, group: SimulatedGroup) -> None:
         for ip in sorted(group.table.ips()):
-            group.table.cached_keys.set(ip, self._caches[ip].keys())
+            node = self._caches[ip]
+            # Cloudburst's cache is a separate program, whose reporting delay is not simulated.
+            group.table.cached_keys.set(
+                ip, node.published if self._scenario.reports == "load" else node.keys()
+            )
 
     def _count_overloaded(self) -> None:
         executors = self._groups[0].table.executors

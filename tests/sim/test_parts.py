@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ray_sched.core.runs.load import CacheLog
 from ray_sched.errors import ConfigError
 from ray_sched.sim.clock import Clock
 from ray_sched.sim.scenario import Scenario
@@ -39,10 +40,14 @@ def test_events_happen_in_order() -> None:
 
 @given(st.integers(0, 5), st.lists(st.sampled_from("abcdefgh")))
 def test_a_cache_keeps_the_keys_that_were_read_last(capacity: int, reads: list[str]) -> None:
-    cache = Cache(capacity)
+    cache, log = Cache(capacity), CacheLog()
     for number, key in enumerate(reads):
         cached = list(dict.fromkeys(reversed(reads[:number])))[:capacity]
-        assert cache.read([key]) == ((1, 0) if key in cached else (0, 1))
+        assert cache.read([key]) == ([] if key in cached else [key])
+        if key not in cached:
+            cache.add(key, 0.1, log)
+        reported = {event.key: event.is_cached for event in log.events}
+        assert {name for name in reported if reported[name]} == set(cache.keys())
 
 
 @pytest.mark.parametrize("skew", [0.0, 1.0])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
@@ -23,6 +25,11 @@ OVERHEAD_US: Final = 1.0
 FUNCTIONS: Final = 10_000
 FOR_READER: Final = -1
 """The entry in `waits` for a generator that has long waited for its reader. Every call is deeper."""
+MAX_CACHE_EVENTS: Final = 256
+"""A status has only this many of the latest events. The periodic list of cached keys corrects the rest."""
+MAX_KEY_LENGTH: Final = 1024
+"""Longer keys get no cache event, so that a status stays small. They are never cached."""
+MAX_FETCH_US: Final = (1 << 32) - 1
 
 
 class Utilization:
@@ -52,6 +59,36 @@ class Utilization:
         return min(1.0, max(0.0, busy_s / period_s)) if period_s > 0 else 0.0
 
 
+class CacheLog:
+    """An executor's use of its node's cache: events for the schedulers, and counters. Thread-safe."""
+
+    def __init__(self) -> None:
+        self.events = deque[internal.CacheEvent](maxlen=MAX_CACHE_EVENTS)
+        """The events for the next status."""
+        self.counts = {"cache_hits": 0, "cache_misses": 0, "fetched_bytes": 0}
+        """The totals for large inputs."""
+        self._counting = threading.Lock()
+
+    def fetched(self, key: str, seconds: float, *, is_cached: bool) -> None:
+        """Report that an input was fetched, and whether the node has it now."""
+        if len(key) <= MAX_KEY_LENGTH:
+            fetch_us = min(round(1e6 * seconds), MAX_FETCH_US)
+            self.events.append(internal.CacheEvent(key=key, is_cached=is_cached, fetch_us=fetch_us))
+
+    def evicted(self, key: str) -> None:
+        """Report that the node no longer has the value of a store key."""
+        self.events.append(internal.CacheEvent(key=key))
+
+    def count_hit(self) -> None:
+        with self._counting:
+            self.counts["cache_hits"] += 1
+
+    def count_miss(self, fetched_bytes: int) -> None:
+        with self._counting:
+            self.counts["cache_misses"] += 1
+            self.counts["fetched_bytes"] += fetched_bytes
+
+
 @dataclass(slots=True)
 class _RunTime:
     """How long a function usually runs. It is reported again when that leaves the two bounds."""
@@ -77,6 +114,7 @@ class ExecutorLoad:
         """As in `ThreadStatus`."""
         self.is_late = False
         """True if a function takes much longer than usual."""
+        self.cache = CacheLog()
         self._run_times: dict[str, _RunTime] = {}
         self._unreported: dict[str, _RunTime] = {}
         self._unreported_s = 0.0
@@ -147,8 +185,10 @@ class ExecutorLoad:
         status.occupancy = self.occupancy
 
     def take_runs(self, open_runs: int, now: float) -> bytes:
-        """Return a status with the number of runs and the changed run times, and plan the next report."""
-        fields = self._serialized_runs(open_runs) if open_runs or self._unreported else b""
+        """Return a status with the number of runs, new run times and cache events. Plan the next report."""
+        fields = (
+            self._serialized_runs(open_runs) if open_runs or self._unreported or self.cache.events else b""
+        )
         self._unreported_s, self.is_due = 0.0, False
         if open_runs or self._repeats == len(REPEATS_S):
             self.due_at = None
@@ -163,4 +203,6 @@ class ExecutorLoad:
             run_us = round(time.usual_us)
             status.run_times.add(function=name, microseconds=run_us, is_first=time.is_first)
             time.least_us, time.most_us = run_us / CHANGE, run_us * CHANGE
+        if events := self.cache.events:  # other threads may append meanwhile
+            status.cache_events.extend([events.popleft() for _ in range(len(events))])
         return status.SerializeToString()

@@ -179,7 +179,7 @@ class ArgumentReader:
             return partial(loads, answer)
         if answer_forms.is_blob(answer):
             try:
-                content = self._blobs.open(Ref.of_result(answer_forms.blob_in(answer)))
+                content = self._blobs.open_input(Ref.of_result(answer_forms.blob_in(answer)))
             except OSError as error:
                 raise NoInputError(id, b"" if isinstance(error, TimedOutError) else answer) from error
             self._files.append(content)
@@ -246,7 +246,7 @@ class ArgumentReader:
 
     def _content(self, value: cb.Value, request: RunRequest) -> shared_files.Content:
         def content_of(name: str, key: str) -> shared_files.Content:
-            return self._blobs.open(Ref.of_argument(name, key, request.header.fields.origin))
+            return self._blobs.open_input(Ref.of_argument(name, key, request.header.fields.origin))
 
         try:
             if value.parts:

@@ -10,6 +10,7 @@ import contextlib
 import logging
 import random
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -17,11 +18,12 @@ from typing import Final
 
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.machine_cache import MachineCache
-from ray_sched.blobs.reader import Kind, NowhereError, Reader, Ref
+from ray_sched.blobs.reader import Kind, NowhereError, Opened, Reader, Ref
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.transfers import BlobServer, Fetcher
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.core.runs.load import CacheLog
 from ray_sched.core.values.blobs import BLOBS, REVOKED, STORED_S
 from ray_sched.errors import KvsError, RaySchedError, TimedOutError
 from ray_sched.executor.process.memory_guard import usable_memory
@@ -55,8 +57,9 @@ class MachineBlobs:
         keys: Keys | None,
         kvs: KvsClient,
         on_kept: Callable[[pb.KeptBlob], None],
+        log: CacheLog | None = None,
     ) -> None:
-        self.cache = MachineCache(ip, config.executor.cache_bytes)
+        self.cache = MachineCache(ip, config.executor.cache_bytes, log)
         self._fetcher = Fetcher(keys)
         self._reader = Reader(self._fetcher, self._folders, self._make_copy)
         self._ip = ip
@@ -111,8 +114,24 @@ class MachineBlobs:
 
     def open(self, ref: Ref) -> shared_files.Content:
         """Return the content of a large value: see `Reader.open`."""
+        return self._find_or_fetch(ref).content
+
+    def open_input(self, ref: Ref) -> shared_files.Content:
+        """Open a large input of a call, and record the cache hit or miss. Raises as `open` does."""
+        began = time.perf_counter()
+        opened = self._find_or_fetch(ref)
+        log = self.cache.log
+        if opened.was_fetched:
+            log.count_miss(len(opened.content.whole))
+            if ref.kind is Kind.ARGUMENT:  # the Ingress already knows where the copies of results are
+                log.fetched(ref.name, time.perf_counter() - began, is_cached=opened.is_cached)
+        else:
+            log.count_hit()
+        return opened.content
+
+    def _find_or_fetch(self, ref: Ref) -> Opened:
         others = [each for each in ref.origins if each != self.origin]
-        return self._reader.open(ref._replace(origins=others), self._kvs.get_bytes)
+        return self._reader.find_or_fetch(ref._replace(origins=others), self._kvs.get_bytes)
 
     def _folders(self) -> list[ResultFolder]:
         return [self._folder()] if self.origin else []

@@ -67,7 +67,7 @@ class UserLibrary:
         Without `deserialize`, values are the stored bytes. Raises TimedOutError or KvsError if the store does
         not answer, and BadMessageError if a value does not load.
         """
-        found = self._cache.get_many(dict.fromkeys(keys_in(ref), deserialize))
+        found = self._cache.get_many(dict.fromkeys(keys_in(ref), deserialize), are_inputs=False)
         values = {
             key: None if lattice is None else self._cache.reveal(key, lattice, deserialize, self._is_original)
             for key, lattice in found.items()
@@ -90,10 +90,10 @@ class UserLibrary:
 
     def read(self, key: str) -> Any:
         """Return the value at a store key. Raises KeyMissingError if it does not exist."""
-        value = self.get(key)
-        if value is None and self._kvs.get(key) is None:
+        lattice = self._cache.get_many({key: True})[key]
+        if lattice is None:
             raise KeyMissingError(f"the key-value store has no key {key!r}")
-        return value
+        return self._cache.reveal(key, lattice, deserialize=True)
 
     def deployed(self, name: str) -> Any:
         """Return a callable that calls a function in its app; None if it is not deployed. DAGs use it."""

@@ -10,7 +10,6 @@ change, are not checked there, and with `kvs.cache_age_s` other values are check
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import os
 import time
@@ -19,12 +18,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from ray_sched.blobs import shared_files
-from ray_sched.blobs.machine_cache import MachineCache
+from ray_sched.blobs.machine_cache import MachineCache, mark_used
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.lattices import LWW, Lattice, MultiCausal, SetLattice, SingleCausal
+from ray_sched.kvs.lattices import LWW, Causal, Lattice, MultiCausal, Priority, SetLattice, SingleCausal
 from ray_sched.kvs.objects import object_in, payload_of
 from ray_sched.kvs.timestamps import timestamp_of
 
@@ -75,12 +74,17 @@ class ValueCache:
         """Files that are mapped already, for the next call."""
         self._small: dict[str, LWW] = {}
         """Small values are kept in the process, not in files."""
+        self._read_s: dict[tuple[str, int], float] = {}
+        """How long each fetched lattice took to read, by its store key and `id`, until it is revealed."""
         self._marks = BoundedDict[str, tuple[object, bool]](MAX_KEYS)
         self._max_age_s = max_age_s
 
-    def get_many(self, keys: Mapping[str, bool]) -> dict[str, Lattice | CachedValue | None]:
+    def get_many(
+        self, keys: Mapping[str, bool], *, are_inputs: bool = True
+    ) -> dict[str, Lattice | CachedValue | None]:
         """Read store keys. A key whose value in `keys` is True may be read from the cache.
 
+        Small values get a cache event only if they `are_inputs` of a call.
         Raises as `KvsClient.get_many` does.
         """
         found: dict[str, Lattice | CachedValue | None] = {}
@@ -98,16 +102,21 @@ class ValueCache:
             return found
         timestamps = {key: value.timestamp for key, value in known.items()}
         counts = {key: self._changes.count(key) for key in wanted}
-        for key, lattice in self._kvs.get_many(wanted, timestamps).items():
+        began = time.perf_counter()
+        lattices = self._kvs.get_many(wanted, timestamps)
+        read_s = time.perf_counter() - began
+        fetched: dict[str, Lattice] = {}
+        for key, lattice in lattices.items():
             value = known.get(key)
             if value is not None and self._is_same(key, value, lattice):
                 self._current[key] = counts[key], value.timestamp
-                with contextlib.suppress(FileNotFoundError):
-                    os.utime(self._files.path_of(key))  # for `_is_fresh`
+                mark_used(self._files.path_of(key))  # for `_is_fresh`
                 found[key] = value
             else:
                 found[key] = lattice
                 self._small.pop(key, None)
+                if lattice is not None and (are_inputs or _size_of(lattice) >= shared_files.LARGE_BYTES):
+                    fetched[key] = lattice
                 if isinstance(lattice, LWW):
                     self._current[key] = counts[key], lattice.timestamp
                     if len(lattice.value) < SMALL_BYTES and counts[key] is not None:
@@ -115,7 +124,18 @@ class ValueCache:
         while len(self._current) > MAX_KEYS:
             oldest, _ = self._current.popitem(last=False)
             self._small.pop(oldest, None)
+        if fetched:
+            self._split_read_time(fetched, read_s)
         return found
+
+    def _split_read_time(self, fetched: Mapping[str, Lattice], read_s: float) -> None:
+        """Divide the time of one request among its values, by their sizes."""
+        if len(self._read_s) > MAX_KEYS:  # a call that fails does not reveal its values
+            self._read_s.clear()
+        sizes = {key: max(1, _size_of(lattice)) for key, lattice in fetched.items()}
+        byte_s = read_s / sum(sizes.values())
+        for key, lattice in fetched.items():
+            self._read_s[key, id(lattice)] = byte_s * sizes[key]
 
     def prepare(self, keys: Sequence[str]) -> None:
         """Map the files of these store keys now, so that the next call with them need not wait for that."""
@@ -136,19 +156,22 @@ class ValueCache:
         Raises BadMessageError if a value does not load.
         """
         if isinstance(lattice, CachedValue):
+            self._files.log.count_hit()
             return lattice.load()
-        if deserialize:
-            obj = object_in(lattice)
-            self.keep(key, lattice, obj)
-            return obj
-        if as_original and type(lattice) is SetLattice:
-            return set(lattice.values)
-        return sorted(lattice.values) if isinstance(lattice, SetLattice) else payload_of(lattice)
+        began = time.perf_counter()
+        obj = object_in(lattice) if deserialize else _bytes_in(lattice, as_original)
+        is_cached = deserialize and self.keep(key, lattice, obj)
+        if (read_s := self._read_s.pop((key, id(lattice)), None)) is not None:
+            self._files.log.fetched(key, read_s + time.perf_counter() - began, is_cached=is_cached)
+            if (size := _size_of(lattice)) >= shared_files.LARGE_BYTES:
+                self._files.log.count_miss(size)
+        return obj
 
-    def keep(self, key: str, lattice: Lattice, obj: Any) -> None:
-        """Cache the object that was read from a lattice, if it is large."""
+    def keep(self, key: str, lattice: Lattice, obj: Any) -> bool:
+        """Cache the object that was read from a lattice, if it is large. Return whether it was cached."""
         if isinstance(lattice, LWW) and len(lattice.value) >= shared_files.LARGE_BYTES:
-            self._files.add(key, obj, lattice.timestamp)
+            return self._files.add(key, obj, lattice.timestamp)
+        return False
 
     def is_marked(self, key: str) -> bool:
         """Return whether a store key has a value.
@@ -162,7 +185,7 @@ class ValueCache:
 
     def function(self, key: str) -> Lattice | None:
         """Read a function through the cache, because pins load the same ones again while calls wait."""
-        found = self.get_many({key: False})[key]
+        found = self.get_many({key: False}, are_inputs=False)[key]
         assert not isinstance(found, CachedValue)
         return found
 
@@ -173,8 +196,8 @@ class ValueCache:
         path = self._files.path_of(key)
         try:
             value = CachedValue(path) if path else None
-            if value is not None and not self._max_age_s:
-                os.utime(path, ns=(time.time_ns(),) * 2)  # it counts as used
+            if value is not None:
+                mark_used(path, keeps_age=bool(self._max_age_s))
             return value
         except (OSError, ValueError):
             return None
@@ -203,6 +226,18 @@ class ValueCache:
             return time.time() - os.stat(path).st_mtime < self._max_age_s
         except FileNotFoundError:
             return False
+
+
+def _bytes_in(lattice: Lattice, as_original: bool) -> bytes | set[bytes] | list[bytes]:
+    if as_original and type(lattice) is SetLattice:
+        return set(lattice.values)
+    return sorted(lattice.values) if isinstance(lattice, SetLattice) else payload_of(lattice)
+
+
+def _size_of(lattice: Lattice) -> int:
+    if isinstance(lattice, (LWW, Priority)):
+        return len(lattice.value)
+    return sum(map(len, lattice.values)) if isinstance(lattice, (SetLattice, Causal)) else 0
 
 
 def clock_of(lattice: Lattice | CachedValue) -> dict[str, int]:

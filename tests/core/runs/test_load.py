@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.runs.load import LATE_S, REPEATS_S, ExecutorLoad, Utilization
+from ray_sched.core.runs.load import LATE_S, MAX_CACHE_EVENTS, REPEATS_S, ExecutorLoad, Utilization
 from ray_sched.wire import internal_pb2 as internal
 
 
@@ -78,3 +78,18 @@ def test_an_idle_executor_repeats_its_report() -> None:
     for pause_s in (*REPEATS_S, None):
         report(load, 1.0)
         assert load.due_at == (None if pause_s is None else 1.0 + pause_s)
+
+
+def test_the_next_status_has_the_latest_cache_events_in_order() -> None:
+    load = ExecutorLoad()
+    for number in range(MAX_CACHE_EVENTS):
+        load.cache.fetched(str(number), 1e9, is_cached=False)
+    load.cache.evicted("old")
+    load.cache.fetched("new", 0.002, is_cached=True)
+    events = internal.ThreadStatus.FromString(load.take_runs(0, 1.0)).cache_events
+    assert len(events) == MAX_CACHE_EVENTS
+    assert events[-2:] == [
+        internal.CacheEvent(key="old"),
+        internal.CacheEvent(key="new", is_cached=True, fetch_us=2000),
+    ]
+    assert load.take_runs(0, 2.0) == b""

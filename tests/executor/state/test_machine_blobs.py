@@ -99,8 +99,14 @@ def test_a_machine_fetches_equal_arguments_and_variables_once_if_it_has_a_cache(
         closing(MachineBlobs(config, bench.ip, 0, None, bench.kvs, print)) as blobs,
     ):
         for name in "first", "second":
-            assert blobs.open(Ref(Kind.ARGUMENT, name, [program.origin])).load() == content
+            assert blobs.open_input(Ref(Kind.ARGUMENT, name, [program.origin])).load() == content
         assert fetched == (["first"] if cache_bytes else ["first", "second"])
+        log = blobs.cache.log
+        assert [(each.key, each.is_cached) for each in log.events] == [
+            (name, cache_bytes > 0) for name in fetched
+        ]
+        assert log.counts["cache_hits"] == 2 - len(fetched)
+        assert log.counts["fetched_bytes"] == len(file) * len(fetched)
 
         variable = Ref(Kind.VARIABLE, "variable", key="variable")
         bench.kvs.put_bytes("variable", content)

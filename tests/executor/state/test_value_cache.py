@@ -44,6 +44,12 @@ class Reader:
         self.cache.prepare([key])
         return value, isinstance(lattice, CachedValue)
 
+    def events(self) -> list[tuple[str, str]]:
+        names = {(True, True): "cached", (True, False): "fetched", (False, False): "evicted"}
+        return [
+            (each.key, names[each.HasField("fetch_us"), each.is_cached]) for each in self.files.log.events
+        ]
+
 
 @pytest.fixture
 def kvs() -> Iterator[KvsClient]:
@@ -116,13 +122,29 @@ def test_small_values_are_current(kvs: KvsClient) -> None:
     assert reader.cache.get_many({"small": True}) == {"small": None}
 
 
-def test_the_least_recently_used_values_go_first(kvs: KvsClient) -> None:
-    reader = Reader(kvs, max_bytes=2_000_000)  # two of 800,000 bytes
+@pytest.mark.parametrize(("changes", "max_age_s"), [(IP, 0), (ELSEWHERE, 0), (ELSEWHERE, 600)])
+def test_the_least_recently_used_values_go_first(kvs: KvsClient, changes: str, max_age_s: float) -> None:
+    reader = Reader(kvs, changes=changes, max_age_s=max_age_s, max_bytes=2_000_000)  # two of 800,000 bytes
     for key in "abc":
         kvs.put_bytes(key, dumps(LARGE))
     for key in "abac":
         reader.read(key)
     assert reader.files.names() == ["a", "c"]
+    assert reader.events() == [("a", "cached"), ("b", "cached"), ("b", "evicted"), ("c", "cached")]
+    assert reader.files.log.counts == {
+        "cache_hits": 1,
+        "cache_misses": 3,
+        "fetched_bytes": 3 * len(dumps(LARGE)),
+    }
+
+
+def test_values_that_are_too_small_or_too_large_are_reported_and_evict_nothing(kvs: KvsClient) -> None:
+    reader = Reader(kvs, max_bytes=1_000_000)
+    for key, value in {"fits": LARGE, "small": 1, "huge": np.arange(200_000)}.items():
+        kvs.put_bytes(key, dumps(value))
+        reader.read(key)
+    assert reader.events() == [("fits", "cached"), ("small", "fetched"), ("huge", "fetched")]
+    assert reader.files.log.counts["cache_misses"] == 2
 
 
 def test_an_executor_that_ends_clears_the_cache_for_a_moment_only(kvs: KvsClient) -> None:
