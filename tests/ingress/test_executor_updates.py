@@ -11,6 +11,7 @@ from ray_sched.cluster.messages import StatusReceived
 from ray_sched.config import Config
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Status
+from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress.startup import BEHIND
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -167,3 +168,16 @@ def test_a_late_report_of_a_death_does_not_hit_the_next_process(ingress: Ingress
     assert ingress.ended == [A] and ingress.handler.table.executors[A].has_capacity
     ingress.executors.died(A, True, 101, 1010.0)
     assert ingress.ended == [A, A]
+
+
+def test_labels_reach_the_policy_actor_and_the_tables_of_restarted_actors(ingress: Ingress) -> None:
+    of_policy = ExecutorTable(CONFIG)
+    for count, labels in enumerate([{"disk": "ssd"}, {"disk": "hdd", "zone": "a"}, {}], start=1):
+        ingress.report(labels=labels)
+        ingress.report(labels=labels)
+        assert len(ingress.statuses) == count
+        of_policy.on_status(*ingress.statuses[-1])
+        restarted = ExecutorTable(CONFIG)
+        restarted.restore(of_policy.statuses())
+        for table in (ingress.handler.table, of_policy, restarted):
+            assert table.executors[A].labels == labels
