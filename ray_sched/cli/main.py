@@ -470,13 +470,14 @@ def sim(
     compared = [
         (case, with_checked_policy(config)) for case in to_run for config in each_policy(case.config, names)
     ]
+    has_label = any(case.scenario.label for case in to_run)
     title = report.heading([case.scenario for case in to_run])
     width = max(12, *(len(config.policy.name) for _, config in compared))
-    click.echo(f"{title}\n\n{report.header(varied, width)}")
+    click.echo(f"{title}\n\n{report.header(varied, width, has_label=has_label)}")
     runs = []
     for case, config in compared:
         runs.append(report.Simulated(config.policy.name, case.value, simulate(case.scenario, config)))
-        click.echo(report.line(runs[-1], varied, width))
+        click.echo(report.line(runs[-1], varied, width, has_label=has_label))
     if csv_file:
         report.write_csv(csv_file, runs, varied)
     if timeline:

@@ -20,6 +20,11 @@ class SimulationResult:
         """Calls that had not ended when the simulation did."""
         self.arrivals = self.refused = 0
         self.hits = self.misses = 0
+        self.labelled: set[Address] = set()
+        """The executors on nodes with the scenario's label."""
+        self._runs = self._labelled_runs = 0
+        self.policy_errors = 0
+        self.last_policy_error = ""
         self.latencies_s: list[float] = []
         """From request to result of each completed call."""
         self.scheduler_utilization = 0.0
@@ -47,6 +52,8 @@ class SimulationResult:
         if began_s >= self._warm_up_s:
             self.hits += hits
             self.misses += misses
+            self._runs += 1
+            self._labelled_runs += address in self.labelled
 
     def on_second(self, now: float, overloaded: float) -> None:
         """`overloaded` is the share of executors that the first group takes for overloaded."""
@@ -88,6 +95,11 @@ class SimulationResult:
     @property
     def hit_rate(self) -> float:
         return _ratio(self.hits, self.hits + self.misses)
+
+    @property
+    def labelled_share(self) -> float:
+        """The share of runs on labelled nodes."""
+        return _ratio(self._labelled_runs, self._runs) if self.labelled else math.nan
 
     @property
     def left_out(self) -> float:

@@ -36,8 +36,10 @@ CSV_COLUMNS: Final[dict[str, Callable[[SimulationResult], float]]] = {
     "hit_rate": lambda o: o.hit_rate,
     "left_out": lambda o: o.left_out,
     "scheduler_utilization": lambda o: o.scheduler_utilization,
+    "labelled_share": lambda o: o.labelled_share,
 }
-TABLE: Final[tuple[tuple[str, int, Callable[[SimulationResult], str]], ...]] = (
+_Column = tuple[str, int, Callable[[SimulationResult], str]]
+TABLE: Final[tuple[_Column, ...]] = (
     ("calls", 9, lambda o: str(o.arrivals)),
     ("refused", 10, lambda o: _percent(o.refused_share)),
     ("p50 ms", 10, lambda o: _rounded(o.quantile_s(0.5) * 1e3)),
@@ -66,15 +68,20 @@ def heading(scenarios: Sequence[Scenario]) -> str:
     )
 
 
-def header(varied: str, width: int) -> str:
+def header(varied: str, width: int, *, has_label: bool = False) -> str:
     """Return the titles of the table. `width` is that of the first column."""
-    titles = "".join(f"{title:>{size}}" for title, size, _ in TABLE)
+    titles = "".join(f"{title:>{size}}" for title, size, _ in _columns(has_label))
     return f"{'policy':<{width}}{_varied(varied, varied)}{titles}"
 
 
-def line(run: Simulated, varied: str, width: int) -> str:
-    cells = "".join(f"{text(run.outcome):>{size}}" for _, size, text in TABLE)
+def line(run: Simulated, varied: str, width: int, *, has_label: bool = False) -> str:
+    cells = "".join(f"{text(run.outcome):>{size}}" for _, size, text in _columns(has_label))
     return f"{run.policy:<{width}}{_varied(varied, run.value)}{cells}"
+
+
+def _columns(has_label: bool) -> Sequence[_Column]:
+    labelled: _Column = ("labelled", 10, lambda o: _percent(o.labelled_share))
+    return (*TABLE, labelled) if has_label else TABLE
 
 
 def _varied(varied: str, text: str) -> str:

@@ -18,6 +18,8 @@ ANY_MANAGEMENT = "192.0.2.1"
 class Scenario:
     executors: int = setting(30, "Number of executors.", minimum=1, maximum=60_000)
     per_node: int = setting(3, "Executors on each node; they share its cache.", minimum=1, maximum=1000)
+    label: str = setting("", "Give some nodes this label, and show the share of calls that ran on them.")
+    labelled_nodes: int = setting(1, "Number of nodes that have --label.", minimum=0)
     node_start_s: float = setting(
         0.0,
         "Node startup time in seconds. Enables autoscaling, up to "
@@ -115,6 +117,11 @@ class Scenario:
         """The functions of each DAG, in the order in which they run."""
         return [tuple(f"f{dag}.{position}" for position in range(self.functions)) for dag in range(self.dags)]
 
+    def labels_of(self, node: int) -> tuple[tuple[str, str], ...]:
+        """Return the labels of a node. The first nodes have `label`."""
+        name, _, value = self.label.partition("=")
+        return ((name, value),) if name and node < self.labelled_nodes else ()
+
     def config(self, base: Config) -> Config:
         return base.replace(mgmt="" if self.mode == "local" else ANY_MANAGEMENT)
 
@@ -141,6 +148,9 @@ class Scenario:
                 self.node_start_s > 0 and (self.mode, self.schedulers, self.reports) != ("local", 1, "load"),
                 "0, unless there is one scheduler in local mode and executors report their load",
             ),
+            ("label", self.label and self.label.find("=") < 1, "NAME=VALUE"),
+            ("label", self.label and self.reports != "load", "empty: Cloudburst executors have no labels"),
+            ("labelled_nodes", self.labelled_nodes > self.nodes, f"at most the {self.nodes} nodes"),
             ("replicas", self.replicas > self.executors, f"at most executors ({self.executors})"),
             (
                 "executors",

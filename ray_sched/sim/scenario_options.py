@@ -20,7 +20,7 @@ Load = Callable[[dict[str, tuple[str, Any]]], Config]
 """Returns the configuration with some settings: the option and the value by the setting's dotted name."""
 
 _FIELDS: Final = {field.name: field for field in dataclasses.fields(Scenario)}
-_METAVARS: Final = {int: "N", float: "X", str: "FILE"}
+_METAVARS: Final = {int: "N", float: "X", "trace": "FILE", "label": "NAME=VALUE"}
 _SECTIONS: Final = {
     "executors": "The cluster",
     "call": "The functions and their calls",
@@ -45,7 +45,9 @@ def scenario_options(command: _F) -> _F:
             default=field.default,
             show_default=field.default != "",
             type=_type(name),
-            metavar="|".join(field.metadata["choices"]) or _METAVARS[type(field.default)],
+            metavar="|".join(field.metadata["choices"])
+            or _METAVARS.get(name)
+            or _METAVARS[type(field.default)],
             help=field.metadata["help"],
         )(command)
     return command

@@ -82,6 +82,7 @@ class SimulatedExecutor:
         is_ours: bool,
     ) -> None:
         self.address = address
+        self.labels: tuple[tuple[str, str], ...] = ()
         self._groups = groups
         self._cache = cache
         self._clock = clock
@@ -136,7 +137,12 @@ class SimulatedExecutor:
 
     def report(self, utilization: float = 0.0) -> None:
         status = Status(
-            *self.address, self._queue.functions, utilization, self.is_there, takes_runs=self._is_ours
+            *self.address,
+            self._queue.functions,
+            utilization,
+            self.is_there,
+            takes_runs=self._is_ours,
+            labels=self.labels,
         )
         if not self._is_ours:
             for group in self._groups:

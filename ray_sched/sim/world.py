@@ -70,7 +70,9 @@ class World:
             self._executors[ip, tid] = SimulatedExecutor(
                 (ip, tid), groups, self._caches[ip], self._clock, self, scenario.reports == "load"
             )
+            self._executors[ip, tid].labels = scenario.labels_of(node)
         self._outcome = SimulationResult(self._executors, scenario.warm_up_s, scenario.duration_s)
+        self._outcome.labelled = {address for address, each in self._executors.items() if each.labels}
 
     def run(self) -> SimulationResult:
         clock, scenario = self._clock, self._scenario

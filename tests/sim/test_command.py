@@ -119,3 +119,12 @@ def test_errors_are_one_line(
     assert result.exit_code == 2
     (error,) = [line for line in result.output.splitlines() if line.startswith("ray-sched: ")]
     assert words in error
+
+
+def test_the_share_of_calls_on_labelled_nodes_is_shown(tmp_path: Path) -> None:
+    arguments = ("--policy", "random", "--label", "disk=ssd", "--vary", "labelled-nodes=1,2")
+    output, (one, both) = rows(tmp_path, *arguments)
+    assert 0.3 < float(one["labelled_share"]) < 0.7
+    assert both["labelled_share"] == "1"
+    assert output.endswith("100.0 %\n")
+    assert "label must be NAME=VALUE, got 'ssd'" in sim("--label", "ssd").output
