@@ -78,6 +78,8 @@ def nested_call(remote: RemoteFunction[..., Any]) -> Callable[..., Any]:
         if caller is not None and caller.requests:  # stopping this executor would not stop the function
             of_dag = caller.requests[0].header.options
             call = remote.options(time_limit_s=of_dag.time_limit_ms / 1000 or None, priority=of_dag.priority)
+            if of_dag.affinity:
+                call = call.options(affinity=of_dag.affinity)
         return call(*args, **keywords).result()
 
     return by_value(ray_sched_nested, nested_call, remote)

@@ -17,7 +17,7 @@ from ray_sched.client.calls.option_values import Errors, Flag, Handlers, Name, N
 from ray_sched.errors import InvalidArgumentError, InvalidDagError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import is_too_long, parse, too_long
-from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES
+from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES, MAX_NAME_BYTES
 
 T = TypeVar("T")
 
@@ -71,6 +71,7 @@ class Changes(TypedDict, total=False):
     limit: str | None
     lock: str | None
     max_waiting: int | None
+    affinity: str | None
 
 
 @dataclass(frozen=True)
@@ -202,6 +203,13 @@ class Options:
         "The maximum queue length: the call is rejected if this many calls of its function are already "
         "waiting. See [Back-pressure](http.md#back-pressure-and-load-shedding).",
     )
+    affinity: str | None = _option(
+        None,
+        Name(),
+        "affinity",
+        Where.HTTP | Where.BY_NAME,
+        "A placement hint: calls with the same value prefer the same executor. See [Affinity](#affinity).",
+    )
     declared: tuple[str, ...] = ()
     """Internal: the options that come from a decorator, so that a release may replace them."""
     cleared: tuple[str, ...] = ()
@@ -217,6 +225,8 @@ class Options:
             object.__setattr__(self, name, option.values.normal(value))
         if self.key and is_too_long(self.key, MAX_CALL_KEY_BYTES):
             raise too_long("the idempotency key", self.key, MAX_CALL_KEY_BYTES)
+        if self.affinity and is_too_long(self.affinity, MAX_NAME_BYTES):
+            raise too_long("the affinity value", self.affinity, MAX_NAME_BYTES)
         if self.at is not None and self.delay_s is not None:
             raise InvalidArgumentError("delay_s and at are mutually exclusive")
         if self.is_delayed:

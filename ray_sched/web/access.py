@@ -27,8 +27,8 @@ HEADERS: Final = "ray_sched.headers"
 """Where the scope has a request's headers as a dictionary, which is much faster than Starlette's."""
 HEALTH: Final = "/healthz"
 """The only path that needs no token. Load balancers ask for it, with any Host header."""
-_FOR_CALL_TOKENS: Final = ("wait", "timeout_s")
-"""The built-in parameters that a call token may set. The others would override the function's options."""
+_FOR_CALL_TOKENS: Final = ("wait", "timeout_s", "affinity")
+"""The built-in parameters that a call token may set. The others would override the function's rules."""
 _OF_CALLS: Final = ("/functions/", "/calls/")
 _HEADERS: Final = {
     "content-security-policy": (

@@ -147,13 +147,15 @@ class _Pages:
 
     async def call(self, request: Request, is_dag: bool) -> Response:
         headers = request.scope[HEADERS]
-        # No variable keeps the body or its reader while the request waits.
-        call, bodies = await CallReader(request.path_params["name"], is_dag, self._calls).call(
+        reader = CallReader(request.path_params["name"], is_dag, self._calls)
+        call, bodies = await reader.call(
             await self._body(request), headers.get("content-type", ""), request.scope["query_string"]
         )
         waits, timeout_s = _waiting(request)
         is_function = isinstance(call, cb.FunctionCall) and len(call.name) <= MAX_KEY
-        options = _options(request, await self._calls.options_of(call.name) if is_function else DEFAULTS)
+        declared = await self._calls.options_of(call.name) if is_function else DEFAULTS
+        options = _options(request, declared, reader.own_parameters)
+        del reader  # no variable may keep the body while the request waits
         if traceparent := headers.get("traceparent"):
             call.traceparent = spans.carried(traceparent)
         if waits:
@@ -416,7 +418,7 @@ def _waiting(request: Request) -> tuple[bool, float | None]:
     return waits == "true", None if timeout_s is None else _number(timeout_s, "timeout_s", 0.001, 1e6)
 
 
-def _options(request: Request, declared: Options) -> Options:
+def _options(request: Request, declared: Options, own_parameters: tuple[str, ...]) -> Options:
     """Return the options of the call: the function's, and those in the request. Raises ProblemError."""
     key = request.scope[HEADERS].get("idempotency-key")
     if key is None and not request.scope["query_string"]:
@@ -426,7 +428,8 @@ def _options(request: Request, declared: Options) -> Options:
         if not 0 < len(key) <= MAX_KEY:
             raise ProblemError(422, f"Idempotency-Key must have 1 to {MAX_KEY} characters")
     query = request.query_params
-    given: Any = {name: _option(query, name, each) for name, each in CALL_OPTIONS.items() if name in query}
+    names = [name for name in CALL_OPTIONS if name in query and name in own_parameters]
+    given: Any = {name: _option(query, name, CALL_OPTIONS[name]) for name in names}
     try:
         return declared.changed(given | {"key": key}) if given or key else declared
     except BadMessageError as error:

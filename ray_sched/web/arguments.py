@@ -25,7 +25,7 @@ from ray_sched.web import forms
 from ray_sched.web.forms import Field
 from ray_sched.web.http_calls import Call, HttpCalls
 from ray_sched.web.large_bodies import APART_BYTES, PIECE_BYTES, is_blank, joined
-from ray_sched.web.openapi import FORM, MULTIPART, NAMED, OWN_PARAMETERS, Signature
+from ray_sched.web.openapi import AFFINITY, FORM, MULTIPART, NAMED, OWN_PARAMETERS, Signature, own_parameters
 from ray_sched.web.problems import ProblemError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import LENGTH_DELIMITED, varint
@@ -37,6 +37,9 @@ _CHECKERS: Final = ThreadPoolExecutor(2, "json")
 
 class CallReader:
     """Reads the arguments of one request."""
+
+    own_parameters: tuple[str, ...] = OWN_PARAMETERS
+    """The names in the query that `call` has not taken as arguments."""
 
     def __init__(self, name: str, is_dag: bool, calls: HttpCalls) -> None:
         self._call = (cb.DagCall if is_dag else cb.FunctionCall)(name=name, as_json=True)
@@ -66,7 +69,10 @@ class CallReader:
         return self._call.function_args[function or self._function]
 
     async def _query_fields(self, query: bytes) -> list[Field]:
-        fields = [each for each in await forms.encoded_fields(query) if each[0] not in OWN_PARAMETERS]
+        fields = await forms.encoded_fields(query)
+        if any(name == AFFINITY for name, _ in fields):
+            self.own_parameters = own_parameters(await self._signature())
+        fields = [each for each in fields if each[0] not in self.own_parameters]
         signature = await self._signature() if fields else {}
         for name, _ in fields:
             if not _takes_keyword(signature, name):

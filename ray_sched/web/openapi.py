@@ -99,6 +99,8 @@ CALL_OPTIONS: Final = {
 """The schemas of the parameters that are options of a call, by their names in `Options`."""
 OWN_PARAMETERS: Final = ("wait", "timeout_s", *CALL_OPTIONS, "token")
 """The names in a query that are no arguments."""
+AFFINITY: Final = "affinity"
+"""This name is an argument if the function takes it, as it was before the option existed."""
 _OPTIONS: Final = (
     {
         "name": "wait",
@@ -273,7 +275,17 @@ def _function(name: str, signature: Signature) -> dict[str, Any]:
     summary = f"{name}{signature['text']}" if signature else name
     operation = _operation(summary, "functions", answers, signature.get("doc", ""))
     body = {"content": _bodies(signature), "required": bool(signature)}
-    return operation | {"parameters": [*_OPTIONS, *_in_query(signature)], "requestBody": body}
+    own = own_parameters(signature)
+    options = [each for each in _OPTIONS if each["in"] != "query" or each["name"] in own]
+    return operation | {"parameters": [*options, *_in_query(signature)], "requestBody": body}
+
+
+def own_parameters(signature: Signature) -> tuple[str, ...]:
+    """Return the names in a query that are no arguments of this function."""
+    for each in signature.get("parameters", ()):
+        if each["kind"] == "VAR_KEYWORD" or (each["kind"] in NAMED and each["name"] == AFFINITY):
+            return tuple(name for name in OWN_PARAMETERS if name != AFFINITY)
+    return OWN_PARAMETERS
 
 
 def _result(signature: Signature) -> dict[str, Any]:
@@ -350,7 +362,7 @@ def _in_query(signature: Signature) -> list[dict[str, Any]]:
             "required": each in needed,
         }
         for each in (*beside_bytes, *needed)
-        if each["kind"] in NAMED and each["name"] not in OWN_PARAMETERS
+        if each["kind"] in NAMED and each["name"] not in own_parameters(signature)
     }
     return [*found.values()]
 

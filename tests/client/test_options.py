@@ -44,6 +44,8 @@ def test_the_two_moments_of_a_repeated_hour_differ() -> None:
         {"retry_delay_s": "12"},
         {"limit": ""},
         {"lock": 17},
+        {"affinity": 17},
+        {"affinity": ""},
     ],
     ids=str,
 )
@@ -54,7 +56,7 @@ def test_a_wrong_value_is_refused(changes: Any) -> None:
 
 def test_stored_options_without_the_newer_fields_work() -> None:
     old = Options(retries=2)
-    for name in "delay_s", "at", "limit", "lock":
+    for name in "delay_s", "at", "limit", "lock", "affinity":
         del vars(old)[name]
     loaded = pickle.loads(pickle.dumps(old))
     assert {loaded} == {Options(retries=2)}
@@ -66,6 +68,21 @@ def test_a_long_key_is_refused_before_it_is_sent() -> None:
         Options(key="k" * 5_000_000)
 
 
+def test_a_long_affinity_value_is_refused_before_it_is_sent() -> None:
+    with pytest.raises(BadMessageError, match="the affinity value has 1026 bytes: the limit is 1024"):
+        Options(affinity="é" * 513)
+
+
+def test_affinity_values_share_one_registered_function(ingress: FakeIngress) -> None:
+    function, names = ingress.client.function(abs), set()
+    for value in "abc":
+        ingress.client.submit(function.options(affinity=value), 1)
+        header = ingress.next_call().header
+        assert header.options.affinity == value
+        names.add(header.name)
+    assert names == {function.name}
+
+
 def test_each_option_has_a_type_and_a_field_of_the_message() -> None:
     assert tuple(Changes.__annotations__) == NAMES
     assert sorted(each.wire_name for each in DECLARED.values()) == sorted(
@@ -75,7 +92,7 @@ def test_each_option_has_a_type_and_a_field_of_the_message() -> None:
 
 def test_callers_by_name_get_the_options_that_are_declared_for_them() -> None:
     kept: Any = {"retries": 2, "time_limit_s": 0.5, "priority": -3, "limit": "a", "lock": "b"}
-    kept |= {"retry_delay_s": (0, 5), "on_failure": "alert", "key_ttl_s": 0}
+    kept |= {"retry_delay_s": (0, 5), "on_failure": "alert", "key_ttl_s": 0, "affinity": "c"}
     stored = Options(**kept, retry_on=(KeyError,), key="k", executor="gpu", delay_s=1).message()
     found = Options.of_function(stored.SerializeToString())
     assert found.message() == Options(**kept, retry_on=(KeyError,)).message()

@@ -337,3 +337,14 @@ def test_a_truncated_image_fails_only_its_own_request(client: Client, http: http
         *good, bad = threads.map(post, bodies)
     assert [each.json() for each in good] == [100.0] * 15
     assert bad.status_code == 422 and "truncated" in bad.json()["detail"].lower()
+
+
+def test_a_parameter_with_the_name_affinity_stays_an_argument(client: Client, http: httpx.Client) -> None:
+    client.function(lambda affinity="rbf": affinity, name="clusters")
+    client.function(lambda **keywords: keywords["affinity"], name="any_clusters")
+    paths = http.get("/openapi.json").json()["paths"]
+    for name in ("clusters", "any_clusters"):
+        for value in ("cosine", "x" * 300):
+            assert http.post(f"/functions/{name}?affinity={value}").json() == value
+        assert "placement hint" not in str(paths[f"/functions/{name}"])
+    assert "placement hint" in str(paths)

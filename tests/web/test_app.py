@@ -313,3 +313,8 @@ def test_a_compressed_body_is_refused(encoding: str, status: int) -> None:
 def test_the_location_of_a_job_has_the_path_of_a_proxy(prefix: str, start: str) -> None:
     response = request("POST", "/functions/f?wait=false", TOKEN | {"X-Forwarded-Prefix": prefix})
     assert response.headers["location"] == f"{start}/calls/id"
+
+
+def test_affinity_is_a_call_option() -> None:
+    assert "affinity='c-17'" in request("POST", "/functions/f?affinity=c-17").headers["options"]
+    assert request("POST", "/functions/f?affinity=").status_code == 422

@@ -33,10 +33,11 @@ from ray_sched.wire.message_types import (
 )
 from ray_sched.wire.versions import ONLY_OURS
 
-ORIGINAL_OPTIONS: Final = ("retries", "retry_on", "priority", "detached")
+ORIGINAL_OPTIONS: Final = ("retries", "retry_on", "priority", "detached", "affinity")
 """The options that work with an original scheduler.
 
-The client retries by itself. The scheduler has no queue to order, and keeps every result.
+The client retries by itself. The scheduler has no queue to order, and keeps every result. Affinity is only a
+hint.
 """
 
 _ORIGINAL_LACKS: Final = {
