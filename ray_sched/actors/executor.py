@@ -123,6 +123,7 @@ class ExecutorActor:
             self._gpus,
             self._partner,
             server.is_extra,
+            server.cache_counts() if self._has_begun else None,
         )
 
     def _on_release(self, release: ReleaseLoad) -> None:

@@ -305,6 +305,7 @@ class PolicyActor:
         return [
             Sample("pins", pins),
             Sample("missing_pins", missing),
+            *(Sample(name, total) for name, total in self._executors.cache_counts.items()),
             *(
                 Sample("executor_supply", getattr(of_kind, state), (state, kind))
                 for kind, of_kind in supply.items()

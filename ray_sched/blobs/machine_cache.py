@@ -27,7 +27,6 @@ with contextlib.suppress(ImportError):  # as in `shared_files`
 
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.shared_memory import address_path, shared_folder
-from ray_sched.core.runs.load import CacheLog
 
 CONSTANTS: Final = "ray_sched/constants/"
 """Prefix of the names that have the hash of their content."""
@@ -47,10 +46,11 @@ class MachineCache:
     """The cached files of one machine. Thread-safe.
 
     `ip` is the address of the machine's executors. With `max_bytes` of 0, nothing is cached.
+    `on_evicted` gets the store keys that this process evicts.
     """
 
-    def __init__(self, ip: str, max_bytes: int, log: CacheLog | None = None) -> None:
-        self.log = log or CacheLog()
+    def __init__(self, ip: str, max_bytes: int, on_evicted: Callable[[str], None] = lambda key: None) -> None:
+        self._on_evicted = on_evicted
         self._max_bytes = max_bytes
         self._folder = address_path("cache", ip) if max_bytes and shared_files.folder() else ""
         self._has_constants = False
@@ -136,7 +136,7 @@ class MachineCache:
             os.unlink(path)
             name = unquote(os.path.basename(path))
             if not name.startswith((CONSTANTS, ".")):
-                self.log.evicted(name)
+                self._on_evicted(name)
 
     def _is_in_use(self, file: _File) -> bool:
         return file.path.startswith(self.path_of(CONSTANTS)) and shared_files.is_read(file.path)

@@ -14,6 +14,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls.programs import DETACHED
 from ray_sched.core.placement.limits import ALL_JOBS
 from ray_sched.errors import NotRunningError
+from ray_sched.observe.node_caches import node_caches
 
 if TYPE_CHECKING:
     from ray_sched.cluster.group import Group
@@ -68,6 +69,7 @@ def of_group(group: Group | RemoteGroup) -> dict[str, Any]:
         },
         "retries": ingress.get("retries", []),
         **{name: ingress.get(name, []) for name in ("results", "pauses", "limits", "locks")},
+        "caches": node_caches(answers.values()),
         "programs": _programs(ingress),
         "dags": [{"name": name, **dag} for name, dag in scheduler.get("dags", {}).items()],
         "functions": scheduler.get("functions", []),
@@ -144,6 +146,15 @@ def as_tables(state: dict[str, Any]) -> str:
     results = [
         (each["machine"], str(each["results"]), f"{each['bytes'] / 1e6:.1f} MB") for each in state["results"]
     ]
+    caches = [
+        (
+            each["machine"],
+            str(each["cache_hits"]),
+            str(each["cache_misses"]),
+            f"{each['fetched_bytes'] / 1e6:.1f} MB",
+        )
+        for each in state["caches"]
+    ]
     pauses = [
         ("all jobs" if each["name"] == ALL_JOBS else each["name"], str(each["held"]))
         for each in state["pauses"]
@@ -170,6 +181,7 @@ def as_tables(state: dict[str, Any]) -> str:
         (("LIMIT", "IN USE", "WAITING"), limits),
         (("LOCK", "FIRST CALL", "CALLS"), locks),
         (("NODE", "LARGE RESULTS", "SIZE"), results),
+        (("NODE", "CACHE HITS", "MISSES", "FETCHED"), caches),
         (("DAG", "FUNCTIONS"), [(dag["name"], ", ".join(dag["functions"])) for dag in state["dags"]]),
         (("FUNCTION",), [(name,) for name in state["functions"]]),
         (("RESERVATION", "STATE"), reservations),

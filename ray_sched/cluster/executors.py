@@ -46,6 +46,7 @@ from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.partners import needed_with_releases
 from ray_sched.core.placement.scaling import Change, Needed, Placed
+from ray_sched.core.runs.load import CACHE_COUNTS
 from ray_sched.errors import RaySchedError
 from ray_sched.wire.kinds import CPU, is_nameless, is_release, of_extra, without_nameless
 from ray_sched.wire.ports import FIRST_PLACED, MAX_THREADS
@@ -138,6 +139,8 @@ class Executors:
         """The releases that need executors; None until the Scheduler has named them."""
         self._release_supply: Mapping[str, ReleaseSupply] | None = None
         self._watched = WatchedExecutors()
+        self.cache_counts = dict.fromkeys(CACHE_COUNTS, 0)
+        """The totals of all executors, including those that have left. Any thread may read them."""
         self._withdrawn: set[str] = set()
         """The names of actors that were killed and that Ray may still list."""
         self._number = random.SystemRandom().randrange(FIRST_PLACED, MAX_THREADS)
@@ -613,6 +616,9 @@ class Executors:
         before, phase, watched.info = watched.info, watched.phase, info
         if before is None or before.pid != info.pid:
             self._on_process(name, watched, info)
+        elif info.cache_counts:
+            for counter, total in info.cache_counts.items():
+                self.cache_counts[counter] += total - (before.cache_counts or {}).get(counter, 0)
         if watched.phase is ReleasePhase.READY and phase is not ReleasePhase.READY:
             self._on_ready(watched.kind)
         elif info.release and watched.phase is ReleasePhase.FAILED and phase is not ReleasePhase.FAILED:

@@ -155,9 +155,14 @@ class ExecutorServer:
             "waiting": parts.queue.waiting,
             **run_thread.counts,
             **parts.endings.counts,
+            **self.cache_counts(),
             "lost_results": parts.original_answers.lost,
             "bad_messages": parts.receiver.bad_messages,
         }
+
+    def cache_counts(self) -> dict[str, int]:
+        """Return the hits, misses and fetched bytes of large inputs since the start."""
+        return self._parts.load.cache.counts.copy()
 
     def prints(self, call_id: str) -> list[str]:
         """Return the lines that a call has printed: see `Prints.of`."""

@@ -13,7 +13,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.core.runs.events import Event, PinArrived
-from ray_sched.core.runs.load import ExecutorLoad
+from ray_sched.core.runs.load import CacheLog, ExecutorLoad
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.cloudburst.original_answers import OriginalAnswers
@@ -138,7 +138,7 @@ class Components:
         self.unlocked = Unlocked(self.lock)
         self.stopping = threading.Event()
         self._closing = threading.Lock()
-        self.load = ExecutorLoad()
+        self.load = ExecutorLoad(CacheLog(threading.Lock()))
         self.inbox: deque[bytes] = deque(maxlen=MAX_USER_MESSAGES)
         self._context = new_context()
         self.outbox = Outbox(self._context, make_room(self._context), keys)
@@ -198,7 +198,9 @@ class Components:
             config, self.kvs, self.outbox, self.reports, self.unfinished, history, self.place, self.events.add
         )
         max_age_s = 0.0 if config.kvs.host == "embedded" else config.kvs.cache_age_s
-        self.cache = ValueCache(self.kvs, self.blobs.cache, max_age_s, ChangeCounters(config.kvs_host))
+        self.cache = ValueCache(
+            self.kvs, self.blobs.cache, max_age_s, ChangeCounters(config.kvs_host), self.load.cache
+        )
         self.library = UserLibrary(
             ip,
             tid,

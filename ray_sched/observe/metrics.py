@@ -93,6 +93,9 @@ METRICS: Final = (
         "are `starting`.",
         ("state", "type"),
     ),
+    Metric("cache_hits", COUNTER, "policy", "Large inputs that an executor found on its node."),
+    Metric("cache_misses", COUNTER, "policy", "Large inputs that an executor had to fetch."),
+    Metric("fetched_bytes", COUNTER, "policy", "The size of the large inputs that executors fetched."),
     Metric("peers", GAUGE, "gossip", "Other schedulers, in this Ray cluster and elsewhere."),
     Metric("gossip_age_seconds", GAUGE, "gossip", "Time since the last update from a peer."),
     Metric(

@@ -17,6 +17,7 @@ from ray_sched.cluster import names
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of
 from ray_sched.errors import NotRunningError
 from ray_sched.observe.metrics import REFUSED
+from ray_sched.observe.node_caches import node_caches
 from ray_sched.runtime.remote_errors import title
 from ray_sched.web.group_view import GroupView
 from ray_sched.web.statistics import RATE_S, WINDOW_S, Window
@@ -159,6 +160,7 @@ class Live:
             },
             **{name: ingress.get(name, []) for name in ("maps", "results")},
             **{name: primary.get(names.INGRESS, {}).get(name, []) for name in ("pauses", "limits", "locks")},
+            "caches": node_caches(status.values()),
             "rates": self._all.rates(now, self._since),
             "executors": [
                 _executor(executor, status.get(names.executor_role(executor["ip"], executor["tid"]), {}))

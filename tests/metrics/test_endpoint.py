@@ -31,6 +31,7 @@ PEER = "127.0.16.22"
 CONFIG = Config(host="127.0.16.21", start_timeout_s=240.0).replace(
     **{
         "executor.count": 2,
+        "executor.idle_timeout_s": 8.0,  # executors report their cache counters four times as often
         "gossip.period_s": 0.3,
         "gossip.peers": (PEER,),
         "constants.metrics_period_s": 0.2,
@@ -77,6 +78,8 @@ EXPECTED = {
     "pins": 1,
     "dags": 1,
     "peers": 1,
+    "cache_hits_total": 1,
+    "cache_misses_total": 1,
     "executors state=free type=cpu": 2,
 }
 
@@ -94,10 +97,12 @@ def shown() -> dict[str, float]:
 def test_the_endpoint_has_every_metric_with_the_right_value(group: Group) -> None:
     with ray_sched.connect(CONFIG.host) as client, closing(Pusher()) as peer:
         peer.push(ports.tcp(CONFIG.host, ports.SCHEDULER_UPDATE), b"")
-        client.register(lambda _, x: x + 1, "incr")
+        client.register(lambda _, x, *unused: x + 1, "incr")
+        large = client.share(bytes(100_000))
         client.register_dag("one", ["incr"])
         for number in range(5):
-            found = client.call_dag("one", {"incr": [number]}, direct_response=True)
+            arguments = [number, large] if number < 2 else [number]
+            found = client.call_dag("one", {"incr": arguments}, direct_response=True)
             assert found.get(timeout_s=WAIT_S) == number + 1
         with pytest.raises(ray_sched.NoSuchDagError):
             client.call_dag("none", {}).get()

@@ -8,6 +8,7 @@ import pytest
 
 import ray_sched
 from ray_sched.blobs.shared_memory import shared_folder
+from ray_sched.cli import group_status
 from ray_sched.kvs.client import KvsClient
 from tests.system.conftest import HOST
 from tests.waiting import eventually
@@ -77,3 +78,17 @@ def test_a_large_variable_of_many_functions_is_uploaded_once(client, monkeypatch
         cached.unlink(missing_ok=True)
     assert client.submit(lambda: int(array[1])).result(60) == 2
     assert len(uploads) == 3
+
+
+def test_the_status_counts_cache_hits_and_fetched_bytes(client, group):
+    def totals():
+        nodes = group_status.of_group(group)["caches"]
+        names = "cache_hits", "cache_misses", "fetched_bytes"
+        return np.array([sum(node[name] for node in nodes) for name in names])
+
+    before = totals()
+    large = client.share(bytes(1_000_000))
+    for argument in large, large, [large], client.share("small"), client.submit(bytes, 5_000_000):
+        client.submit(len, argument).result(60)
+    assert [*(totals() - before)] == [3, 1, pytest.approx(1_000_000, abs=100)]
+    assert "CACHE HITS" in group_status.as_tables(group_status.of_group(group))

@@ -84,6 +84,14 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
         head={["Node", "Results", "MB"]}
         rows={live.results.map(({ machine, results, bytes }) => [machine, number(results), number(bytes / 1e6)])}
       />
+      <Figures
+        title="Node caches"
+        head={["Node", "Hits", "Misses", "Fetched MB"]}
+        rows={(live.caches ?? []).map(({ machine, cache_hits, cache_misses, fetched_bytes }) => [
+          machine,
+          ...[cache_hits, cache_misses, fetched_bytes / 1e6].map(number),
+        ])}
+      />
       <section>
         <h2>
           Recent calls{" "}

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Final
 
@@ -30,6 +30,8 @@ MAX_CACHE_EVENTS: Final = 256
 MAX_KEY_LENGTH: Final = 1024
 """Longer keys get no cache event, so that a status stays small. They are never cached."""
 MAX_FETCH_US: Final = (1 << 32) - 1
+CACHE_COUNTS: Final = ("cache_hits", "cache_misses", "fetched_bytes")
+"""The names of the counters in an executor's status, and of their metrics."""
 
 
 class Utilization:
@@ -60,14 +62,17 @@ class Utilization:
 
 
 class CacheLog:
-    """An executor's use of its node's cache: events for the schedulers, and counters. Thread-safe."""
+    """An executor's use of its node's cache: events for the schedulers, and counters.
 
-    def __init__(self) -> None:
+    It is thread-safe if it gets a lock.
+    """
+
+    def __init__(self, lock: AbstractContextManager[object] | None = None) -> None:
         self.events = deque[internal.CacheEvent](maxlen=MAX_CACHE_EVENTS)
         """The events for the next status."""
-        self.counts = {"cache_hits": 0, "cache_misses": 0, "fetched_bytes": 0}
+        self.counts = dict.fromkeys(CACHE_COUNTS, 0)
         """The totals for large inputs."""
-        self._counting = threading.Lock()
+        self._counting = lock or nullcontext()
 
     def fetched(self, key: str, seconds: float, *, is_cached: bool) -> None:
         """Report that an input was fetched, and whether the node has it now."""
@@ -104,7 +109,7 @@ _UNKNOWN: Final = _RunTime(LONG_US)
 
 
 class ExecutorLoad:
-    def __init__(self) -> None:
+    def __init__(self, cache: CacheLog | None = None) -> None:
         self.waits: list[int] = []
         """The depths of the calls whose functions wait for other calls, or `FOR_READER`."""
         self.required_depth = 0
@@ -114,7 +119,7 @@ class ExecutorLoad:
         """As in `ThreadStatus`."""
         self.is_late = False
         """True if a function takes much longer than usual."""
-        self.cache = CacheLog()
+        self.cache = cache or CacheLog()
         self._run_times: dict[str, _RunTime] = {}
         self._unreported: dict[str, _RunTime] = {}
         self._unreported_s = 0.0

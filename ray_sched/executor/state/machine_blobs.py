@@ -59,7 +59,8 @@ class MachineBlobs:
         on_kept: Callable[[pb.KeptBlob], None],
         log: CacheLog | None = None,
     ) -> None:
-        self.cache = MachineCache(ip, config.executor.cache_bytes, log)
+        self.log = log or CacheLog()
+        self.cache = MachineCache(ip, config.executor.cache_bytes, self.log.evicted)
         self._fetcher = Fetcher(keys)
         self._reader = Reader(self._fetcher, self._folders, self._make_copy)
         self._ip = ip
@@ -120,13 +121,12 @@ class MachineBlobs:
         """Open a large input of a call, and record the cache hit or miss. Raises as `open` does."""
         began = time.perf_counter()
         opened = self._find_or_fetch(ref)
-        log = self.cache.log
         if opened.was_fetched:
-            log.count_miss(len(opened.content.whole))
+            self.log.count_miss(len(opened.content.whole))
             if ref.kind is Kind.ARGUMENT:  # the Ingress already knows where the copies of results are
-                log.fetched(ref.name, time.perf_counter() - began, is_cached=opened.is_cached)
+                self.log.fetched(ref.name, time.perf_counter() - began, is_cached=opened.is_cached)
         else:
-            log.count_hit()
+            self.log.count_hit()
         return opened.content
 
     def _find_or_fetch(self, ref: Ref) -> Opened:

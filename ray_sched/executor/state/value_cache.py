@@ -21,6 +21,7 @@ from ray_sched.blobs import shared_files
 from ray_sched.blobs.machine_cache import MachineCache, mark_used
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.core.runs.load import CacheLog
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Causal, Lattice, MultiCausal, Priority, SetLattice, SingleCausal
@@ -63,8 +64,14 @@ class ValueCache:
     """
 
     def __init__(
-        self, kvs: KvsClient, files: MachineCache, max_age_s: float, changes: ChangeCounters
+        self,
+        kvs: KvsClient,
+        files: MachineCache,
+        max_age_s: float,
+        changes: ChangeCounters,
+        log: CacheLog | None = None,
     ) -> None:
+        self._log = log or CacheLog()
         self._kvs = kvs
         self._files = files
         self._changes = changes
@@ -156,15 +163,15 @@ class ValueCache:
         Raises BadMessageError if a value does not load.
         """
         if isinstance(lattice, CachedValue):
-            self._files.log.count_hit()
+            self._log.count_hit()
             return lattice.load()
         began = time.perf_counter()
         obj = object_in(lattice) if deserialize else _bytes_in(lattice, as_original)
         is_cached = deserialize and self.keep(key, lattice, obj)
         if (read_s := self._read_s.pop((key, id(lattice)), None)) is not None:
-            self._files.log.fetched(key, read_s + time.perf_counter() - began, is_cached=is_cached)
+            self._log.fetched(key, read_s + time.perf_counter() - began, is_cached=is_cached)
             if (size := _size_of(lattice)) >= shared_files.LARGE_BYTES:
-                self._files.log.count_miss(size)
+                self._log.count_miss(size)
         return obj
 
     def keep(self, key: str, lattice: Lattice, obj: Any) -> bool:

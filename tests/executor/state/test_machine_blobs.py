@@ -101,7 +101,7 @@ def test_a_machine_fetches_equal_arguments_and_variables_once_if_it_has_a_cache(
         for name in "first", "second":
             assert blobs.open_input(Ref(Kind.ARGUMENT, name, [program.origin])).load() == content
         assert fetched == (["first"] if cache_bytes else ["first", "second"])
-        log = blobs.cache.log
+        log = blobs.log
         assert [(each.key, each.is_cached) for each in log.events] == [
             (name, cache_bytes > 0) for name in fetched
         ]

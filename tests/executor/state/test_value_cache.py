@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from ray_sched.blobs.machine_cache import MachineCache
+from ray_sched.core.runs.load import CacheLog
 from ray_sched.executor.state.value_cache import CachedValue, ValueCache
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.client import KvsClient
@@ -33,8 +34,9 @@ class Reader:
     def __init__(
         self, kvs: KvsClient, *, changes: str = IP, max_bytes: int = 1 << 30, max_age_s: float = 0
     ) -> None:
-        self.files = MachineCache(IP, max_bytes)
-        self.cache = ValueCache(kvs, self.files, max_age_s, ChangeCounters(changes))
+        self.log = CacheLog()
+        self.files = MachineCache(IP, max_bytes, self.log.evicted)
+        self.cache = ValueCache(kvs, self.files, max_age_s, ChangeCounters(changes), self.log)
 
     def read(self, key: str) -> tuple[Any, bool]:
         """Return the value, and whether it came from the cache's files."""
@@ -46,9 +48,7 @@ class Reader:
 
     def events(self) -> list[tuple[str, str]]:
         names = {(True, True): "cached", (True, False): "fetched", (False, False): "evicted"}
-        return [
-            (each.key, names[each.HasField("fetch_us"), each.is_cached]) for each in self.files.log.events
-        ]
+        return [(each.key, names[each.HasField("fetch_us"), each.is_cached]) for each in self.log.events]
 
 
 @pytest.fixture
@@ -131,7 +131,7 @@ def test_the_least_recently_used_values_go_first(kvs: KvsClient, changes: str, m
         reader.read(key)
     assert reader.files.names() == ["a", "c"]
     assert reader.events() == [("a", "cached"), ("b", "cached"), ("b", "evicted"), ("c", "cached")]
-    assert reader.files.log.counts == {
+    assert reader.log.counts == {
         "cache_hits": 1,
         "cache_misses": 3,
         "fetched_bytes": 3 * len(dumps(LARGE)),
@@ -144,7 +144,7 @@ def test_values_that_are_too_small_or_too_large_are_reported_and_evict_nothing(k
         kvs.put_bytes(key, dumps(value))
         reader.read(key)
     assert reader.events() == [("fits", "cached"), ("small", "fetched"), ("huge", "fetched")]
-    assert reader.files.log.counts["cache_misses"] == 2
+    assert reader.log.counts["cache_misses"] == 2
 
 
 def test_an_executor_that_ends_clears_the_cache_for_a_moment_only(kvs: KvsClient) -> None:
