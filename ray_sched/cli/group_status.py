@@ -67,11 +67,6 @@ def of_group(group: Group | RemoteGroup) -> dict[str, Any]:
             "retrying": ingress.get("retrying_calls", 0),
             "held": ingress.get("held_calls", 0),
         },
-        "policy_errors": [
-            {"actor": role, "count": answer["policy_errors"], "last": answer["last_policy_error"]}
-            for role, answer in ((names.INGRESS, ingress), (names.POLICY, policy))
-            if answer.get("policy_errors")
-        ],
         "retries": ingress.get("retries", []),
         **{name: ingress.get(name, []) for name in ("results", "pauses", "limits", "locks")},
         "caches": node_caches(answers.values()),
@@ -174,7 +169,11 @@ def as_tables(state: dict[str, Any]) -> str:
         )
         for member in state["members"]
     ]
-    policy_errors = [(each["actor"], str(each["count"]), each["last"]) for each in state["policy_errors"]]
+    policy_errors = [
+        (role, str(answer["policy_errors"]), answer["last_policy_error"])
+        for role, answer in state["actors"].items()
+        if answer.get("policy_errors")
+    ]
     tables: list[tuple[Sequence[str], Sequence[Sequence[str]]]] = [
         (("PAUSED", "HELD CALLS"), pauses),
         (("ACTOR", "POLICY ERRORS", "LAST ERROR"), policy_errors),
