@@ -22,11 +22,19 @@ MODULE = f"{PACKAGE}.shared.reference"
 
 
 class CloudburstReference:
-    """A reference to the value of `key`. With `deserialize=False`, the function receives the raw bytes."""
+    """A reference to the value of `key`. With `deserialize=False`, the function receives the raw bytes.
 
-    def __init__(self, key: str, deserialize: bool = True) -> None:
+    Each call receives its own copy. With `copy=False`, you promise that no call modifies the value. An
+    executor then keeps the object loaded until the stored value changes.
+    """
+
+    copy = True
+
+    def __init__(self, key: str, deserialize: bool = True, *, copy: bool = True) -> None:
         self.key = key
         self.deserialize = deserialize
+        if not copy:  # other references pickle to the same bytes as Cloudburst's
+            self.copy = False
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, CloudburstReference) and vars(other) == vars(self)
@@ -35,7 +43,8 @@ class CloudburstReference:
         return hash((self.key, self.deserialize))
 
     def __repr__(self) -> str:
-        return f"CloudburstReference({self.key!r}, deserialize={self.deserialize})"
+        copy = "" if self.copy else ", copy=False"
+        return f"CloudburstReference({self.key!r}, deserialize={self.deserialize}{copy})"
 
 
 class _Package(ModuleType):
@@ -75,6 +84,20 @@ def _register(module: ModuleType) -> ModuleType:
     return sys.modules[name]
 
 
+def _extend(cls: Any) -> None:
+    """Give Cloudburst's class the parameter `copy`, and a default for `deserialize`."""
+    initialize = cls.__init__
+
+    def extended(self: Any, key: str, deserialize: bool = True, *, copy: bool = True) -> None:
+        initialize(self, key, deserialize)
+        if not copy:
+            self.copy = False
+
+    cls.__init__ = extended
+    cls.copy = True
+
+
 CloudburstReference.__module__ = MODULE
 CloudburstReference = vars(_module()).setdefault("CloudburstReference", CloudburstReference)  # type: ignore[misc]
-CloudburstReference.__init__.__defaults__ = (True,)  # Cloudburst's class requires both arguments
+if not hasattr(CloudburstReference, "copy"):
+    _extend(CloudburstReference)

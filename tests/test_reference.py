@@ -65,6 +65,7 @@ def install_real(path: Path) -> None:
 
 def test_the_class_of_an_installed_cloudburst_is_used(tmp_path: Path) -> None:
     install_real(tmp_path)
+    without_copy = pickle.dumps(CloudburstReference("k", copy=False))
     run(
         f"""
 import cloudburst.shared.reference as real
@@ -72,6 +73,8 @@ assert real.__file__.startswith({str(tmp_path)!r})
 assert type(CloudburstReference("k")) is type(pickle.loads(recorded)) is real.CloudburstReference
 assert CloudburstReference("k").deserialize is True
 assert pickle.dumps(CloudburstReference("some-key"), 4) == recorded
+assert pickle.loads(recorded).copy is True
+assert pickle.dumps(CloudburstReference("k", copy=False)) == {without_copy!r}
 """,
         tmp_path,
     )

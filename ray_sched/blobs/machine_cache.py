@@ -62,6 +62,9 @@ class MachineCache:
             return ""
         return f"{self._folder}/{file}"
 
+    def can_hold(self, name: str, size_bytes: int) -> bool:
+        return size_bytes <= self._max_bytes and bool(self.path_of(name))
+
     def names(self) -> list[str]:
         files = shared_files.files_in(self._folder)
         return sorted(unquote(file.name) for file in files if not file.name.startswith("."))

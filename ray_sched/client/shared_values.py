@@ -28,7 +28,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import at_exit
 from ray_sched.client.unused import when_unused
-from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.core.calls.destination import NO_COPY, SHARED_VALUES
 from ray_sched.core.catalog.registry import EXPIRES_S
 from ray_sched.errors import KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
@@ -92,9 +92,9 @@ class SharedValues:
         self._pid = os.getpid()
         _of_clients[id(self)] = self
 
-    def add(self, value: bytes) -> Shared[Any]:
+    def add(self, value: bytes, *, copy: bool = True) -> Shared[Any]:
         """Upload a serialized `Value`. Raises KvsError."""
-        key = self._upload(value, digest(value))
+        key = self._upload(value, digest(value) if copy else NO_COPY + digest(value))
         self._since[key] = next(Future.numbers)
         for each in _in_process():
             each._needs.add(key)
@@ -117,12 +117,12 @@ class SharedValues:
         """Upload the files again for further calls, because the store may have lost them."""
         self._files = WeakValueDictionary()
 
-    def _upload(self, content: bytes, hash: str) -> str:
+    def _upload(self, content: bytes, ending: str) -> str:
         number = next(self._numbers)
         if not number:
             at_exit(self.close)
             self._connection.call_later(RENEW_S, self._renew)
-        key = f"{SHARED_VALUES}{self._program}/{number}/{hash}"
+        key = f"{SHARED_VALUES}{self._program}/{number}/{ending}"
         self._kvs.put_expiring(key, content, EXPIRES_S)
         return key
 

@@ -45,11 +45,14 @@ class StoredValues(Session):
         super()._after_fork()
         self.state.after_fork(lambda: self._kvs)
 
-    def share(self, value: T) -> T:
+    def share(self, value: T, *, copy: bool = True) -> T:
         """Upload a value once, and return a handle to pass to many calls, like `ray.put`.
 
         Functions receive the value instead of the handle, and type checkers treat the handle as the value.
         The value is retained while the handle exists, or a call or job that may use it.
+
+        Each call receives its own copy. With `copy=False`, you promise that no call modifies the value. An
+        executor then keeps the object loaded, instead of unpickling it for each call.
 
         Raises:
             InvalidArgumentError: The value cannot be pickled.
@@ -62,7 +65,7 @@ class StoredValues(Session):
             ```
         """
         self.calls.channel.keep_in_touch()
-        return cast(T, self._shared.add(_pickled(value, "the shared value")))
+        return cast(T, self._shared.add(_pickled(value, "the shared value"), copy=copy))
 
     def get(self, key: str) -> Any:
         """Return the value of a store key. A set is returned as a list.

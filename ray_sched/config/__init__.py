@@ -246,6 +246,17 @@ class ExecutorConfig:
         "disables the cache.",
         minimum=0,
     )
+    object_cache_bytes: int = setting(
+        2**28,
+        "The limit for the serialized size of the [`copy=False` objects](state.md#read-only-values) that "
+        "each executor keeps loaded. The latest object is always kept.",
+        minimum=0,
+    )
+    copy_references: bool = setting(
+        True,
+        "Whether functions from Cloudburst clients receive a copy of a referenced value in each call. If "
+        "false, all their references behave as with `copy=False`.",
+    )
     result_memory_bytes: int = setting(
         0,
         "[Large results](pipelines.md#memory) spill to disk while this much shared memory is in use on "

@@ -39,6 +39,7 @@ from ray_sched.executor.run.function_runner import FunctionRunner
 from ray_sched.executor.run.generators import Generators
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.run.occupancy import Occupancy, threads_left_running
+from ray_sched.executor.state.loaded_objects import LoadedObjects
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.user_library import OriginalLibrary, UserLibrary
 from ray_sched.executor.state.value_cache import ValueCache
@@ -201,6 +202,12 @@ class Components:
         self.cache = ValueCache(
             self.kvs, self.blobs.cache, max_age_s, ChangeCounters(config.kvs_host), self.load.cache
         )
+        self.objects = LoadedObjects(
+            self.cache,
+            executor.object_cache_bytes,
+            lambda: self.programs and self.programs.current,
+            has_unique_timestamps=config.kvs.host == "embedded",
+        )
         self.library = UserLibrary(
             ip,
             tid,
@@ -213,7 +220,7 @@ class Components:
         )
         others = {tcp(host, STATUS): host for host in config.scheduler_ips if host != config.address}
         self._home = nesting.home = nesting.Home(
-            config.address, ip, config.kvs.routing_ports, keys, self.library.read, self.blobs.open, others
+            config.address, ip, config.kvs.routing_ports, keys, self.objects.read, self.blobs.open, others
         )
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
         self.programs = LoadedPrograms(folder, self._stored_program) if owns_process else None
@@ -253,7 +260,14 @@ class Components:
             ScriptModule(self.functions.script_of).install()
         missing_keys = MissingKeys(self.kvs, self.post, self.stopping, executor.reference_timeout_s)
         self.argument_reader = ArgumentReader(
-            self.cache, self.blobs, self.functions, missing_keys, self.unlocked, self.kvs
+            self.cache,
+            self.blobs,
+            self.functions,
+            missing_keys,
+            self.unlocked,
+            self.kvs,
+            self.objects,
+            copies_for_cloudburst=executor.copy_references,
         )
         self.endings = Endings(
             self.functions, self.reports, self.original_answers, self.blobs, self.prints, history,

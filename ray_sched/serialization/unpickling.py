@@ -98,6 +98,15 @@ def restore(classes: SentClasses) -> None:
             _names_of[cls] = names
 
 
+def replay(code: SentCode) -> None:
+    """Repeat the side effects of a recorded unpickling, for an object that is used again."""
+    restore(code.classes)
+    if _thread.recorded is not None:
+        _thread.recorded.classes += code.classes
+    for path, obj in code.of_script.items():
+        _on_made(path, obj)
+
+
 def load(body: bytes | memoryview, buffers: Iterable[Any] = ()) -> Any:
     """Return the object in a pickle. Raises what unpickling raises."""
     if len(body) < 32 or not (_has_sent_class(body) or (pickling.executors_python and _has_code(body))):

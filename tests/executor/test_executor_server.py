@@ -273,6 +273,19 @@ def test_a_continuation_that_is_too_large_for_a_scheduler_is_an_error_for_its_ca
     assert code == cb.EXECUTION_ERROR
 
 
+@pytest.mark.parametrize(
+    ("setting", "copy", "lengths"), [(True, True, [1, 1]), (True, False, [1, 2]), (False, True, [1, 2])]
+)
+def test_a_reference_or_the_setting_keeps_an_object_loaded(
+    bench: Bench, setting: bool, copy: bool, lengths: list[int]
+) -> None:
+    bench.register("grow", lambda library, items: items.append(0) or len(items))
+    bench.start(config=bench.config.replace(**{"executor.copy_references": setting}))
+    bench.kvs.put_bytes("items", dumps([]))
+    reference = CloudburstReference("items", copy=copy)
+    assert [bench.result(bench.call("grow", reference)) for _ in lengths] == lengths
+
+
 @both_ways
 def test_references_to_one_key_give_one_object(bench: Bench) -> None:
     def ids(library, *arguments):  # type: ignore[no-untyped-def]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.programs.conftest import Program
+from tests.programs.conftest import SCRIPTS, Program
 from tests.test_reference import REAL_MODULES
 
 CONNECT = "import ray_sched\nclient = ray_sched.connect()\n"
@@ -300,3 +300,10 @@ print(*{{*client.map(read, ["computed"] * 30)}})
     for folder, value in ("one", "first"), ("other", "second"), ("one", "the edited"):
         program.write({f"{folder}/main.py": CONNECT + main, f"{folder}/{file}": f"value = {value!r}"})
         assert program.run(cwd=program.folder / folder) == f"{value}\n"
+
+
+def test_objects_stay_loaded_only_for_their_version_of_a_program(program: Program) -> None:
+    program.copy(SCRIPTS / "loaded_objects.py")
+    for version in "12":
+        program.write({"tables.py": f"class Table(dict):\n    version = {version}\n"})
+        program.run("-B", "main.py", version)

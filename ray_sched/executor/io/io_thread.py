@@ -89,6 +89,7 @@ class IoThread:
                     parts.reports.period(now, parts.blobs.listed())
                     self._publish_cached_keys()
                     parts.cache.forget_prepared()
+                    parts.objects.expire(now)
                     parts.blobs.cache.expire()
                     remove_spare()
                 if now >= next_reload:

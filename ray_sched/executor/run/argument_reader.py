@@ -12,7 +12,7 @@ from typing import Any, Final
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.blobs.reader import Ref
 from ray_sched.code.hashes import short_hash_of
-from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.core.calls.destination import SHARED_VALUES, is_shared_without_copy
 from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_log import CANCELLED
@@ -22,6 +22,7 @@ from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.run.invocation import Failed, Prepared, StoppedError, arguments_for_next, spread
 from ray_sched.executor.run.missing_keys import MissingKeys
+from ray_sched.executor.state.loaded_objects import LoadedObjects
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.value_cache import CachedValue, ValueCache, clock_of
 from ray_sched.kvs.client import KvsClient
@@ -71,7 +72,12 @@ class ArgumentReader:
         missing_keys: MissingKeys,
         unlocked: AbstractContextManager[object],
         kvs: KvsClient,
+        loaded: LoadedObjects,
+        *,
+        copies_for_cloudburst: bool,
     ) -> None:
+        self._loaded = loaded
+        self._copies_for_cloudburst = copies_for_cloudburst
         self._kvs = kvs
         self._cache = cache
         self._blobs = blobs
@@ -190,18 +196,18 @@ class ArgumentReader:
                 raise KvsError(f"the result of call {id}, which this call needs, has expired")
             self._missing_keys.check(request, [key])
             raise KeysMissingError([key])
-        return partial(self._stored_value, key, lattice)
+        return lambda: _unless_error(key, self._cache.reveal(key, lattice, deserialize=True))
 
-    def _stored_value(
-        self, key: str, lattice: Lattice | CachedValue, deserialize: bool = True, is_original: bool = False
+    def _referred(
+        self, reference: CloudburstReference, lattice: Lattice | CachedValue, is_original: bool
     ) -> Any:
-        """Return the value that was read at a store key. Raises ExecutionError if it is a failed call's."""
-        value = self._cache.reveal(key, lattice, deserialize, is_original)
-        if (error := as_error(value)) is not None:
-            raise ExecutionError(
-                f"the argument at the store key {key!r} failed: {str(error) or type(error).__name__}"
-            )
-        return value
+        """Return the value that was read for a reference. Raises ExecutionError if it is a failed call's."""
+        key = reference.key
+        if not reference.deserialize:
+            return self._cache.reveal(key, lattice, deserialize=False, as_original=is_original)
+        copies_by_default = self._copies_for_cloudburst or not is_original
+        copy = copies_by_default and reference.copy and not is_shared_without_copy(key)
+        return _unless_error(key, self._loaded.get(key, lattice, copy=copy))
 
     def _objects(self, values: Sequence[cb.Value], request: RunRequest) -> list[Any]:
         objects: list[Any] = []
@@ -258,7 +264,7 @@ class ArgumentReader:
             raise NotSharedError from error
 
     def _resolve(self, prepared: list[Prepared], run: Run) -> None:
-        """Replace references by their stored values. References to one store key get the same object.
+        """Replace references by their stored values. Equal references get the same object.
 
         A function of an original client also gets the values of references that are items of a list.
         """
@@ -282,20 +288,27 @@ class ArgumentReader:
                         raise shared_value_gone()
                     self._missing_keys.check(run.requests[index], missing)
                     raise KeysMissingError(missing)
-                values: dict[tuple[str, bool], Any] = {}
+                values: dict[tuple[str, bool, bool], Any] = {}
                 for each in references:
-                    place, lattice = (each.key, each.deserialize), found[each.key]
+                    place, lattice = (each.key, each.deserialize, each.copy), found[each.key]
                     if place not in values:
                         assert lattice is not None
                         with self._unlocked:
-                            values[place] = self._stored_value(
-                                each.key, lattice, each.deserialize, is_original
-                            )
+                            values[place] = self._referred(each, lattice, is_original)
                         if (dependencies := run.requests[index].dependencies) is not None:
                             dependencies.read(each.key, clock_of(lattice))
                 prepared[index] = _replaced(arguments[0], values, in_lists), arguments[1]
             except BaseException as error:
                 prepared[index] = Failed(error)
+
+
+def _unless_error(key: str, value: Any) -> Any:
+    """Return the value that was read at a store key. Raises ExecutionError if it is a failed call's."""
+    if (error := as_error(value)) is not None:
+        raise ExecutionError(
+            f"the argument at the store key {key!r} failed: {str(error) or type(error).__name__}"
+        )
+    return value
 
 
 def _name_of(value: cb.Value) -> str:
@@ -314,12 +327,14 @@ def references_in(arguments: Sequence[Any], in_lists: bool) -> list[CloudburstRe
     return references
 
 
-def _replaced(arguments: list[Any], values: Mapping[tuple[str, bool], Any], in_lists: bool) -> list[Any]:
+def _replaced(
+    arguments: list[Any], values: Mapping[tuple[str, bool, bool], Any], in_lists: bool
+) -> list[Any]:
     """Return the arguments with values in place of what `references_in` finds."""
     replaced = []
     for argument in arguments:
         if isinstance(argument, CloudburstReference):
-            replaced.append(values[argument.key, argument.deserialize])
+            replaced.append(values[argument.key, argument.deserialize, argument.copy])
         elif in_lists and type(argument) is list and CloudburstReference in map(type, argument):
             replaced.append(_replaced(argument, values, False))
         else:

@@ -90,7 +90,7 @@ class UserLibrary:
 
     def read(self, key: str) -> Any:
         """Return the value at a store key. Raises KeyMissingError if it does not exist."""
-        lattice = self._cache.get_many({key: True})[key]
+        lattice = self._cache.get_many({key: True}, are_inputs=False)[key]
         if lattice is None:
             raise KeyMissingError(f"the key-value store has no key {key!r}")
         return self._cache.reveal(key, lattice, deserialize=True)

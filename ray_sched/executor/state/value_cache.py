@@ -14,8 +14,8 @@ import copy
 import os
 import time
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, TypeGuard
 
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.machine_cache import MachineCache, mark_used
@@ -42,9 +42,11 @@ class CachedValue:
 
     def __init__(self, path: str) -> None:
         """Map the file of a value. Raises FileNotFoundError."""
+        self.inode = os.stat(path).st_ino
         self._content = shared_files.Content(path)
         self._is_loaded = False
         self.timestamp = self._content.note
+        self.size_bytes = len(self._content.whole)
 
     def load(self) -> Any:
         """Return the object. The caller may change it, so each one gets an object of its own."""
@@ -53,6 +55,11 @@ class CachedValue:
             loaded = copy.deepcopy(loaded)
         self._is_loaded = True
         return loaded
+
+
+def load_object(stored: Lattice | CachedValue) -> Any:
+    """Unpickle a value from `ValueCache.get_many`."""
+    return stored.load() if isinstance(stored, CachedValue) else object_in(stored)
 
 
 class ValueCache:
@@ -122,7 +129,7 @@ class ValueCache:
             else:
                 found[key] = lattice
                 self._small.pop(key, None)
-                if lattice is not None and (are_inputs or _size_of(lattice) >= shared_files.LARGE_BYTES):
+                if lattice is not None and (are_inputs or size_of(lattice) >= shared_files.LARGE_BYTES):
                     fetched[key] = lattice
                 if isinstance(lattice, LWW):
                     self._current[key] = counts[key], lattice.timestamp
@@ -139,7 +146,7 @@ class ValueCache:
         """Divide the time of one request among its values, by their sizes."""
         if len(self._read_s) > MAX_KEYS:  # a call that fails does not reveal its values
             self._read_s.clear()
-        sizes = {key: max(1, _size_of(lattice)) for key, lattice in fetched.items()}
+        sizes = {key: max(1, size_of(lattice)) for key, lattice in fetched.items()}
         byte_s = read_s / sum(sizes.values())
         for key, lattice in fetched.items():
             self._read_s[key, id(lattice)] = byte_s * sizes[key]
@@ -155,7 +162,12 @@ class ValueCache:
         self._prepared = {}
 
     def reveal(
-        self, key: str, lattice: Lattice | CachedValue, deserialize: bool, as_original: bool = False
+        self,
+        key: str,
+        lattice: Lattice | CachedValue,
+        deserialize: bool,
+        as_original: bool = False,
+        load: Callable[[Lattice | CachedValue], Any] = load_object,
     ) -> Any:
         """Return the object in a key's lattice and `keep` it, or return its bytes. A set is a sorted list.
 
@@ -164,21 +176,25 @@ class ValueCache:
         """
         if isinstance(lattice, CachedValue):
             self._log.count_hit()
-            return lattice.load()
+            return load(lattice)
         began = time.perf_counter()
-        obj = object_in(lattice) if deserialize else _bytes_in(lattice, as_original)
+        obj = load(lattice) if deserialize else _bytes_in(lattice, as_original)
         is_cached = deserialize and self.keep(key, lattice, obj)
         if (read_s := self._read_s.pop((key, id(lattice)), None)) is not None:
             self._log.fetched(key, read_s + time.perf_counter() - began, is_cached=is_cached)
-            if (size := _size_of(lattice)) >= shared_files.LARGE_BYTES:
+            if (size := size_of(lattice)) >= shared_files.LARGE_BYTES:
                 self._log.count_miss(size)
         return obj
 
     def keep(self, key: str, lattice: Lattice, obj: Any) -> bool:
         """Cache the object that was read from a lattice, if it is large. Return whether it was cached."""
-        if isinstance(lattice, LWW) and len(lattice.value) >= shared_files.LARGE_BYTES:
-            return self._files.add(key, obj, lattice.timestamp)
-        return False
+        return self.can_keep(lattice, key) and self._files.add(key, obj, lattice.timestamp)
+
+    def can_keep(self, lattice: Lattice, key: str) -> TypeGuard[LWW]:
+        """Return whether the node's cache takes a value of this type and size."""
+        if not isinstance(lattice, LWW) or len(lattice.value) < shared_files.LARGE_BYTES:
+            return False
+        return self._files.can_hold(key, len(lattice.value))
 
     def is_marked(self, key: str) -> bool:
         """Return whether a store key has a value.
@@ -204,7 +220,7 @@ class ValueCache:
         try:
             value = CachedValue(path) if path else None
             if value is not None:
-                mark_used(path, keeps_age=bool(self._max_age_s))
+                mark_used(path, keeps_age=True)  # `_is_same` and `_is_fresh` read the age
             return value
         except (OSError, ValueError):
             return None
@@ -241,7 +257,10 @@ def _bytes_in(lattice: Lattice, as_original: bool) -> bytes | set[bytes] | list[
     return sorted(lattice.values) if isinstance(lattice, SetLattice) else payload_of(lattice)
 
 
-def _size_of(lattice: Lattice) -> int:
+def size_of(lattice: Lattice | CachedValue) -> int:
+    """Return the serialized size of a value in bytes."""
+    if isinstance(lattice, CachedValue):
+        return lattice.size_bytes
     if isinstance(lattice, (LWW, Priority)):
         return len(lattice.value)
     return sum(map(len, lattice.values)) if isinstance(lattice, (SetLattice, Causal)) else 0

@@ -77,6 +77,22 @@ def test_a_value_is_read_once_for_all_executors_until_it_changes(kvs: KvsClient,
     assert one.files.names() == ["key/1"]
 
 
+def test_a_hit_on_another_node_does_not_transfer_the_value(
+    kvs: KvsClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reader, get_many, sizes = Reader(kvs, changes=ELSEWHERE), kvs.get_many, []
+
+    def measured(*args: Any) -> Any:
+        found = get_many(*args)
+        sizes.append(len(found["key"].value))
+        return found
+
+    kvs.put_bytes("key", dumps(LARGE))
+    monkeypatch.setattr(kvs, "get_many", measured)
+    assert [reader.read("key")[1] for _ in range(2)] == [False, True]
+    assert sizes == [len(dumps(LARGE)), 0]
+
+
 def test_a_large_value_in_an_anna_may_have_a_successor_with_the_same_timestamp() -> None:
     with (
         closing(Pusher()) as pusher,
