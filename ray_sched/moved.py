@@ -20,6 +20,9 @@ MOVED: Final = {
     "ray_sched.core.executor": "ray_sched.core.placement.executor",
     "ray_sched.core.executor_pool": "ray_sched.core.placement.executor_pool",
     "ray_sched.core.executor_table": "ray_sched.core.placement.executor_table",
+    "ray_sched.core.policies.locality": "ray_sched.core.policies.released",
+    "ray_sched.core.policies.random": "ray_sched.core.policies.released",
+    "ray_sched.core.policies.round_robin": "ray_sched.core.policies.released",
 }
 
 

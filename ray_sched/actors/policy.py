@@ -63,11 +63,12 @@ from ray_sched.core.placement.cached_keys import CACHED_KEYS
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import DEPARTED_KEPT, ExecutorTable
 from ray_sched.core.placement.scaling import Needed
+from ray_sched.core.policies import load_policy
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import RaySchedError
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
-from ray_sched.observe.logs import entry_logger
+from ray_sched.observe.logs import entry_logger, policy_error_logger
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import internal_pb2, kinds, shared_pb2
 from ray_sched.wire.codec import parse
@@ -89,6 +90,7 @@ class PolicyActor:
         self._lock = threading.RLock()
         rng = random.Random(config.policy.seed or None)
         self._table = ExecutorTable(config)
+        self._policy = load_policy(config.policy, policy_error_logger(log))
         self._pinning = Pinning(
             self._table,
             rng,
@@ -96,6 +98,7 @@ class PolicyActor:
             pin_timeout_s=config.scheduler.pin_timeout_s,
             settle_s=config.constants.pin_grace_s,
             remembered=config.constants.remembered,
+            policy=self._policy,
         )
         self._pinning.history.report_to(entry_logger(log, logging.DEBUG))
         for kind in config.kinds if config.ray_address else config.executor.kinds:
@@ -245,6 +248,7 @@ class PolicyActor:
             return {
                 "pid": os.getpid(),
                 "policy": self._config.policy.name,
+                **self._policy.status(),
                 "executors": executors,
                 "missing_pins": self._missing_pins(),
                 "reservations": self._reservations.status(),

@@ -15,6 +15,7 @@ from ray_sched.cluster.messages import Supply
 from ray_sched.core.calls import states as events
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.programs import program_of
+from ray_sched.core.calls.queue import DeferredQueue
 from ray_sched.core.calls.states import (
     SENT,
     Ended,
@@ -43,6 +44,7 @@ from ray_sched.wire.blocks import place_of
 MAX_WAITING_SHOWN: Final = 100
 MAX_RETRIES_SHOWN: Final = 20
 MAX_INPUTS_SHOWN: Final = 3
+MAX_EXECUTORS_SHOWN: Final = 4
 MAX_LOCKS_SHOWN: Final = 20
 SAME_TIME_S: Final = 0.01
 """Times that differ by less count as equal. A time changes a little on its way to the disk and back."""
@@ -99,6 +101,7 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
     for call in sent:
         running[program_of(call.id)] += call.count
     return {
+        **owner.policy.status(),
         "waiting_calls": waiting.count,
         "oldest_waiting_s": 0.0 if oldest_at is None else round(now - oldest_at, 3),
         "held_calls": len(held.calls),
@@ -373,7 +376,7 @@ def _current(owner: CallOwner, call: Call, now: float) -> str:
 def _why_in_state(owner: CallOwner, call: Call, now: float) -> str:
     match call.state:
         case Queued():
-            waited = f"it has waited for an executor with capacity for {now - call.came_at:.3f} s"
+            waited = f"it has waited for {_awaited(call)} for {now - call.came_at:.3f} s"
             return f"{waited}; {owner.dispatcher.waiting.count} calls are queued in total"
         case Sent():
             return f"{_executors_of(call)[0]} has had it for {now - (call.sent_at() or now):.3f} s"
@@ -386,6 +389,22 @@ def _why_in_state(owner: CallOwner, call: Call, now: float) -> str:
         case Ended():
             return _why_kept(owner, call)
     return ""
+
+
+def _awaited(call: Call) -> str:
+    """Return the executors that a queued call waits for."""
+    queue = call.queue
+    if not isinstance(queue, DeferredQueue):
+        return "an executor with capacity"
+    if not queue.executors:
+        return "the policy to choose an executor"
+    names = sorted(each.name for each in queue.executors)
+    more = f" or {len(names) - MAX_EXECUTORS_SHOWN} more" * (len(names) > MAX_EXECUTORS_SHOWN)
+    return f"{' or '.join(names[:MAX_EXECUTORS_SHOWN])}{more}{_rule(queue.reason)}"
+
+
+def _rule(name: str) -> str:
+    return f" (rule: {name})" if name else ""
 
 
 def _why_paused(owner: CallOwner, call: Call, until: float, now: float) -> str:
@@ -439,9 +458,10 @@ def _picks(
     sent: Transition, functions: tuple[str, ...], policy: str, executors: ExecutorTable
 ) -> Iterator[TraceLine]:
     assert isinstance(sent.state, (Sent, HandedOver))
+    rule = _rule(sent.state.rule) if isinstance(sent.state, Sent) else ""
     picks = itertools.cycle(zip(sent.state.executors, sent.state.candidates, strict=True))
     for function, (address, sizes) in zip(functions, picks, strict=False):
-        candidates = "{} available and {} overloaded candidates".format(*sizes)
+        candidates = "{} available and {} overloaded candidates".format(*sizes) + rule
         gone = "" if address in executors.executors else ", which has since been removed,"
         yield sent.at, f"{function}: policy {policy} picked {address[0]}:{address[1]}{gone} of {candidates}"
 

@@ -64,7 +64,7 @@ from ray_sched.ingress.startup import DAGS, EXECUTORS, RESTORING, SERVING, Start
 from ray_sched.ingress.store_journal import StoreJournal
 from ray_sched.journal.record_file import PendingRecords
 from ray_sched.journal.runtime_folder import SCRATCH_FILE
-from ray_sched.observe.logs import entry_logger, fields
+from ray_sched.observe.logs import entry_logger, fields, policy_error_logger
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import Reply, parse_text
 
@@ -170,7 +170,7 @@ class CallHandler:
         self.owner = owner = CallOwner(
             config,
             self.table,
-            load_policy(config.policy),
+            load_policy(config.policy, policy_error_logger(log)),
             choices,
             rng.getrandbits(63),
             clock.offset_s,

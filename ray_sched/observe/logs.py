@@ -16,6 +16,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Hashable
+from functools import partial
 from typing import Any, Final
 
 from ray_sched.config import Config
@@ -63,6 +64,11 @@ class RateLimitedWarnings:
         if suppressed is not None:
             extra = {**fields(why=str(why), suppressed=suppressed), "cause": message}
             self._log.warning("%s", message, extra=extra)
+
+
+def policy_error_logger(log: logging.Logger) -> Callable[[str], None]:
+    """Return the `on_error` for `load_policy`."""
+    return partial(RateLimitedWarnings(log).add, "The policy has failed, so the default policy decides")
 
 
 def fields(**values: object) -> dict[str, Any]:

@@ -2,15 +2,15 @@
 
 from ray_sched.policy.baselines import RandomPolicy, RoundRobinPolicy
 from ray_sched.policy.default import Policy
-from ray_sched.policy.views import Call, Candidates, Choice, Executor, Input, Pin, Prefer
+from ray_sched.policy.views import CallView, Candidates, Choice, ExecutorView, Input, PinView, Prefer
 
 __all__ = [
-    "Call",
+    "CallView",
     "Candidates",
     "Choice",
-    "Executor",
+    "ExecutorView",
     "Input",
-    "Pin",
+    "PinView",
     "Policy",
     "Prefer",
     "RandomPolicy",

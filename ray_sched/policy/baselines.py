@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from typing import Final
 
 from ray_sched.policy.default import Policy
-from ray_sched.policy.views import Call, Candidates, Choice, Executor
+from ray_sched.policy.views import CallView, Candidates, Choice, ExecutorView
 
 MAX_FUNCTIONS: Final = 100_000
 
 
 class _Baseline(Policy):
-    def _usable(self, candidates: Candidates) -> Sequence[Executor]:
+    def _usable(self, candidates: Candidates) -> Sequence[ExecutorView]:
         """Return the free executors. The share `policy.random_threshold` also gets the overloaded ones."""
-        if candidates.overloaded and (not candidates.free or self._takes_random_share(candidates)):
+        if (self._takes_random_share(candidates) or not candidates.free) and candidates.overloaded:
             return [*candidates.free, *candidates.overloaded]
         return candidates.free
 
@@ -22,7 +22,7 @@ class _Baseline(Policy):
 class RandomPolicy(_Baseline):
     """Chooses a free executor at random."""
 
-    def place_call(self, call: Call, candidates: Candidates) -> Choice:
+    def place_call(self, call: CallView, candidates: Candidates) -> Choice:
         usable = self._usable(candidates)
         return self._any_of(usable) if usable else None
 
@@ -33,7 +33,7 @@ class RoundRobinPolicy(_Baseline):
     def __init__(self) -> None:
         self._positions: dict[str, int] = {}
 
-    def place_call(self, call: Call, candidates: Candidates) -> Choice:
+    def place_call(self, call: CallView, candidates: Candidates) -> Choice:
         if not (usable := self._usable(candidates)):
             return None
         if len(self._positions) >= MAX_FUNCTIONS:

@@ -7,12 +7,15 @@ call therefore waits for a better executor for as long as a worse one would cost
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from operator import attrgetter
 from random import Random
-from typing import Final
+from typing import Final, TypeVar
 
-from ray_sched.policy.views import Call, Candidates, Choice, Executor, Pin, Prefer
+from ray_sched.policy.views import CallView, Candidates, Choice, ExecutorView, PinView, Prefer
+
+T = TypeVar("T")
 
 SAMPLE_SIZE: Final = 8
 """How many free executors are compared, so that a decision costs the same in a large group."""
@@ -41,18 +44,18 @@ class Policy:
     random_threshold: float | None = None
     """The setting `policy.random_threshold`."""
 
-    def place_call(self, call: Call, candidates: Candidates) -> Choice:
+    def place_call(self, call: CallView, candidates: Candidates) -> Choice:
         """Choose the executor for a call. The scheduler asks when a candidate can take the call."""
         if call.failed_on and (choice := self._avoid_failures(call, candidates)):
             return choice
         return self._rank(call, candidates)
 
-    def place_pin(self, pin: Pin, candidates: Sequence[Executor]) -> Executor:
+    def place_pin(self, pin: PinView, candidates: Sequence[ExecutorView]) -> ExecutorView:
         """Choose the executor for a pin. The default is one of those with the fewest functions."""
         fewest = min(len(each.functions) for each in candidates)
         return self._any_of([each for each in candidates if len(each.functions) == fewest])
 
-    def _rank(self, call: Call, candidates: Candidates) -> Prefer:
+    def _rank(self, call: CallView, candidates: Candidates) -> Prefer:
         if not candidates.free and not candidates.overloaded:  # a subclass has left out the free ones
             return Prefer(candidates.all, math.inf)
         if named := self._at_locations(call, candidates):
@@ -67,7 +70,7 @@ class Policy:
 
     # --- the rules ---
 
-    def _avoid_failures(self, call: Call, candidates: Candidates) -> Prefer | None:
+    def _avoid_failures(self, call: CallView, candidates: Candidates) -> Prefer | None:
         """Prefer a node, and then an executor, on which the call has not failed."""
         failed = [each.name for each in call.failed_on]
         failed_nodes = {each.node for each in call.failed_on}
@@ -85,13 +88,13 @@ class Policy:
         otherwise = min(candidates.free, key=lambda each: failed.count(each.name), default=None)
         return Prefer(better.all, min(wait_s, MAX_RETRY_WAIT_S), "earlier failures", otherwise)
 
-    def _at_locations(self, call: Call, candidates: Candidates) -> Prefer | None:
+    def _at_locations(self, call: CallView, candidates: Candidates) -> Prefer | None:
         nodes = call.locations
         there = [each for each in candidates.free if each.node in nodes] if nodes else []
         native = [each for each in there if each.is_native]
         return Prefer([self._any_of(native or there)], reason="locations") if there else None
 
-    def _near_data(self, call: Call, candidates: Candidates) -> Prefer | None:
+    def _near_data(self, call: CallView, candidates: Candidates) -> Prefer | None:
         """Prefer the nodes where the least is missing. Wait as long as the best free node would fetch."""
         nodes = candidates.nodes
         if len(nodes) == 1 or not call.inputs:
@@ -122,7 +125,7 @@ class Policy:
         )
         return Prefer(ranked, _unless_cheap(wait_s), "data" if most_s else "load", otherwise)
 
-    def _by_affinity(self, call: Call, candidates: Candidates) -> Prefer | None:
+    def _by_affinity(self, call: CallView, candidates: Candidates) -> Prefer | None:
         """Prefer the executors with the call's state. A new value goes to the one with the fewest values."""
         warm = [each for each in call.warm_on if each in candidates]
         if not call.options["affinity"]:
@@ -133,24 +136,29 @@ class Policy:
             return Prefer([otherwise], reason="new affinity value")
         return Prefer(sorted(warm, key=_load_of), _unless_cheap(call.warm_up_s), "affinity", otherwise)
 
-    def _by_code_and_load(self, call: Call, candidates: Candidates) -> Prefer:
+    def _by_code_and_load(self, call: CallView, candidates: Candidates) -> Prefer:
         free = candidates.free
         for executor in call.loaded_on:
             if not executor.load_s and executor in free:
                 return Prefer([executor], reason=LOADED_CODE)
         return Prefer([min(self._sample(free), key=_load_of)], reason="load")
 
-    def _among_cloudburst(self, call: Call, candidates: Candidates) -> Prefer:
+    def _among_cloudburst(self, call: CallView, candidates: Candidates) -> Prefer:
         """Choose as Cloudburst's scheduler does: a node that caches most of the keys, without waiting."""
         free = candidates.free
-        if self._takes_random_share(candidates) or not free:
-            return Prefer([self._any_of([*free, *candidates.overloaded])], reason="random share")
-        if call.inputs:
-            nodes = {each.node for each in free}
-            cached = {node: sum(node in value.nodes for value in call.inputs) for node in nodes}
-            if most := max(cached.values()):
-                node = self.rng.choice(sorted(node for node, count in cached.items() if count == most))
-                return Prefer([self._any_of([each for each in free if each.node == node])], reason="data")
+        has_choice = call.inputs or candidates.overloaded
+        if (has_choice and self._takes_random_share(candidates)) or not free:
+            position = int(self.rng.random() * (len(free) + len(candidates.overloaded)))
+            executor = free[position] if position < len(free) else candidates.overloaded[position - len(free)]
+            return Prefer([executor], reason="random share")
+        cached = Counter(node for value in call.inputs for node in value.nodes if node in candidates.nodes)
+        usable = {
+            node: count for node, count in cached.items() if any(e in free for e in candidates.on(node))
+        }
+        if most := max(usable.values(), default=0):
+            node = self._any_of(sorted(node for node, count in usable.items() if count == most))
+            there = [each for each in candidates.on(node) if each in free]
+            return Prefer([self._any_of(there)], reason="data")
         return Prefer([self._any_of(free)], reason="load")
 
     # --- random choices ---
@@ -162,10 +170,10 @@ class Policy:
             threshold = 0.0 if is_native else CLOUDBURST_RANDOM_THRESHOLD
         return self.rng.random() < threshold
 
-    def _any_of(self, executors: Sequence[Executor]) -> Executor:
-        return executors[int(self.rng.random() * len(executors))]
+    def _any_of(self, items: Sequence[T]) -> T:
+        return items[int(self.rng.random() * len(items))]
 
-    def _sample(self, executors: Sequence[Executor]) -> list[Executor]:
+    def _sample(self, executors: Sequence[ExecutorView]) -> list[ExecutorView]:
         count = len(executors)
         start = int(self.rng.random() * count)
         return [executors[(start + offset) % count] for offset in range(min(count, SAMPLE_SIZE))]

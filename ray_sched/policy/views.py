@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 
-class Executor(Protocol):
+class ExecutorView(Protocol):
     """An executor. Views of the same executor are equal, and can be keys of a dictionary."""
 
     @property
@@ -57,7 +57,7 @@ class Input(NamedTuple):
     """The expected time to fetch the value. It is 0 for a small value, and if nothing is known yet."""
 
 
-class Call(Protocol):
+class CallView(Protocol):
     """A call that needs an executor."""
 
     @property
@@ -88,11 +88,11 @@ class Call(Protocol):
         """The nodes that a Cloudburst client has named for the call."""
 
     @property
-    def failed_on(self) -> Sequence[Executor]:
+    def failed_on(self) -> Sequence[ExecutorView]:
         """The executor of each failed attempt."""
 
     @property
-    def warm_on(self) -> Sequence[Executor]:
+    def warm_on(self) -> Sequence[ExecutorView]:
         """The executors that last ran the call's affinity value, or else its lock."""
 
     @property
@@ -100,11 +100,11 @@ class Call(Protocol):
         """How much longer the function has run on executors that were new to an affinity value."""
 
     @property
-    def loaded_on(self) -> Sequence[Executor]:
+    def loaded_on(self) -> Sequence[ExecutorView]:
         """Some executors that have the function's code. The one that got the last call is first."""
 
 
-class Pin(NamedTuple):
+class PinView(NamedTuple):
     """A function of a DAG that needs an executor to stay loaded on."""
 
     function: str
@@ -115,42 +115,42 @@ class Candidates(Protocol):
     """The executors that may run a call."""
 
     @property
-    def all(self) -> Sequence[Executor]:
+    def all(self) -> Sequence[ExecutorView]:
         """The free and the busy candidates."""
 
     @property
-    def free(self) -> Sequence[Executor]:
+    def free(self) -> Sequence[ExecutorView]:
         """The candidates that have capacity for the call now."""
 
     @property
-    def overloaded(self) -> Sequence[Executor]:
+    def overloaded(self) -> Sequence[ExecutorView]:
         """The Cloudburst executors that would take the call now, but exceed a limit of the settings."""
 
     @property
     def nodes(self) -> Collection[str]:
         """The nodes of all candidates."""
 
-    def on(self, node: str) -> Sequence[Executor]:
+    def on(self, node: str) -> Sequence[ExecutorView]:
         """Return the free and the busy candidates of a node."""
 
-    def where(self, condition: Callable[[Executor], object]) -> Candidates:
+    def where(self, condition: Callable[[ExecutorView], object]) -> Candidates:
         """Return the candidates that meet a condition."""
 
-    def __contains__(self, executor: Executor, /) -> bool:
+    def __contains__(self, executor: ExecutorView, /) -> bool:
         """Return whether an executor is a candidate."""
 
 
 class Prefer(NamedTuple):
     """A policy's ranking: the call goes to the first of `executors` that has capacity."""
 
-    executors: Sequence[Executor]
+    executors: Sequence[ExecutorView]
     wait_s: float = 0.0
     """If all are busy, the call waits for them this long before it may run elsewhere. May be `math.inf`."""
     reason: str = ""
     """The name of the rule, for `ray-sched why`."""
-    otherwise: Executor | None = None
+    otherwise: ExecutorView | None = None
     """A free executor for when the wait is over. By default, the default policy chooses one."""
 
 
-Choice: TypeAlias = Executor | Prefer | None
+Choice: TypeAlias = ExecutorView | Prefer | None
 """An executor, for which the call waits if it is busy; a ranking; or None to be asked again later."""

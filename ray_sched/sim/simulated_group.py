@@ -46,7 +46,8 @@ class SimulatedGroup:
         self._stored_dags = stored_dags
         self._free_at_s, self._wakes_at_s = 0.0, math.inf
         self.table = ExecutorTable(config, places_calls=True)
-        self._owner = CallOwner(config, self.table, load_policy(config.policy), rng, rng.getrandbits(32), 1e9)
+        self.policy = load_policy(config.policy)
+        self._owner = CallOwner(config, self.table, self.policy, rng, rng.getrandbits(32), 1e9)
         self._plans = self._owner.plans
 
     def create(self, dag: cb.Dag) -> None:
@@ -85,7 +86,7 @@ class SimulatedGroup:
 
     def _flush(self) -> None:
         """Send the calls for which there is room, and the answers. Nothing is stored."""
-        now, effects, ahead = self._clock.now, self._owner.effects, self.table.ahead
+        now, effects = self._clock.now, self._owner.effects
         while self._owner.send_waiting(now):
             pass
         for address, message, message_type in effects.to_executors:
@@ -97,8 +98,9 @@ class SimulatedGroup:
         for done in (effects.to_executors, effects.to_originals, effects.to_callers, effects.writes):
             done.clear()
         self._owner.table.records.clear()
-        if ahead and self.waiting and not now < self._wakes_at_s <= ahead[0][0]:
-            self._wakes_at_s = ahead[0][0]
+        due_at = self._owner.dispatcher.due_at() if self.waiting else math.inf
+        if due_at < math.inf and not now < self._wakes_at_s <= due_at:
+            self._wakes_at_s = due_at
             self._clock.at(self._wakes_at_s, self._flush)
 
     def gossip(self) -> internal_pb2.SchedulerStatus:

@@ -47,6 +47,7 @@ def check_calls(owner: CallOwner) -> None:
     assert waiting.bytes == sum(len(call.arguments) for call in queued)
     assert waiting.by_program == Counter(program_of(call.id) for call in queued for _ in range(call.count))
     assert waiting.oldest_at == min((call.came_at for call in queued), default=None)
+    check_deferred(waiting)
     held = {call for call in calls if isinstance(call.state, Held) and not isinstance(call.state, RunsSteps)}
     assert held == {*owner.table.held.calls}
     assert owner.table.held.by_program == Counter(program_of(call.id) for call in held)
@@ -62,6 +63,15 @@ def check_calls(owner: CallOwner) -> None:
     assert not unheld(owner), "a call without holders is gone"
 
 
+def check_deferred(waiting) -> None:
+    deferred = [queue for queue in waiting.queues if queue.home is not queue]
+    for queue in deferred:
+        assert queue.since.keys() == {*queue} and queue.items == sum(call.count for call in queue) > 0
+    pairs = {(executor, queue) for executor, queues in waiting.awaited.items() for queue in queues}
+    assert pairs == {(executor, queue) for queue in deferred for executor in queue.executors}
+    assert waiting.unplaced.keys() == {queue for queue in deferred if not queue.executors}
+
+
 def unheld(owner: CallOwner) -> list[str]:
     """Return the calls that are over, and that nobody needs: not even to make a result again."""
     over = (call for call in owner.table.calls.values() if call.is_over)
@@ -70,7 +80,7 @@ def unheld(owner: CallOwner) -> list[str]:
 
 def check_cached_keys(cached: CachedKeys) -> None:
     for key, ips in cached.ips.items():
-        assert ips and all(key in cached._keys[ip] for ip in ips)
+        assert ips and all(key in cached._keys.get(ip, ()) or (ip, key) in cached._notes for ip in ips)
     assert all(cached._keys.values())
 
 

@@ -90,6 +90,8 @@ class Simulation:
         world.clocks = Clocks(world)
         world.jobs = Jobs(world) if features.is_durable else None
         config = rng.choice([CONFIG] * 6 + [PATIENT] * 3 + [SMALL_QUEUE])
+        if features.has_erratic_policy:
+            config = config.replace(**{"policy.name": "tests.policies:Erratic"})
         self.ingress = Ingress(world, config.replace(**DURABLE) if features.is_durable else config)
         has_pipelines = seed % 4 < 2
         machines = rng.choice(MACHINES) if has_pipelines else range(rng.randint(1, 3))

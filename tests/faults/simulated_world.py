@@ -82,6 +82,8 @@ class Features(NamedTuple):
     """Many calls have idempotency keys and files, which the Ingress links. Not with `kvs.path`."""
     has_pauses: bool = False
     """An operator pauses a name, and resumes it later."""
+    has_erratic_policy: bool = False
+    """The policy answers at random, and raises errors."""
 
     @classmethod
     def of(cls, seed: int) -> Features:

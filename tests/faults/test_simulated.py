@@ -18,7 +18,6 @@ from ray_sched.core.calls import records
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.clock import SteadyClock
 from ray_sched.core.dispatch.pacing import Pacing
-from ray_sched.core.dispatch.selection import ExecutorSelector
 from ray_sched.core.jobs.clock_steps import ClockSteps
 from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.ledger import Ledger
@@ -28,6 +27,8 @@ from ray_sched.core.lifecycle.recovery import Recovery
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.placement.limits import NamedLimit
 from ray_sched.core.runs.outcomes import Outcomes
+from ray_sched.core.scheduling.batch import Batcher
+from ray_sched.core.scheduling.filters import Filters
 from ray_sched.core.values.arguments import GivenValues
 from ray_sched.core.values.blobs import Blobs
 from ray_sched.core.values.callers import Callers
@@ -138,6 +139,11 @@ def test_the_guarantees_hold_with_pauses() -> None:
     for seed in range(SEED, SEED + SEEDS // 3):
         seen += simulate(seed, features=Features.of(seed)._replace(has_pauses=True)).world.seen
     assert SEEDS < USUAL_SEEDS or seen["a pause holds a call"]
+
+
+def test_the_guarantees_hold_with_a_policy_that_answers_at_random() -> None:
+    for seed in range(SEED, SEED + SEEDS // 3):
+        simulate(seed, features=Features.of(seed)._replace(has_erratic_policy=True))
 
 
 def test_the_guarantees_hold_with_linked_files() -> None:
@@ -267,9 +273,9 @@ BUGS = {
         Features(has_many_streams=True),
     ),
     "a waiting function keeps its executor": Bug(
-        ExecutorSelector,
-        "_next_with_capacity",
-        "self._executors.limited_capacity",
+        Filters,
+        "_ordinary",
+        "table.limited_capacity",
         "()",
         "every accepted call ends",
         Features(has_nested_calls=True),
@@ -283,10 +289,10 @@ BUGS = {
         Features(has_fold=True),
     ),
     "a batch is too large": Bug(
-        FunctionQueues,
+        Batcher,
         "_take_batch",
-        "len(calls) < size",
-        "len(calls) < size + (size > 1)",
+        "len(calls) == size",
+        "len(calls) == size + (size > 1)",
         "not larger than",
         BATCHES,
     ),

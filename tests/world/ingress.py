@@ -17,15 +17,11 @@ from ray_sched.core.catalog.dag_plans import Plan, plan_of
 from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.placement.executor import Address, Status
-from ray_sched.core.policies import load_policy
 from ray_sched.ingress import handler
 from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.port_watch import OPEN, PortState
 from ray_sched.ingress.request_ports import Counts
 from ray_sched.wire import cloudburst_pb2 as cb
-
-_load_policy = functools.cache(load_policy)
-"""Loading a policy takes longer than most tests. The built-in ones have no state."""
 
 
 @functools.lru_cache(maxsize=100)
@@ -116,7 +112,7 @@ class Ingress:
         around: Any = self
         sender: Any = _Sender(self)
         self.counts, self.ports = Counts(), PlayedPorts()
-        with mock.patch.multiple(handler, time=clock, load_policy=_load_policy):
+        with mock.patch.multiple(handler, time=clock):
             self.handler = CallHandler(
                 self.config, around, self.files, sender, around, self.counts, rng, clock.monotonic()
             )

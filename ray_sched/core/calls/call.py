@@ -98,8 +98,6 @@ class Queue(Protocol):
 
     kind: str
 
-    def restore_turn(self, call: Call) -> None: ...
-
 
 class Target(NamedTuple):
     """What a call is for. Calls with one target have one route, and are counted together."""
@@ -159,6 +157,9 @@ class Header:
         self.is_delayed = bool(options.delay_s or options.at_unix_s) and not self.is_step
         self.limit, self.lock = ("", "") if self.is_step else (options.limit, options.lock)
         self.is_ruled = bool(self.limit or self.lock)
+        self.affinity = options.affinity
+        self.has_preferences = bool(self.affinity or self.lock or self.has_locations)
+        """True if the header alone makes the calls prefer some executors."""
         self.is_from_http = fields.as_json
         self.is_original = not (self.reply_to or to.reply_to or fields.as_json or options.ByteSize())
         """True if an original client has made the call."""

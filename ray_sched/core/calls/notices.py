@@ -17,12 +17,6 @@ class ToPlace(NamedTuple):
     has_begun: bool = False
 
 
-class TurnUnused(NamedTuple):
-    """A call has come back from an executor that was busy with other calls. It follows its `ToPlace`."""
-
-    call: Call
-
-
 class ToAdmit(NamedTuple):
     """A step was added to the table."""
 
@@ -47,4 +41,4 @@ class StepEnded(NamedTuple):
     step: Call
 
 
-Notices = deque[ToPlace | TurnUnused | ToAdmit | ToPause | Unsendable | StepEnded]
+Notices = deque[ToPlace | ToAdmit | ToPause | Unsendable | StepEnded]

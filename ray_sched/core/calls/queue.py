@@ -2,38 +2,58 @@
 
 1. The deepest nested calls come first, because functions wait for their results.
 2. Among these, the highest priority comes first. But every eighth call is the oldest one of a lower priority.
-3. Clients take turns, and so do the functions and DAGs of each client. So one with many calls does not hold
-   up the others. A call that comes back from behind another's slow call has not used its turn.
+3. The client with the least executor time comes first, and then its function or DAG with the least
+   (`shares.py`). So one with many or long calls does not hold up the others.
 
-Each kind of executor has a lane with two queues: one for calls that any executor can run, and one for DAGs,
-which only our executors take from a queue. If both queues can go on, the one with the deepest call is next,
-and at equal depth the one with the oldest call (`core/dispatch`). Calls with large inputs wait in a further
-queue for the machine that has them.
+The calls of a queue can run on the same executors. Each kind of executor has a `Lane` of queues, and some
+functions have their own. A call that waits for certain executors moves on to a `DeferredQueue`.
+`core/scheduling/order.py` chooses between the queues.
 """
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterator, Sequence
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from itertools import islice
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call, CallerId, count_of
 from ray_sched.core.calls.programs import CountsByProgram
+from ray_sched.core.calls.shares import Account, FairOrder
+from ray_sched.core.placement.executor import Executor
 from ray_sched.core.sorted_items import SortedItems
 
 LOW_PRIORITY_TURN: Final = 8
 MAX_TAKEN_BYTES: Final = 1 << 20
 """`take` adds no further call once the taken calls have this size."""
 MAX_SEARCHED: Final = 16
-"""`first_of` looks at this many of the highest priorities, and at the default one. `heads` looks at as many
-priorities, and functions of each client."""
+"""`heads` looks at this many of the highest priorities and at the default one, and at this many functions of
+each client."""
 
 LineKey = tuple[int, int, CallerId, str]
 """The depth, the priority, the client and the name of the calls that wait in one line."""
-Turns = OrderedDict[CallerId, OrderedDict[str, deque[Call]]]
-"""The calls by client, and by function or DAG. The first entry is next."""
+IsAlike = Callable[[Call], bool] | None
+
+
+class Line(deque[Call]):
+    """The calls of one client for one function, at one depth and priority.
+
+    A call that was removed may stay in its line, but not as the first or the last entry.
+    """
+
+    __slots__ = ("account",)
+    account: Account
+
+    @property
+    def client(self) -> Account:
+        assert self.account.parent is not None
+        return self.account.parent
+
+
+Clients = FairOrder[FairOrder[Line]]
+"""The lines by client, and by function or DAG."""
 
 
 class _Ranking:
@@ -46,7 +66,7 @@ class _Ranking:
         self.negated: SortedItems[int] = SortedItems()
         self._serial = 0
 
-    def update(self, priority: int, turns: Turns | None) -> None:
+    def update(self, priority: int, turns: Clients | None) -> None:
         if (before := self.ranks.pop(priority, None)) is None:
             self.negated.add(-priority)
             serial = self._serial = self._serial + 1
@@ -60,7 +80,7 @@ class _Ranking:
             self.negated.remove(-priority)
 
 
-class _Priorities(dict[int, Turns]):
+class _Priorities(dict[int, Clients]):
     """The calls of one depth, by priority."""
 
     ranking: _Ranking | None = None
@@ -89,82 +109,84 @@ class _Priorities(dict[int, Turns]):
 class _Order(dict[int, _Priorities]):
     """The order of several lines, by depth."""
 
-    def add(self, key: LineKey, line: deque[Call]) -> None:
+    def add(self, key: LineKey, line: Line) -> None:
         """Add a line, or rank it again because it has got calls."""
-        depth, priority, client, name = key
+        depth, priority, _, _ = key
         if (priorities := self.get(depth)) is None:
             priorities = self[depth] = _Priorities()
-        if (turns := priorities.get(priority)) is None:
-            turns = priorities[priority] = OrderedDict()
-        if (functions := turns.get(client)) is None:
-            functions = turns[client] = OrderedDict()
-        functions[name] = line
+        if (clients := priorities.get(priority)) is None:
+            clients = priorities[priority] = FairOrder()
+        functions = clients.items.get(line.client) or clients.add(line.client, FairOrder())
+        if line.account not in functions.items:
+            functions.add(line.account, line)
         if len(priorities) > 1:
             priorities.on_changed(priority)
 
-    def on_taken(self, key: LineKey, line: deque[Call], is_turn: bool) -> None:
-        """Remove a line that is empty now. After its turn, other functions and clients come first."""
-        depth, priority, client, name = key
+    def update(self, key: LineKey, line: Line, *, removes: bool) -> None:
+        """Rank a line that has lost calls, or remove it."""
+        depth, priority, _, _ = key
         priorities = self[depth]
-        turns = priorities[priority]
-        functions = turns[client]
-        if not line:
-            del functions[name]
-        elif is_turn:
-            functions.move_to_end(name)
-        if not functions:
-            del turns[client]
-        elif is_turn:
-            turns.move_to_end(client)
-        if not turns:
-            del priorities[priority]
+        if removes:
+            clients = priorities[priority]
+            functions = clients.items[line.client]
+            functions.remove(line.account)
+            if not functions.items:
+                clients.remove(line.client)
+            if not clients.items:
+                del priorities[priority]
             if not priorities:
                 del self[depth]
         if priorities.ranking is not None:
             priorities.on_changed(priority)
 
-    def move_to_front(self, key: LineKey) -> None:
-        depth, priority, client, name = key
-        priorities = self[depth]
-        turns = priorities[priority]
-        turns.move_to_end(client, last=False)
-        turns[client].move_to_end(name, last=False)
-        priorities.on_changed(priority)
-
-    def lines(self) -> Iterator[deque[Call]]:
+    def lines(self) -> Iterator[Line]:
         for priorities in self.values():
-            for turns in priorities.values():
-                for functions in turns.values():
-                    yield from functions.values()
+            for clients in priorities.values():
+                for functions in clients:
+                    yield from functions
 
 
 class CallQueue:
-    """The waiting calls that the same executors can run.
+    """The waiting calls that the same executors can run. `shares` has the accounts of their kind."""
 
-    The calls of one client for one function, at one depth and priority, wait in a *line*. A call that was
-    removed may stay in its line, but not as the first or the last entry.
-    """
+    is_pinned = False
+    """True if the calls may run only where their function is pinned."""
 
-    def __init__(self, kind: str) -> None:
+    def __init__(self, kind: str, shares: Account) -> None:
         self.kind = kind
-        self._lines: dict[LineKey, deque[Call]] = {}
+        self.shares = shares
+        self._lines: dict[LineKey, Line] = {}
         self._order: _Order | None = None
         """Only while there are several lines."""
         self.deepest = -1
         """The depth of the deepest call; -1 if the queue is empty."""
         self.count = self._taken = 0
+        self.deferred: dict[Hashable, DeferredQueue] = {}
+        """The queues to which calls have moved on from here."""
+        self.due: dict[DeferredQueue, None] = {}
+        """Those of them about which the policy has to be asked again."""
+
+    @property
+    def home(self) -> CallQueue:
+        """The queue that the calls have entered first."""
+        return self
 
     def __iter__(self) -> Iterator[Call]:
         for line in self._lines.values() if self._order is None else self._order.lines():
             yield from (call for call in line if call.queue is self)
 
+    def line_of(self, call: Call) -> Line:
+        return self._lines[line_key(call)]
+
     def add(self, calls: Sequence[Call], first: bool) -> None:
-        key = _line_key(calls[0])
+        key = line_key(calls[0])
         if (line := self._lines.get(key)) is None:
             if self._lines and self._order is None:
                 self._order = _Order()
                 self._order.add(*next(iter(self._lines.items())))
-            line = self._lines[key] = deque(calls)
+            line = self._lines[key] = Line(calls)
+            line.account = self.shares.of(calls[0])
+            line.account.open_line()
             if key[0] > self.deepest:
                 self.deepest = key[0]
         elif first:
@@ -179,7 +201,7 @@ class CallQueue:
 
     def add_behind(self, call: Call, others: Sequence[Call]) -> None:
         """Add calls directly behind a waiting call that has the same header."""
-        line = self._lines[_line_key(call)]
+        line = self._lines[line_key(call)]
         before = line.index(call) + 1
         line.rotate(-before)
         line.extendleft(reversed(others))
@@ -188,10 +210,12 @@ class CallQueue:
             other.queue = self
         self.count += len(others)
 
-    def restore_turn(self, call: Call) -> None:
-        """Let the client and the function of a waiting call come next within their priority."""
-        if self._order is not None:
-            self._order.move_to_front(_line_key(call))
+    @property
+    def highest_priority(self) -> int:
+        """The highest priority among the deepest calls. The queue must not be empty."""
+        if self._order is None:
+            return self.first().header.priority
+        return next(self._order[self.deepest].descending())
 
     def first(self) -> Call:
         """Return the call whose turn it is. The queue must not be empty."""
@@ -206,69 +230,58 @@ class CallQueue:
             return _first_in(priorities[highest])
         return _first_in(priorities[priorities.oldest_besides(highest)])
 
-    def first_of(self, is_wanted: Callable[[Call], bool]) -> Call | None:
-        """Return the first call for which `is_wanted` is true, among the next call of each client."""
-        if self.deepest < 0:
-            return None
-        if is_wanted(call := self.first()):
-            return call
-        if self._order is None:
-            return None
-        priorities = self._order[self.deepest]
-        for priority in dict.fromkeys([*islice(priorities.descending(), MAX_SEARCHED), 0]):
-            for functions in priorities[priority].values() if priority in priorities else ():
-                if is_wanted(call := next(iter(functions.values()))[0]):
-                    return call
-        return None
-
     def heads(self) -> Iterator[Call]:
         """Yield the first call of each line, in the order of their turns. Only the first lines count."""
         if self.deepest >= 0:
             yield self.first()
         for _, priorities in sorted(self._order.items(), reverse=True) if self._order is not None else ():
-            for priority in islice(priorities.descending(), MAX_SEARCHED):
-                for functions in priorities[priority].values():
-                    yield from (line[0] for line in islice(functions.values(), MAX_SEARCHED))
+            for priority in dict.fromkeys([*islice(priorities.descending(), MAX_SEARCHED), 0]):
+                for functions in priorities.get(priority, ()):
+                    yield from (line[0] for line in islice(functions, MAX_SEARCHED))
 
     def drop_entry(self, call: Call) -> None:
         """Remove a call from its line, by a search.
 
         Use this before `take` if the call may be added again.
         """
-        self._lines[_line_key(call)].remove(call)
+        self._lines[line_key(call)].remove(call)
 
-    def take(self, call: Call, most: int, is_turn: bool) -> list[Call]:
+    def take(self, call: Call, most: int, run_us: int | None, is_alike: IsAlike = None) -> list[Call]:
         """Remove a call, and return it with the next calls of its line that have the same header.
 
         Further calls are taken only if `call` is the first of its line, and up to `most` calls in all.
         Each item of a block counts.
 
-        If `is_turn` is true, the other functions and clients come next.
+        Their account is charged `run_us` for each. With None, the calls have not had a turn.
         """
-        key = _line_key(call)
+        key = line_key(call)
         line, taken, call.queue = self._lines[key], [call], None
         if line and line[0] is call:
             line.popleft()
         if line:
-            _take_following(line, taken, most)
+            _take_following(line, taken, most, is_alike)
+        if run_us is not None:
+            line.account.charge(run_us * count_of(taken))
+            self._taken += 1
         if not line:
             del self._lines[key]
-        self._taken += is_turn
+            line.account.close_line()
         self.count -= len(taken)
         if self._order is not None:
-            self._order.on_taken(key, line, is_turn)
+            self._order.update(key, line, removes=not line)
             self.deepest = max(self._order)
             if len(self._lines) == 1:
+                self._order.update(*next(iter(self._lines.items())), removes=True)
                 self._order = None
         elif not line:
             self.deepest = -1
         return taken
 
 
-_line_key: Callable[[Call], LineKey] = attrgetter("header.depth", "header.priority", "turn", "header.name")
+line_key: Callable[[Call], LineKey] = attrgetter("header.depth", "header.priority", "turn", "header.name")
 
 
-def _take_following(line: deque[Call], taken: list[Call], most: int) -> None:
+def _take_following(line: Line, taken: list[Call], most: int, is_alike: IsAlike) -> None:
     """Add the calls that may go with the taken one, and drop removed calls from both ends of the line."""
     [call] = taken
     room, size = most - call.count, len(call.arguments) + call.input_bytes
@@ -276,6 +289,8 @@ def _take_following(line: deque[Call], taken: list[Call], most: int) -> None:
         following = line[0]
         if following.queue:
             if following.count > room or size >= MAX_TAKEN_BYTES or following.header is not call.header:
+                break
+            if is_alike is not None and not is_alike(following):
                 break
             following.queue = None
             taken.append(following)
@@ -305,8 +320,9 @@ class FunctionKey(NamedTuple):
 class FunctionQueue(CallQueue):
     """Calls of a function with batches or state: see `placement/function_queues.py`."""
 
-    def __init__(self, key: FunctionKey) -> None:
-        super().__init__(key.kind)
+    def __init__(self, key: FunctionKey, shares: Account) -> None:
+        super().__init__(key.kind, shares)
+        self.is_pinned = key.is_pinned
         self.key = key
         self._oldest_at: float | None = None
 
@@ -322,14 +338,56 @@ class FunctionQueue(CallQueue):
         if self._oldest_at is not None:
             self._oldest_at = min(self._oldest_at, calls[0].came_at)
 
-    def take(self, call: Call, most: int, is_turn: bool) -> list[Call]:
+    def take(self, call: Call, most: int, run_us: int | None, is_alike: IsAlike = None) -> list[Call]:
         self._oldest_at = None
-        return super().take(call, most, is_turn)
+        return super().take(call, most, run_us, is_alike)
 
 
-def _first_in(turns: Turns) -> Call:
-    functions = turns[next(iter(turns))]
-    return functions[next(iter(functions))][0]
+class DeferredQueue(CallQueue):
+    """Calls that wait for certain `executors`: see `core/scheduling/deferral.py`."""
+
+    def __init__(
+        self, home: CallQueue, key: Hashable, executors: Sequence[Executor], wait_s: float, reason: str
+    ) -> None:
+        super().__init__(home.kind, home.shares)
+        self._home = home
+        self.is_pinned = home.is_pinned
+        self.key = key
+        self.executors = executors
+        self.wait_s = wait_s
+        self.reason = reason
+        self.since: dict[Call, float] = {}
+        """When each call was deferred."""
+        self.items = 0
+        """The number of calls. Each item of a block counts."""
+        self.due_at = math.inf
+        self.unasked = 0
+        """While the policy is asked again about all calls: how many are left."""
+
+    @property
+    def home(self) -> CallQueue:
+        return self._home
+
+    def add(self, calls: Sequence[Call], first: bool) -> None:
+        super().add(calls, first)
+        self.items += count_of(calls)
+
+    def add_behind(self, call: Call, others: Sequence[Call]) -> None:
+        super().add_behind(call, others)
+        self.since.update(dict.fromkeys(others, self.since[call]))
+
+    def take(self, call: Call, most: int, run_us: int | None, is_alike: IsAlike = None) -> list[Call]:
+        taken = super().take(call, most, run_us, is_alike)
+        self.items -= count_of(taken)
+        for each in taken:
+            del self.since[each]
+        if run_us is not None:  # the calls that the policy has just passed over stay at the end
+            self.unasked = 0
+        return taken
+
+
+def _first_in(clients: Clients) -> Call:
+    return clients.first().first()[0]
 
 
 class Lane(NamedTuple):
@@ -337,11 +395,15 @@ class Lane(NamedTuple):
 
     any: CallQueue
     native: CallQueue
+    """The calls that Cloudburst executors cannot take from a queue."""
+    consumers: CallQueue
+    """The calls with large results among their inputs."""
 
 
 class _Lanes(dict[str, Lane]):
     def __missing__(self, kind: str) -> Lane:
-        return self.setdefault(kind, Lane(CallQueue(kind), CallQueue(kind)))
+        shares = Account()
+        return self.setdefault(kind, Lane(*[CallQueue(kind, shares) for _ in Lane._fields]))
 
 
 class _Figures:
@@ -392,10 +454,12 @@ class WaitingCalls:
 
     def __init__(self) -> None:
         self.lanes = _Lanes()
-        self.near: Final[dict[tuple[str, str], CallQueue]] = {}
-        """The queues of calls with large inputs, by kind and machine."""
         self.by_function: dict[FunctionKey, FunctionQueue] = {}
-        """The function queues that have calls."""
+        """The function queues that have calls, or deferred calls."""
+        self.awaited: Final[dict[Executor, dict[DeferredQueue, None]]] = {}
+        """The queues that wait for each executor."""
+        self.unplaced: Final[dict[DeferredQueue, None]] = {}
+        """The queues for whose calls the policy has named no executor."""
         self.count = 0
         """The number of waiting calls. Each item of a block counts."""
         self._counted = _Figures()
@@ -404,10 +468,13 @@ class WaitingCalls:
 
     @property
     def _figures(self) -> _Figures:
+        self._count_latest()
+        return self._counted
+
+    def _count_latest(self) -> None:
         if self._latest is not None:
             self._counted.add(*self._latest, 1)
             self._latest = None
-        return self._counted
 
     @property
     def number(self) -> dict[tuple[bool, str, str], int]:
@@ -438,8 +505,8 @@ class WaitingCalls:
 
     @property
     def queues(self) -> list[CallQueue]:
-        lanes = [queue for lane in self.lanes.values() for queue in lane]
-        return [*lanes, *self.near.values(), *self.by_function.values()]
+        homes = [*(queue for lane in self.lanes.values() for queue in lane), *self.by_function.values()]
+        return [queue for home in homes for queue in (*home.deferred.values(), home)]
 
     def add(self, queue: CallQueue, calls: Sequence[Call], first: bool = False) -> None:
         """Add calls of one client with one header.
@@ -462,9 +529,29 @@ class WaitingCalls:
             self.resize(sum([len(part.arguments) for part in parts]) - bytes_before)
             self._figures.add_arrivals(parts[1:], 1)
 
-    def take(self, queue: CallQueue, call: Call, most: int) -> list[Call]:
-        """Take the call that `first` or `first_of` has returned, and up to `most` in all with its header."""
-        calls = queue.take(call, most, True)
+    def move(self, call: Call, target: DeferredQueue, since: float) -> None:
+        """Move a call to the end of its line in `target`. It must be the first of a line, or in no queue."""
+        if call.queue is None:
+            self.add(target.home, [call])
+        self._count_latest()
+        source = call.queue
+        assert isinstance(source, CallQueue)
+        if not target.count:
+            target.home.deferred[target.key] = target
+            for executor in target.executors:
+                self.awaited.setdefault(executor, {})[target] = None
+            if not target.executors:
+                self.unplaced[target] = None
+        target.add(source.take(call, 1, None), first=False)
+        target.since[call] = since
+        if not source.count:
+            self._on_empty(source)
+
+    def take(
+        self, queue: CallQueue, call: Call, most: int, run_us: int = 0, is_alike: IsAlike = None
+    ) -> list[Call]:
+        """Take one of a queue's `heads`, and up to `most` calls in all: see `CallQueue.take`."""
+        calls = queue.take(call, most, run_us, is_alike)
         self._on_taken(queue, calls)
         return calls
 
@@ -477,7 +564,7 @@ class WaitingCalls:
         if isinstance(queue := call.queue, CallQueue):
             if may_return:
                 queue.drop_entry(call)
-            self._on_taken(queue, queue.take(call, 1, False))
+            self._on_taken(queue, queue.take(call, 1, None))
 
     def _on_taken(self, queue: CallQueue, calls: list[Call]) -> None:
         if self._latest == (queue, calls):
@@ -485,5 +572,18 @@ class WaitingCalls:
         else:
             self.count -= count_of(calls)
             self._figures.add(queue, calls, -1)
-        if type(queue) is FunctionQueue and not queue.count:
-            del self.by_function[queue.key]
+        if not queue.count:
+            self._on_empty(queue)
+
+    def _on_empty(self, queue: CallQueue) -> None:
+        home = queue.home
+        if type(queue) is DeferredQueue:
+            del home.deferred[queue.key]
+            home.due.pop(queue, None)
+            self.unplaced.pop(queue, None)
+            for executor in queue.executors:
+                del self.awaited[executor][queue]
+                if not self.awaited[executor]:
+                    del self.awaited[executor]
+        if type(home) is FunctionQueue and not home.count and not home.deferred:
+            del self.by_function[home.key]

@@ -6,7 +6,7 @@ node's monotonic clock.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, Final, NamedTuple
 
 from ray_sched.core.placement.executor import Address
@@ -37,6 +37,8 @@ class Sent:
     executor: Address
     session: int
     candidates: tuple[Candidates]
+    rule: str = field(default="", compare=False)
+    """Why the policy has chosen the executor. This is not in the journal."""
 
     @property
     def executors(self) -> tuple[Address]:

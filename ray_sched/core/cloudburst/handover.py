@@ -30,7 +30,8 @@ from ray_sched.core.cloudburst.original_messages import DagMessages
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.references import may_refer, references_of
-from ray_sched.core.policies import CallPolicy, Request, Rng
+from ray_sched.core.policies import Request, Rng
+from ray_sched.core.policies.guard import GuardedPolicy
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.errors import NoResourcesError, NoSuchDagError
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -65,7 +66,7 @@ class Handover:
         handed_over: HandedOverCalls,
         inputs: Inputs,
         effects: Effects,
-        policy: CallPolicy,
+        policy: GuardedPolicy,
         rng: Rng,
     ) -> None:
         self.sent = 0
@@ -133,7 +134,7 @@ class Handover:
         requests = {}
         if may_refer(call.arguments):
             requests = {name: Request(name, references_of(each.values)) for name, each in given.items()}
-        picked = pick_holders(executors, self._policy, self._rng, plan, requests)
+        picked = pick_holders(executors, self._policy, self._rng, plan, call, requests)
         if len(picked) < len(plan.names):
             self._check_may_wait(plan, plan.names[len(picked)], now)
             return None
@@ -149,7 +150,7 @@ class Handover:
         if len(self._ways) >= MAX_WAYS:
             self.forget_ways()
         self._ways[key] = way
-        if getattr(self._policy, "prefers_code", False) and are_sole_holders(self._executors, way.holders):
+        if self._policy.prefers_code and are_sole_holders(self._executors, way.holders):
             self._sole_ways[header] = way
 
     def _check_may_wait(self, plan: Plan, function: str, now: float) -> None:

@@ -28,7 +28,8 @@ from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.function_settings import OUR_FUNCTION, Traits, traits_of
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.policies import CallPolicy, Request, Rng, any_reachable
+from ray_sched.core.policies import Request, Rng, any_reachable
+from ray_sched.core.policies.guard import GuardedPolicy
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -179,10 +180,15 @@ class CloudburstExecutors:
 
 
 def pick_holders(
-    table: ExecutorTable, policy: CallPolicy, rng: Rng, plan: Plan, requests: Mapping[str, Request]
+    table: ExecutorTable,
+    policy: GuardedPolicy,
+    rng: Rng,
+    plan: Plan,
+    call: Call,
+    requests: Mapping[str, Request],
 ) -> list[Executor]:
     """Return an executor for each function, up to the first one for which there is none."""
-    picked, prefers_code = [], getattr(policy, "prefers_code", False)
+    picked = []
     colocated = plan.dag.colocated
     machines = _machines_with_all(table, colocated) if colocated else set()
     for name, request in plan.requests:
@@ -193,10 +199,10 @@ def pick_holders(
             pool = holders.only(each for each in _preferred(table, name) if each.ip in machines)
         elif table.retired:
             pool = holders.only(_preferred(table, name) or holders)
-        if prefers_code and pool.sizes == ONE:
+        if policy.prefers_code and pool.sizes == ONE:
             executor: Executor | None = pool.available.items[0]
         else:
-            executor = policy.pick(pool, requests.get(name, request), table, rng)
+            executor = policy.pick(pool, requests.get(name, request), table, rng, call)
             holders.cursor = pool.cursor
             if executor is not None and executor.suspected:
                 executor = any_reachable(pool, rng)  # the policy also picks overloaded ones at random

@@ -1,55 +1,59 @@
 """Moves calls into their queues, and from there to executors.
 
 Calls wait in `core/calls/queue.py` until an executor has capacity. `queue_router.py` chooses a call's queue,
-and `selection.py` chooses the next call and its executor. Consecutive calls with one header are sent in one
-message, as many as fit.
+and `_decide` takes a call through the four steps of `core/scheduling`.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Final
 
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.notices import Notices, Unsendable
-from ray_sched.core.calls.queue import CallQueue, FunctionQueue, WaitingCalls
+from ray_sched.core.calls.queue import CallQueue, FunctionQueue
 from ray_sched.core.cloudburst.handover import Handover
-from ray_sched.core.dispatch.blocks import BlockSplitter
 from ray_sched.core.dispatch.pacing import Pacing
 from ray_sched.core.dispatch.queue_router import QueueRouter
 from ray_sched.core.dispatch.routes import Route
 from ray_sched.core.dispatch.run_sender import RunSender
-from ray_sched.core.dispatch.selection import ExecutorSelector
 from ray_sched.core.placement import release_switch
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.scheduling.order import Offer
+from ray_sched.core.scheduling.rank import Assignment
+from ray_sched.core.scheduling.steps import Steps
+from ray_sched.core.values.inputs import Inputs
 from ray_sched.errors import RaySchedError
+from ray_sched.policy.default import LOADED_CODE
 
-MAX_RUNS_AT_ONCE: Final = 200
-"""The most messages that are sent before the Ingress reads its ports again."""
+MAX_DECISIONS: Final = 200
+"""The most decisions before the Ingress reads its ports again."""
 
 
 class Dispatcher:
     def __init__(
         self,
         executors: ExecutorTable,
-        waiting: WaitingCalls,
-        splitter: BlockSplitter,
+        inputs: Inputs,
         router: QueueRouter,
-        selector: ExecutorSelector,
+        steps: Steps,
         pacing: Pacing,
         sender: RunSender,
         handover: Handover,
         notices: Notices,
     ) -> None:
-        self.waiting = waiting
-        self.splitter = splitter
+        self.waiting = steps.waiting
+        self.splitter = steps.splitter
         self.routes = router.routes
-        self.functions = selector.functions
-        self.displaced = selector.displaced
+        self.functions = steps.functions
+        self.displaced = steps.filters.displaced
+        self._reserves = steps.filters.reserves
         self._executors = executors
+        self._inputs = inputs
         self._router = router
-        self._selector = selector
+        self._steps = steps
         self._pacing = pacing
         self._sender = sender
         self._handover = handover
@@ -58,11 +62,9 @@ class Dispatcher:
     def tick(self, now: float) -> None:
         """Do what is due at each heartbeat."""
         for kind in release_switch.forget_ended(self.waiting, self._executors, self.functions.known):
-            self._selector.reserves.pop(kind, None)
-        for reserve in self._selector.reserves.values():
-            reserve.age(now)
+            self._reserves.pop(kind, None)
         self._handover.forget_ways()
-        self.displaced.review(now)
+        self._steps.tick(now)
 
     # --- into the queue ---
 
@@ -95,29 +97,52 @@ class Dispatcher:
             queue = self._router.route_function(call, route, now, is_new=is_new)
         elif (queue := self._router.route_dag(call, route, now, is_new=is_new, again=again)) is None:
             return
-        run_us = self._selector.work_us(route.functions)
+        run_us = self._executors.work_us(route.functions)
         if not header.depth:  # first, because this may reserve an executor, which then has no capacity
-            self._selector.reserves[route.kind].note(call.turn, run_us, now)
-        if may_send and len(calls) == 1 and self._selector.can_skip_queue(header, queue):
+            self._reserves[route.kind].note(call.turn, run_us, now)
+        if may_send and len(calls) == 1 and self._can_skip_queue(header, queue):
             self._send_alone(queue, call, route, run_us, now)
             return
-        # A nested call blocks an executor, so it does not wait for the machine that has its inputs.
-        if call.inputs and not header.depth and type(queue) is not FunctionQueue:
-            queue = self._selector.near_data.queue_for(call, queue)
-        if header.is_of_map and type(queue) is FunctionQueue:  # a batch consists of single calls
-            calls = [item for each in calls for item in self.splitter.into_items(each, now)]
+        if type(queue) is FunctionQueue:
+            if header.is_of_map:  # a batch consists of single calls
+                calls = [item for each in calls for item in self.splitter.into_items(each, now)]
+        elif call.inputs and self._inputs.large(call):
+            queue = self.waiting.lanes[queue.kind].consumers
         self.waiting.add(queue, calls, first)
 
+    def _can_skip_queue(self, header: Header, queue: CallQueue) -> object:
+        """Return whether a new call would be next, for native executors, and needs no measuring."""
+        executors = self._executors
+        if self.waiting.count or self._inputs.of or executors.cloudburst or executors.restricted:
+            return False
+        return (
+            type(queue) is CallQueue
+            and not (header.is_of_map or header.has_preferences)
+            and executors.with_capacity[queue.kind].available.items
+        )
+
     def _send_alone(self, queue: CallQueue, call: Call, route: Route, run_us: int, now: float) -> None:
+        steps = self._steps
         try:
-            request = self._selector.request_of(call, route, queue.kind)
-            executor = self._selector.choose(queue, call, request, run_us, now)
-            assert executor is not None
-            self._sender.send([call], route, executor, run_us, now)
+            if executor := steps.ranker.obvious_executor(queue, call):
+                self._sender.send([call], route, executor, LOADED_CODE, run_us, now)
+                return
+            offer = Offer(queue, call, steps.filters.free(queue, call, now))
+            if assignment := steps.ranker.place(offer, route.functions[0], now):
+                self._sender.send([call], route, assignment.executor, assignment.rule, run_us, now)
+                steps.on_sent_alone(call, route.functions[0], assignment.executor, now)
         except RaySchedError as error:
             self._notices.append(Unsendable(call, error))
 
     # --- out of the queue ---
+
+    def due_at(self) -> float:
+        """Return when a waiting call may be sent, even if no event comes."""
+        heaps = self._executors.ahead, self._steps.deferrals.timers
+        due_at = min([heap[0][0] for heap in heaps if heap], default=math.inf)
+        if self._executors.restricted:
+            due_at = min(due_at, self.displaced.due_at)
+        return min(due_at, self._steps.order.batch_due_at)
 
     def send_waiting(self, now: float) -> bool:
         """Send waiting calls to the executors that have capacity. Return whether there may be more."""
@@ -127,20 +152,27 @@ class Dispatcher:
             self._executors.look_ahead(now, self.waiting.count)
         if self._executors.restricted and now >= self.displaced.due_at:
             self.displaced.review(now)
-        for _ in range(MAX_RUNS_AT_ONCE):
-            found = self._selector.next_call(now)
-            # Functions with batches or state have queues of their own, which take turns with the others.
-            if self.waiting.by_function and self._send_of_function(found and found[1], now):
-                continue
-            if found is None:
-                return False
-            queue, call, executor = found
-            try:
-                if not self._send(queue, call, executor, now):  # then that call must not delay those queues
-                    return bool(self.waiting.by_function) and self._send_of_function(None, now)
-            except RaySchedError as error:
-                self.waiting.remove(call)
-                self._notices.append(Unsendable(call, error))
+        if self._steps.deferrals.timers:
+            self._steps.deferrals.wake(now)
+        return all(self.waiting.count and self._decide(now) for _ in range(MAX_DECISIONS))
+
+    def _decide(self, now: float) -> bool:
+        """Send one message, or defer one call. Return False if no executor can take any call."""
+        steps = self._steps
+        offer = steps.order.next(now)  # 1. order, and 2. filter: the first call that has free candidates
+        if offer is None:
+            return False
+        try:
+            is_producer = self._is_producer(offer, now)
+            if route := self._prepare(offer, is_producer, now):
+                assignment = steps.ranker.place(offer, route.functions[0], now)  # 3. rank
+                if assignment is not None:
+                    run_us = self._expected_us(route, assignment.executor, is_producer)
+                    calls = steps.batcher.take(offer, assignment, run_us, now, alone=is_producer)  # 4. batch
+                    self._send(calls, offer, assignment, route, run_us, now)
+        except RaySchedError as error:
+            self.waiting.remove(offer.call)
+            self._notices.append(Unsendable(offer.call, error))
         return True
 
     def _follow_releases(self, now: float) -> None:
@@ -151,56 +183,37 @@ class Dispatcher:
             except RaySchedError as error:
                 self._notices.append(Unsendable(call, error))
 
-    def _send(self, queue: CallQueue, call: Call, executor: Executor | None, now: float) -> bool:
-        """Send a call, and those behind it that fit. Return False if the policy refuses all executors."""
-        is_producer = self._pacing.needs_check(call, now)
+    def _is_producer(self, offer: Offer, now: float) -> bool:
+        return self._pacing.needs_check(offer.call, now) and type(offer.queue.home) is not FunctionQueue
+
+    def _prepare(self, offer: Offer, is_producer: bool, now: float) -> Route | None:
+        """Return the route of the next call; None if the call has left its queue instead."""
+        call = offer.call
         if is_producer and self._pacing.hold(call, self.waiting, now):
-            return True
+            return None
         route = self.routes[call.header.target]
-        if call.header.is_dag and (route.kind != queue.kind or not route.is_usual):
+        if call.header.is_dag and (route.kind != offer.queue.kind or not route.is_usual):
             self.waiting.remove(call)  # the DAG or a function was replaced
             self.place([call], now)
-            return True
-        run_us = self._selector.work_us(route.functions)
-        request = self._selector.request_of(call, route, queue.kind)
-        executor = executor or self._selector.choose(queue, call, request, run_us, now)
-        if executor is None:
-            return False
-        if not executor.reports:
-            self._hand_over(queue, call, executor, now)
-            return True
-        # The executor was chosen for the data of this call, and may not suit the calls behind it.
-        follows_data = request.references or (call.inputs and queue not in self.waiting.lanes[queue.kind])
-        most = 1
-        if is_producer:  # a producer fills the executor, or a slow round trip would let many pass unchecked
-            run_us = max(run_us, self._executors.capacity_us(executor))
-        elif self.waiting.count > 1 and not follows_data:
-            most = self._selector.most_for(executor, call.header, run_us)
-            self.splitter.shorten(call, most, now)
-        self._sender.send(self.waiting.take(queue, call, most), route, executor, run_us, now)
-        return True
+            return None
+        if call.count > 1:
+            self._steps.batcher.separate(offer, now)
+        return route
 
-    def _hand_over(self, queue: CallQueue, call: Call, executor: Executor, now: float) -> None:
-        """Send a call to a Cloudburst executor, which takes no blocks."""
-        self.splitter.shorten(call, 1, now)
-        self.waiting.take(queue, call, 1)
-        if self._router.cloudburst.may_run(call, queue.kind, now):
-            self._handover.send_call(call, executor, now)
+    def _expected_us(self, route: Route, executor: Executor, is_producer: bool) -> int:
+        """A producer fills its executor, or a slow round trip would let many pass unchecked."""
+        run_us = self._executors.work_us(route.functions)
+        return max(run_us, self._executors.capacity_us(executor)) if is_producer else run_us
+
+    def _send(
+        self, calls: list[Call], offer: Offer, assignment: Assignment, route: Route, run_us: int, now: float
+    ) -> None:
+        queue, executor = offer.queue, assignment.executor
+        if executor.reports:
+            is_batch = self.functions.batch_size(queue) > 0
+            self._sender.send(calls, route, executor, assignment.rule, run_us, now, is_batch=is_batch)
+            self._steps.on_sent(calls, offer, route.functions[0], executor, run_us, now)
+        elif type(queue.home) is FunctionQueue or self._router.cloudburst.may_run(calls[0], queue.kind, now):
+            self._handover.send_call(calls[0], executor, now)
         else:  # native executors have joined since the call was queued
-            self.place([call], now)
-
-    def _send_of_function(self, other: Call | None, now: float) -> bool:
-        """Send calls of a function with batches or state, unless it is the turn of the `other` call."""
-        if (taken := self.functions.take(other, now)) is None:
-            return False
-        call = taken.calls[0]
-        if taken.executor.takes_runs:
-            route = self.routes[call.header.target]
-            run_us = self._executors.usual_us(call.header.name)
-            self._sender.send(taken.calls, route, taken.executor, run_us, now, is_batch=taken.is_batch)
-            return True
-        try:
-            self._handover.send_call(call, taken.executor, now)
-        except RaySchedError as error:
-            self._notices.append(Unsendable(call, error))
-        return True
+            self.place(calls, now)

@@ -115,7 +115,7 @@ class Pacing:
 
     def on_ready(self, call: Call) -> None:
         """Note that a call has its inputs."""
-        if self._blobs.of and any(self._large_inputs(call)):
+        if self._blobs.of and self._inputs.large(call):
             self._ready.setdefault(_function_of(call), {})[call] = None
 
     def needs_check(self, call: Call, now: float) -> bool:
@@ -137,7 +137,7 @@ class Pacing:
         if not self._blobs.has_made_one(header):
             return False
         is_awaited = header.depth or header.is_step or header.is_kept or header.is_stored or header.lock
-        return not is_awaited and not any(self._large_inputs(call))
+        return not is_awaited and not self._inputs.large(call)
 
     def hold(self, call: Call, waiting: WaitingCalls, now: float) -> bool:
         """Take a call that `needs_check` out of its queue if it has to wait. Return whether it waits."""
@@ -249,7 +249,7 @@ class Pacing:
                     backlogs[waiter] = backlog
                 missing[waiter] = missing.get(waiter, self._inputs.waiting.get(waiter, 0)) - 1
                 if not missing[waiter] and not self._is_producer(waiter):
-                    unread = {*self._large_inputs(waiter)} - counted
+                    unread = {*self._inputs.large(waiter)} - counted
                     counted |= unread
                     reached.append((waiter, backlogs[waiter].plus(unread)))
         return backlogs
@@ -257,7 +257,7 @@ class Pacing:
     def _backlog_of_function(self, reader: Call) -> Unread:
         """Return the inputs of a running function's calls that lack only an executor, a limit or a lock."""
         ready = islice(self._still_ready(_function_of(reader)), MAX_FOLLOWED)
-        return Unread(reader).plus({blob for call in ready for blob in self._large_inputs(call)})
+        return Unread(reader).plus({blob for call in ready for blob in self._inputs.large(call)})
 
     def _still_ready(self, function: Function) -> dict[Call, None]:
         calls = self._ready.pop(function, ())
@@ -269,9 +269,6 @@ class Pacing:
     def _is_full(self, backlog: Unread) -> bool:
         least = SPARE_RESULTS + RESULTS_PER_EXECUTOR * len(self._executors.native)
         return backlog.results >= least and backlog.size >= self._full_bytes
-
-    def _large_inputs(self, call: Call) -> Iterator[Blob]:
-        return filter(None, map(self._blobs.of.get, self._inputs.of.get(call, ())))
 
     def _running(self, client: CallerId) -> list[Call]:
         return [call for call in self._sessions.sent_calls() if call.turn == client and self._runs(call)]

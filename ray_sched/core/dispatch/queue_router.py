@@ -58,7 +58,7 @@ class QueueRouter:
         if route.plan is not None and not self.cloudburst.runs_on_native(route.plan, now):
             return True  # it is handed over at once
         pools = self._executors.with_capacity[route.kind], self._executors.free[route.kind]
-        is_first = all(queue.deepest < 0 for queue in self._waiting.lanes[route.kind])
+        is_first = not any(queue.count or queue.deferred for queue in self._waiting.lanes[route.kind])
         is_first &= not any(key.function == header.name for key in self._waiting.by_function)
         return is_first and any(pool.available.items for pool in pools)
 

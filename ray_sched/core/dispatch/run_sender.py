@@ -16,7 +16,6 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.dispatch.routes import Route
 from ray_sched.core.placement.availability import LONG_US
-from ray_sched.core.placement.choice import Choice
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.values.inputs import Inputs
@@ -38,7 +37,6 @@ class RunSender:
         sessions: Sessions,
         dag_runs: DagRuns,
         inputs: Inputs,
-        choice: Choice,
     ) -> None:
         self.sent = 0
         """How many calls were sent."""
@@ -47,13 +45,13 @@ class RunSender:
         self._sessions = sessions
         self._dag_runs = dag_runs
         self._inputs = inputs
-        self._choice = choice
 
     def send(
         self,
         calls: list[Call],
         route: Route,
         executor: Executor,
+        rule: str,
         run_us: int,
         now: float,
         *,
@@ -61,7 +59,7 @@ class RunSender:
     ) -> None:
         """Send calls that are in no queue in one message. `run_us` is the expected run time of each.
 
-        They have one header, unless they are a batch.
+        They have one header, unless they are a batch. `rule` says why they go to this executor.
         """
         header = calls[0].header
         executors = self._executors
@@ -70,7 +68,7 @@ class RunSender:
         message = self._own_part(calls, executor.ip, is_batch, now)
         constant = _constant_part(None if is_batch else header, route.functions, route.codes, route.is_pinned)
         numbers = self._sessions.send(session, calls, constant, message)
-        sent = Sent(executor.address, session.id, (executors.with_capacity[executor.kind].sizes,))
+        sent = Sent(executor.address, session.id, (executors.with_capacity[executor.kind].sizes,), rule)
         self._table.transition(calls, SEND, now, sent, runs=numbers)
         count = session.sent + 1 - numbers[0]  # each item of a block has a number
         self.sent += count
@@ -82,7 +80,7 @@ class RunSender:
             run_us = LONG_US
         executors.add_runs(executor, run_us, count, now, is_batch)
         executor.client = calls[0].turn
-        self._choice.set_last(header.name, executor)
+        executors.set_last_executor(header.name, executor)
 
     def arguments_of(self, call: Call) -> bytes:
         return self._dag_runs.of_step(call).arguments_of(call) if call.header.is_step else call.arguments

@@ -70,19 +70,21 @@ class Shortage:
         for call in dict.fromkeys(self._displaced.hopeless(now)):
             self._waiting.remove(call)
             yield call, NoResourcesError(f"{call.header.name!r} {NO_EXTRA}")
-        queues = self._waiting.queues
+        queues = dict.fromkeys(self._waiting.queues)
         self._since = {queue: since for queue, since in self._since.items() if queue in queues}
         for queue in queues:
             # If there are executors and the function is pinned on none, further executors do not help.
-            lacks_pin = _is_pinned(queue) and bool(self._executors.reporting[queue.kind])
+            lacks_pin = queue.is_pinned and bool(self._executors.reporting[queue.kind])
             advice = NO_PIN if lacks_pin else self._executors.to_add[queue.kind]
-            if queue.deepest < 0 or self._can_run(queue) or not advice:  # no advice: executors are starting
+            if (
+                queue.deepest < 0 or self._can_run(queue.home) or not advice
+            ):  # no advice: executors are starting
                 self._since.pop(queue, None)
                 continue
             waited_s = now - self._since.setdefault(queue, now)
             # Executors of the built-in kinds may also be started by hand.
             is_hopeless = queue.kind not in kinds.BUILT_IN and not self._executors.may_come(queue.kind, now)
-            is_hopeless |= _is_pinned(queue) and self._cloudburst.hold(queue.first().header.name)
+            is_hopeless |= queue.is_pinned and self._cloudburst.hold(queue.first().header.name)
             while (waited_s >= NO_EXECUTOR_S or is_hopeless) and queue.deepest >= 0:
                 [call] = self._waiting.take(queue, queue.first(), 1)
                 when = "can start" if is_hopeless else f"was available for {NO_EXECUTOR_S:g} s"
@@ -100,7 +102,3 @@ class Shortage:
         return bool(self._executors.reporting[queue.kind]) or (
             queue is self._waiting.lanes[queue.kind].any and bool(self._executors.for_one_shots(queue.kind))
         )
-
-
-def _is_pinned(queue: CallQueue) -> bool:
-    return isinstance(queue, FunctionQueue) and queue.key.is_pinned

@@ -23,7 +23,7 @@ from typing import Final
 
 from ray_sched.core.calls.call import Call, Result
 from ray_sched.core.calls.destination import LONG_CALL_S
-from ray_sched.core.calls.notices import Notices, StepEnded, ToPlace, TurnUnused
+from ray_sched.core.calls.notices import Notices, StepEnded, ToPlace
 from ray_sched.core.calls.states import (
     CANCEL,
     END,
@@ -232,15 +232,13 @@ class Attempts:
 
     # --- the call has not started, so no attempt counts ---
 
-    def give_back(self, call: Call, now: float, *, keeps_turn: bool = False) -> None:
+    def give_back(self, call: Call, now: float) -> None:
         """Queue a call again that its executor has not started."""
         self._table.transition([call], RETURN, now, IN_QUEUE)
         if self.is_unwanted(call):
             self.end_as_cancelled(call, now)
         else:
             self._notices.append(ToPlace(call, first=True))
-            if keeps_turn:
-                self._notices.append(TurnUnused(call))
 
     def is_unwanted(self, call: Call) -> bool:
         """Return whether a call was cancelled, or is a step of a DAG that has failed."""

@@ -13,8 +13,7 @@ from typing import Final
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, CallerId, Header, Holder
 from ray_sched.core.calls.effects import Effects
-from ray_sched.core.calls.notices import Notices, StepEnded, ToAdmit, ToPause, ToPlace, TurnUnused, Unsendable
-from ray_sched.core.calls.queue import WaitingCalls
+from ray_sched.core.calls.notices import Notices, StepEnded, ToAdmit, ToPause, ToPlace, Unsendable
 from ray_sched.core.calls.sessions import ExecutorSession, Sessions
 from ray_sched.core.calls.states import NeedsArguments, Queued
 from ray_sched.core.calls.table import CallTable
@@ -22,14 +21,13 @@ from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
 from ray_sched.core.cloudburst.handover import Handover
 from ray_sched.core.cloudburst.original_executors import CloudburstExecutors
-from ray_sched.core.dispatch.blocks import BlockSplitter, may_be_one_record
+from ray_sched.core.dispatch.blocks import may_be_one_record
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.dispatch.dispatcher import Dispatcher
 from ray_sched.core.dispatch.pacing import Pacing
 from ray_sched.core.dispatch.queue_router import QueueRouter
 from ray_sched.core.dispatch.routes import Routes
 from ray_sched.core.dispatch.run_sender import RunSender
-from ray_sched.core.dispatch.selection import ExecutorSelector
 from ray_sched.core.dispatch.shortage import Shortage
 from ray_sched.core.lifecycle.acceptance import Acceptance
 from ray_sched.core.lifecycle.admission import Admission, Refusals
@@ -47,13 +45,15 @@ from ray_sched.core.lifecycle.shutdown import Shutdown
 from ray_sched.core.lifecycle.step_ends import StepEnds
 from ray_sched.core.lifecycle.store_failures import StoreFailures
 from ray_sched.core.lifecycle.validation import Validation
-from ray_sched.core.placement.choice import Choice
 from ray_sched.core.placement.depths import Depths
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.limits import Start
 from ray_sched.core.placement.rules import Rules
-from ray_sched.core.policies import CallPolicy, Rng
+from ray_sched.core.policies import Rng
+from ray_sched.core.policies.guard import GuardedPolicy
+from ray_sched.core.scheduling.preferences import Preferences
+from ray_sched.core.scheduling.steps import Steps
 from ray_sched.core.slices import Work, finish
 from ray_sched.core.stats.call_stats import CallStats
 from ray_sched.core.values.arguments import GivenValues
@@ -80,7 +80,7 @@ class CallOwner:
         self,
         config: Config,
         executors: ExecutorTable,
-        policy: CallPolicy,
+        policy: GuardedPolicy,
         rng: Rng,
         nonce: int,
         unix_offset_s: float,
@@ -114,27 +114,24 @@ class CallOwner:
         self.stats = stats = CallStats(table.log, plans)
         self._executors = executors
 
-        waiting = WaitingCalls()
-        choice = Choice(executors, policy, rng)
-        self._splitter = splitter = BlockSplitter(table, waiting, sessions)
-        self.sender = sender = RunSender(table, executors, sessions, dag_runs, inputs, choice)
-        selector = ExecutorSelector(
-            config, executors, waiting, sessions, inputs, rules, plans, choice, sender
-        )
-        self.known = known = selector.functions.known
-        routes = Routes(plans, selector.functions)
-        cloudburst = CloudburstExecutors(executors, known.traits, selector.functions.has_settings)
+        self.policy = policy
+        self.sender = sender = RunSender(table, executors, sessions, dag_runs, inputs)
+        preferences = Preferences(executors, inputs, rules, dag_runs, sender.arguments_of)
+        steps = Steps(config, table, executors, sessions, plans, sender, preferences, policy, rng)
+        waiting, functions = steps.waiting, steps.functions
+        self._splitter = splitter = steps.splitter
+        self.known = known = functions.known
+        routes = Routes(plans, functions)
+        cloudburst = CloudburstExecutors(executors, known.traits, functions.has_settings)
         self.handover = handover = Handover(
             table, executors, cloudburst, sessions, handed_over, inputs, effects, policy, rng
         )
-        self._shortage = Shortage(
-            config, executors, waiting, selector.functions, selector.displaced, cloudburst
-        )
+        self._shortage = Shortage(config, executors, waiting, functions, steps.filters.displaced, cloudburst)
         router = QueueRouter(
             config, executors, waiting, routes, cloudburst, self._shortage, handover, dag_runs, notices
         )
         self.dispatcher = dispatcher = Dispatcher(
-            executors, waiting, splitter, router, selector, pacing, sender, handover, notices
+            executors, inputs, router, steps, pacing, sender, handover, notices
         )
 
         self.attempts = attempts = Attempts(
@@ -159,14 +156,14 @@ class CallOwner:
         )
         self._reports = RunReports(
             table, executors, sessions, results.callers, blobs, inputs, rules, stats, dag_runs, attempts,
-            splitter, router.leave_to_cloudburst,
+            splitter, preferences, steps.meter, router.leave_to_cloudburst,
         )  # fmt: skip
         self._store_failures = StoreFailures(mode, blobs, results, inputs, waiting, pauses, attempts)
         self._shutdown = Shutdown(mode, table, waiting, sessions, blobs, dag_runs, cancellations)
         self._recovery = Recovery(
             table, sessions, handed_over, results, blobs, given, inputs, pauses, dag_runs, admission
         )
-        self.pending: Final = *admission.pending, blobs.written, notices, waiting.near, executors.ahead
+        self.pending: Final = *admission.pending, blobs.written, notices, executors.ahead
         """While all of these are empty and no call waits, there is nothing to decide."""
 
     def _pass_on(self, now: float) -> None:
@@ -179,8 +176,6 @@ class CallOwner:
                     self._step_ends.on_ended(step, now)
                 case ToPlace(call, first, has_begun) if isinstance(call.state, Queued):
                     self._admission.place(call, now, first=first, has_begun=has_begun)
-                case TurnUnused(call) if call.queue is not None:
-                    call.queue.restore_turn(call)
                 case ToAdmit(step) if isinstance(step.state, Queued):
                     self._admission.admit(step, now)
                 case ToPause(call, until) if isinstance(call.state, Queued):
@@ -397,13 +392,7 @@ class CallOwner:
         if self._has_more:
             return -math.inf
         due_at = self._admission.due_at if any(self._admission.pending) else math.inf
-        if not (waiting := self.dispatcher.waiting).count:
-            return due_at
-        if ahead := self._executors.ahead:
-            due_at = min(due_at, ahead[0][0])
-        if self._executors.restricted:
-            due_at = min(due_at, self.dispatcher.displaced.due_at)
-        return min(due_at, self.dispatcher.functions.due_at) if waiting.by_function else due_at
+        return min(due_at, self.dispatcher.due_at()) if self.dispatcher.waiting.count else due_at
 
     def decide(self, now: float) -> None:
         """Let a slice of the held calls go on, and send the calls that executors can take."""

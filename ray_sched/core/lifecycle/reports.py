@@ -11,11 +11,13 @@ from ray_sched.core.calls.states import STREAM, Ended
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.dispatch.blocks import BlockSplitter
 from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.lifecycle.attempts import Attempts
+from ray_sched.core.lifecycle.attempts import Attempts, asked_pause_s
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import Rules
 from ray_sched.core.runs.retry_rule import outcome_after
+from ray_sched.core.scheduling.meter import Meter
+from ray_sched.core.scheduling.preferences import Preferences
 from ray_sched.core.stats.call_stats import CallStats
 from ray_sched.core.values.blobs import Blobs
 from ray_sched.core.values.callers import Callers
@@ -42,6 +44,8 @@ class RunReports:
         dag_runs: DagRuns,
         attempts: Attempts,
         splitter: BlockSplitter,
+        preferences: Preferences,
+        meter: Meter,
         leave_to_cloudburst: Callable[[Call], bool],
     ) -> None:
         self._leave_to_cloudburst = leave_to_cloudburst
@@ -56,6 +60,8 @@ class RunReports:
         self._dag_runs = dag_runs
         self._attempts = attempts
         self._splitter = splitter
+        self._preferences = preferences
+        self._meter = meter
 
     # --- executors ---
 
@@ -86,6 +92,10 @@ class RunReports:
                 self._on_answers(session, report, now)
                 if report.outcomes or report.missed:
                     self._on_outcomes(session, report, now)
+        if self._meter.executors:
+            self._meter.on_status(self._executors.executors.get(session.address), now)
+        if status.cache_events:
+            self._executors.cached_keys.on_events(session.address[0], status.cache_events, now)
         if status.wants_receipt or session.reports.received < session.reports.seen:
             self._sessions.send_heartbeat(session)
 
@@ -123,6 +133,7 @@ class RunReports:
         error = failure(reason, cause=cb.RemoteError.EXECUTOR_DIED)
         for call in [item for each in calls for item in self._splitter.into_items(each, now)]:
             self._stats.on_failed(call.header.name)
+            self._preferences.on_failed(call)
             self._attempts.fail(call, pb.Outcome.MAY_RETRY, reason, error, now)
 
     # --- runs ---
@@ -136,7 +147,6 @@ class RunReports:
 
     def _on_outcomes(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         returned = []
-        oldest = next(iter(session.calls.values()), None)
         for outcome in report.outcomes:
             if (call := self._splitter.of_run(session, outcome.run, now)) is None:
                 continue
@@ -148,8 +158,10 @@ class RunReports:
                 self._on_outcome(call, outcome, now)
         if report.missed:
             returned += self._take_missed(session, report, now)
+        if returned and (executor := self._executors.executors.get(session.address)):
+            self._meter.on_returned(executor, sum([call.count for call in returned]))
         for call in reversed(returned):  # each goes to the front of its queue
-            self._attempts.give_back(call, now, keeps_turn=_has_waited_behind(call, oldest))
+            self._attempts.give_back(call, now)
 
     def _note_refusal(self, address: Address, call: Call, occupancy: int) -> None:
         executor = self._executors.executors.get(address)
@@ -212,6 +224,8 @@ class RunReports:
         else:
             if kind != pb.Outcome.CANCELLED:
                 self._stats.on_failed(outcome.function or call.header.name)
+            if kind == pb.Outcome.MAY_RETRY and asked_pause_s(outcome.value) is None:  # else it only polls
+                self._preferences.on_failed(call)
             self._attempts.fail(call, _judged(outcome, call.header), outcome.error, outcome.value, now)
 
     def _on_not_started(self, call: Call, outcome: pb.Outcome, now: float) -> None:
@@ -222,11 +236,6 @@ class RunReports:
             self._attempts.ask_for_arguments(call, now)
         elif (error := self._inputs.on_missed(call, outcome.error, outcome.value, now)) is not None:
             self._attempts.fail(call, error.kind, error.text, error.value, now)
-
-
-def _has_waited_behind(call: Call, oldest: Call | None) -> bool:
-    """Return whether an executor's oldest call was that of another client or function."""
-    return oldest is not None and (call.turn != oldest.turn or call.header.name != oldest.header.name)
 
 
 def _judged(outcome: pb.Outcome, header: Header) -> pb.Outcome.Kind:

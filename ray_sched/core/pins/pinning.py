@@ -25,6 +25,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
+from ray_sched.config import PolicyConfig
 from ray_sched.core.pins.events import Effect, Pin, PinRequest, PinsDone, parse_answer_name
 from ray_sched.core.pins.leftovers import Leftovers
 from ray_sched.core.pins.placement import Placement
@@ -46,7 +47,8 @@ from ray_sched.core.pins.states import (
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import MAX_PAUSE_S, ExecutorTable
 from ray_sched.core.placement.scaling import Needed
-from ray_sched.core.policies import Rng
+from ray_sched.core.policies import Rng, load_policy
+from ray_sched.core.policies.guard import GuardedPolicy
 from ray_sched.core.stats.history import REQUEST, Ring, serving
 
 REPAIR_DELAY_S: Final = 0.05
@@ -73,6 +75,7 @@ class Pinning:
         pin_timeout_s: float,
         settle_s: float,
         remembered: int = 1000,
+        policy: GuardedPolicy | None = None,
     ) -> None:
         self.history = Ring(remembered)
         self.late_answers = 0
@@ -80,7 +83,8 @@ class Pinning:
         self._capacity = functions_per_executor
         self._pin_timeout_s = pin_timeout_s
         self._pins = PinTable(self.history)
-        self._placement = Placement(self._pins, executors, rng, functions_per_executor)
+        policy = policy or load_policy(PolicyConfig())
+        self._placement = Placement(self._pins, executors, policy, rng, functions_per_executor)
         self._leftovers = Leftovers(self._pins, executors, self._placement, settle_s)
         self._recalled: dict[Address, float] = {}
         """Silent executors that had pins before a restart, and until when pins wait for them."""

@@ -2,7 +2,6 @@
 
 - A function goes to a free executor of its kind that has room for it.
 - A function of our client goes to one of our executors, if one has room.
-- Where executors hold several functions, as without a management node, the one with the fewest gets the next.
 - Colocated functions go to one node: an empty one with room for all of them, else any with room for all, else
   the one with the most room.
 - Executors of the original Cloudburst restart after an unpin message, which takes seconds. So
@@ -11,6 +10,8 @@
   an original executor for itself.
 - A new DAG shares the pins that the deleted DAG of its name still has. But an original executor never loads a
   pinned function again, so its pin is shared only if the code is the same.
+
+The policy chooses among the executors that these rules leave.
 """
 
 from __future__ import annotations
@@ -32,6 +33,9 @@ from ray_sched.core.pins.states import (
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable, ToAdd
 from ray_sched.core.policies import Rng
+from ray_sched.core.policies.guard import GuardedPolicy
+from ray_sched.core.policies.views import ExecutorViews
+from ray_sched.policy import PinView
 from ray_sched.wire import kinds
 
 
@@ -41,9 +45,12 @@ class Placement:
     `capacity` is how many pins an executor can hold; 0 for any number.
     """
 
-    def __init__(self, pins: PinTable, executors: ExecutorTable, rng: Rng, capacity: int) -> None:
+    def __init__(
+        self, pins: PinTable, executors: ExecutorTable, policy: GuardedPolicy, rng: Rng, capacity: int
+    ) -> None:
         self._pins = pins
         self._executors = executors
+        self._policy = policy
         self._rng = rng
         self._capacity = capacity
 
@@ -56,10 +63,9 @@ class Placement:
             candidates = [executor for executor in candidates if executor.takes_runs] or candidates
         if pin.request.colocated:
             candidates = self._colocated(pin, candidates)
-        loads = [(self._restarts(e.address), len(self._functions_at(e))) for e in candidates]
-        least = min(loads)
-        best = [executor for executor, load in zip(candidates, loads, strict=True) if load == least]
-        return best[int(self._rng.random() * len(best))]
+        candidates = [each for each in candidates if not self._restarts(each.address)] or candidates
+        views = ExecutorViews(self._executors, self._functions_at)
+        return self._policy.place_pin(PinView(pin.function, pin.dag), candidates, views, self._rng)
 
     def may_keep(self, pin: TrackedPin, address: Address) -> bool:
         """Return whether the pin may go to an executor that has its function already."""

@@ -46,6 +46,7 @@ It is larger, because on the other executors these calls may get behind long one
 
 LONG_US: Final = 1_000_000
 """The longest run time that executors report, and the assumed run time of a function that never ran."""
+_UNKNOWN_US: Final = itertools.repeat(LONG_US)
 
 MAX_ROUND_TRIP_US: Final = 100_000
 
@@ -77,6 +78,10 @@ class Availability:
         """Executors that report their load and have room, by kind."""
         self.reporting = defaultdict[str, IndexedSet](IndexedSet)
         """The executors that report their load, by kind, without the extra ones: they add no capacity."""
+        self.nodes = defaultdict[str, dict[str, list[Executor]]](dict)
+        """The same executors, by kind and node."""
+        self.last_executors: dict[str, Executor] = {}
+        """The executor that got each function or chain last. It has the code."""
         self.limited_capacity: dict[Executor, None] = {}
         """Executors with room only for calls of `Executor.least_depth` or deeper, and reserved ones."""
         self.restricted: dict[Executor, None] = {}
@@ -120,6 +125,7 @@ class Availability:
         self.reported_at[executor.kind] = now
         if not executor.reports and not executor.is_extra:
             self.reporting[executor.kind].add(executor)
+            self.nodes[executor.kind].setdefault(executor.ip, []).append(executor)
         executor.reports = True
         executor.least_depth, executor.takes_any = status.least_depth, status.takes_any
         executor.is_late, executor.utilization = status.is_late, status.busy
@@ -185,6 +191,15 @@ class Availability:
     def usual_us(self, function: str) -> int:
         return self.run_us.get(function, LONG_US)
 
+    def work_us(self, functions: Iterable[str]) -> int:
+        """Return the expected run time of these functions. One that has never run counts as long."""
+        return sum(map(self.run_us.get, functions, _UNKNOWN_US))
+
+    def set_last_executor(self, name: str, executor: Executor) -> None:
+        if len(self.last_executors) >= RUN_TIMES_KEPT:
+            self.last_executors.clear()
+        self.last_executors[name] = executor
+
     def set_run_time(self, function: str, run_us: int) -> None:
         if len(self.run_us) >= RUN_TIMES_KEPT:  # executors report the times of functions in use again
             self.run_us.clear()
@@ -232,7 +247,12 @@ class Availability:
             self.limited_capacity.pop(executor, None)
 
     def _forget_load(self, executor: Executor) -> None:
-        self.reporting[executor.kind].discard(executor)
+        if executor in self.reporting[executor.kind]:
+            self.reporting[executor.kind].discard(executor)
+            nodes = self.nodes[executor.kind]
+            nodes[executor.ip].remove(executor)
+            if not nodes[executor.ip]:
+                del nodes[executor.ip]
         executor.reports = executor.is_ahead = executor.is_late = executor.was_idle = False
         executor.left_us = executor.others = executor.least_depth = executor.batch_runs = 0
         executor.takes_any, executor.foreign_runs = False, 0

@@ -21,9 +21,8 @@ from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call
-from ray_sched.core.calls.queue import CallQueue, WaitingCalls
+from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.placement.choice import Choice
 from ray_sched.core.placement.executor import NO_CALLS, Executor, SharingKey
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.wire import kinds
@@ -35,12 +34,9 @@ REQUEST_S: Final = 5.0
 """How long the request for an extra executor lasts. The call may have found another process meanwhile."""
 STREAM_S: Final = 10.0
 
-Found = tuple[CallQueue, Call, Executor | None]
-"""A call with its queue, and the executor if only that one can take it."""
-
 
 class DisplacedCalls:
-    """`is_short` says whether the executor that is reserved for short calls may run a call."""
+    """`may_use_reserved` says whether the executor that is reserved for short calls may run a call."""
 
     def __init__(
         self,
@@ -48,8 +44,7 @@ class DisplacedCalls:
         waiting: WaitingCalls,
         table: ExecutorTable,
         sessions: Sessions,
-        choice: Choice,
-        is_short: Callable[[Call, str], bool],
+        may_use_reserved: Callable[[Call, str], bool],
     ) -> None:
         self._reviewed_at = -math.inf
         self._extras_each = config.executor.max_extra_processes
@@ -57,8 +52,7 @@ class DisplacedCalls:
         self._waiting = waiting
         self._table = table
         self._sessions = sessions
-        self._choice = choice
-        self._is_short = is_short
+        self._may_use_reserved = may_use_reserved
         self._blocked_since: dict[tuple[str, SharingKey], float] = {}
         """By kind of executor and key."""
         self._requests: dict[str, tuple[int, float]] = {}
@@ -73,23 +67,10 @@ class DisplacedCalls:
 
     # --- choosing executors ---
 
-    def correct(self, found: Found | None) -> Found | None:
-        """Return the next call to send. `found` is the one that would be next if no executor refused any."""
-        if found is not None and not self._is_displaced(found[1]):
-            return found
-        waiting = self._waiting
-        lanes = [queue for lane in waiting.lanes.values() for queue in lane]
-        for queue in sorted([*lanes, *waiting.near.values()], key=lambda each: -each.deepest):
-            for call in queue.heads():
-                # Without a refusal, a call that waits near its data has chosen to wait.
-                may_move = found is not None or queue in lanes or self._is_displaced(call)
-                if may_move and (able := self.executors_for(call, queue.kind)):
-                    return queue, call, self._choice.least_busy(call.header.name, able)
-        return None
-
-    def _is_displaced(self, call: Call) -> bool:
+    def is_displaced(self, call: Call) -> bool:
+        """Return whether only `executors_for` knows where a call may go."""
         key = call.header.sharing_key
-        last = self._choice.last_executor(call.header.name)
+        last = self._table.last_executors.get(call.header.name)
         is_on_extra = last is not None and last.is_extra and bool(self._calls_of(last))
         return is_on_extra or any(key in executor.refused for executor in self._table.restricted)
 
@@ -102,7 +83,7 @@ class DisplacedCalls:
         ]
         able.sort(key=lambda each: each.address)
         # The async calls of a program stay together, so that it occupies few processes.
-        last = self._choice.last_executor(call.header.name)
+        last = self._table.last_executors.get(call.header.name)
         if last in able and last.is_extra and self._calls_of(last):
             return [last]
         return [each for each in able if not each.is_extra] or able
@@ -112,18 +93,18 @@ class DisplacedCalls:
         if not executor.can_run or not _would_take(executor, call) or depth < executor.closed_below:
             return False
         if executor.is_reserved:
-            return depth > 0 or self._is_short(call, kind)
+            return self._may_use_reserved(call, kind)
         if not executor.is_extra:
             return True
         if self._calls_of(executor):
-            return executor is self._choice.last_executor(call.header.name) or bool(
+            return executor is self._table.last_executors.get(call.header.name) or bool(
                 self._refusals(call, kind)
             )
         return bool(self._refusals(call, kind)) and self._is_below_limit(call, kind)
 
     def _refusals(self, call: Call, kind: str) -> int:
         """Return how many ordinary executors refuse a call."""
-        return sum(not each.is_extra and _refuses(each, call) for each in self._restricted(kind))
+        return sum(not each.is_extra and refuses(each, call) for each in self._restricted(kind))
 
     def _is_below_limit(self, call: Call, kind: str) -> bool:
         """Return whether a call may occupy a further extra executor: see rule 4."""
@@ -189,7 +170,7 @@ class DisplacedCalls:
             oldest = next(iter(self._calls_of(executor).values()), None)
             return oldest is not None and (oldest.sent_at() or now) >= sent_after
 
-        refusing = [each for each in self._restricted(kind) if _refuses(each, call) and each not in taken]
+        refusing = [each for each in self._restricted(kind) if refuses(each, call) and each not in taken]
         candidates = filter(has_only_short_calls, refusing)
         return min(
             candidates, key=lambda each: (not each.closed_below, len(self._calls_of(each))), default=None
@@ -223,10 +204,10 @@ class DisplacedCalls:
         return [call for kind, call in blocked if kind in failed and call.header.depth]
 
 
-def _refuses(executor: Executor, call: Call) -> bool:
+def refuses(executor: Executor, call: Call) -> bool:
     return executor.least_depth >= NO_CALLS or call.header.sharing_key in executor.refused
 
 
 def _would_take(executor: Executor, call: Call) -> bool:
     """Return whether an executor takes a call when it has the capacity."""
-    return not _refuses(executor, call) and (executor.takes_any or call.header.depth >= executor.least_depth)
+    return not refuses(executor, call) and (executor.takes_any or call.header.depth >= executor.least_depth)

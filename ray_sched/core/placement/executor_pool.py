@@ -60,7 +60,7 @@ class ExecutorPool:
         self.sizes = (0, 0)
         """Numbers of available and overloaded executors. Stored, because each decision is logged with it."""
         self.cursor = 0
-        """The next position for the round-robin policy."""
+        """A position that a policy with a `pick` method may keep here."""
 
     def add(self, executor: Executor) -> None:
         """Add the executor, or move it to the other part, according to `executor.overloaded`."""
@@ -107,8 +107,15 @@ class ExecutorPool:
         return executor in self.available or executor in self.overloaded
 
     def __len__(self) -> int:
-        return len(self.available) + len(self.overloaded)
+        return sum(self.sizes)
 
     def __iter__(self) -> Iterator[Executor]:
         yield from self.available
         yield from self.overloaded
+
+
+def by_node(executors: Iterable[Executor]) -> dict[str, list[Executor]]:
+    nodes: dict[str, list[Executor]] = {}
+    for executor in executors:
+        nodes.setdefault(executor.ip, []).append(executor)
+    return nodes

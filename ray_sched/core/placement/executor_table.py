@@ -23,6 +23,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from ray_sched.config import Config
 from ray_sched.core.bounded_dict import BoundedDict
+from ray_sched.core.placement.affinities import Affinities
 from ray_sched.core.placement.availability import Availability
 from ray_sched.core.placement.cached_keys import CachedKeys
 from ray_sched.core.placement.executor import Address, Executor, Status
@@ -70,6 +71,7 @@ class ExecutorTable(Availability):
         """How long a pin counts although a status does not list it."""
         self._executor_timeout_s = config.scheduler.executor_timeout_s
         self.cached_keys = CachedKeys()
+        self.affinities = Affinities()
         self.to_add = ToAdd()
         self.lost_at: dict[str, float] = {}
         """When functions have lost their last pin, because the process of an original executor has ended."""

@@ -41,5 +41,6 @@ def forget_ended(waiting: WaitingCalls, executors: Availability, known: KnownFun
     for kind in ended:
         for by_kind in (waiting.lanes, executors.reporting, executors.with_capacity, executors.free):
             by_kind.pop(kind, None)
+        executors.nodes.pop(kind, None)
         executors.reported_at.pop(kind, None)
     return ended

@@ -12,7 +12,7 @@ gets their answers with each run. It fails with the first input that fails, with
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Final, NamedTuple
 
@@ -273,14 +273,14 @@ class Inputs:
 
     # --- for the dispatcher ---
 
-    def bytes_by_machine(self, call: Call) -> Counter[str]:
-        """Return how much of a call's large inputs each machine has."""
-        sizes = Counter[str]()
-        for each in self.of.get(call, ()) if self._blobs.of else ():
-            if (blob := self._blobs.of.get(each)) is not None:
-                for ip in blob.machines:
-                    sizes[ip] += blob.size
-        return sizes
+    def large(self, call: Call) -> list[Blob]:
+        """Return the large results among a call's inputs."""
+        return [*filter(None, map(self._blobs.of.get, self.of.get(call, ())))]
+
+    def stored_keys(self, call: Call) -> list[str]:
+        """Return the store keys of the inputs that an executor has to read from the store."""
+        answers = (each.answer for each in self.of.get(call, ()) if each not in self._blobs.of)
+        return [*filter(None, map(answer_forms.stored_key, answers))]
 
     def serialized(self, call: Call, ip: str, now: float) -> bytes:
         """Return the serialized inputs that follow a call's arguments in a run on the machine `ip`."""

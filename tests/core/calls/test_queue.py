@@ -112,7 +112,7 @@ def test_a_priority_for_each_call_costs_the_same_in_a_long_queue() -> None:
 
         def take_all() -> None:
             while waiting.count:
-                assert waiting.queue.first_of(lambda call: False) is None
+                assert [*waiting.queue.heads()]
                 waiting.take(waiting.queue, waiting.queue.first(), 1)
 
         return steps_of(take_all) / number
@@ -138,4 +138,4 @@ def test_the_order_of_many_priorities_follows_the_rule_while_calls_come_and_go(w
 def test_a_call_without_a_priority_is_found_behind_many_priorities(waiting: Waiting) -> None:
     for priority in range(100):
         waiting.put(f"{priority}", priority=priority)
-    assert waiting.queue.first_of(lambda call: call.id == "0") is waiting.calls["0"]
+    assert waiting.calls["0"] in waiting.queue.heads()

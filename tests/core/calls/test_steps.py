@@ -8,6 +8,7 @@ from ray_sched.core.calls.states import QUEUED, SENT, Ended
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.values.blobs import blob_name
+from ray_sched.policy.default import RETRY_WAIT_S
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -173,7 +174,7 @@ def test_an_attempt_runs_all_functions_again_and_ignores_the_attempt_before(grou
     (a,) = group.later(1.0)
     assert a.function == "a"
     assert group.end(late) == [] and not group.answers
-    first, second = group.finish(a)
+    first, second = group.finish(a) + group.later(RETRY_WAIT_S * 5)  # they avoid the executors that failed
     group.end(first, error="again")
     assert "again" in group.error("1")
     assert group.finish(second) == group.later(1.0) == [] and has_no_steps(group)

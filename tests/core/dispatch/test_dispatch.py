@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ray_sched.core.catalog.dag_plans import plan_of
-from ray_sched.core.dispatch.selection import ExecutorSelector
+from ray_sched.core.dispatch.dispatcher import Dispatcher
 from ray_sched.core.placement.executor_table import NO_EXECUTOR_S
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.reference import CloudburstReference
@@ -308,6 +308,6 @@ def test_a_call_that_skips_the_queue_goes_where_it_would_have_gone(seed, monkeyp
         return sent
 
     without_queue = sent_in_a_random_run()
-    monkeypatch.setattr(ExecutorSelector, "can_skip_queue", lambda *_: False)
+    monkeypatch.setattr(Dispatcher, "_can_skip_queue", lambda *_: False)
     assert sent_in_a_random_run() == without_queue
     assert sum(len(each) for each, _ in without_queue) > 15

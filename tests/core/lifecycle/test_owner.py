@@ -347,7 +347,8 @@ def test_whatever_happens_each_call_gets_one_answer_and_none_waits_for_an_idle_e
                     "retries": rng.randrange(2),
                 }
                 group.call(rng.choice(["f", "g", CHAIN, DIAMOND]), accepted[-1], **options)
-        if group.dispatcher.waiting.count:
+        # Only a retry may wait for another executor.
+        if any(not group.owner.dag_runs.whole(call).failures for call in group.dispatcher.waiting):
             idle = [each for each in group.table.executors.values() if not group.nodes[each.tid].open]
             assert [each.is_reserved for each in idle] in ([], [True])
     while runs := open_runs() or group.later(1.0):

@@ -7,8 +7,8 @@ import itertools
 import pytest
 
 from ray_sched.core.catalog.function_settings import FunctionSettings, private_name
-from ray_sched.core.placement import function_queues
 from ray_sched.core.runs.requests import RunRequest
+from ray_sched.core.scheduling import batch as batching
 from ray_sched.errors import BadMessageError
 from tests.dags import dag
 from tests.world.group import Group
@@ -26,7 +26,8 @@ def batches(runs: list[RunRequest]) -> list[list[str]]:
     return [ids([*batch]) for _, batch in itertools.groupby(runs, lambda run: id(run.batch))]
 
 
-def finish_all(group: Group, tid: int = 0) -> list[RunRequest]:
+def finish_all(group: Group, tid: int = 0, after_s: float = 0.0) -> list[RunRequest]:
+    group.now += after_s
     for run in group.nodes[tid].open:
         group.nodes[tid].outcomes.succeed(run, b"")
     return group.report(tid)
@@ -54,7 +55,7 @@ def test_an_executor_with_a_short_batch_has_room_only_for_a_full_one() -> None:
 def test_a_batch_waits_for_its_time_or_until_it_is_full_and_delays_nobody() -> None:
     group = group_with(f=FunctionSettings(3, 0.5))
     assert group.call(id="a") == group.later(0.25) == group.call(id="b") == []
-    assert group.dispatcher.functions.due_at == group.now + 0.25
+    assert group.dispatcher.due_at() == group.now + 0.25
     assert functions(group.call("other")) == ["other"]
     assert finish_all(group) == []
     assert batches(group.later(0.25)) == [["a", "b"]]
@@ -77,7 +78,7 @@ def test_batches_take_turns_with_other_calls_unless_these_have_a_lower_priority(
         group.call()
         group.submit(header("g"), "g1", "g2")
         group.submit(header(priority=priority), "f1", "f2")
-        assert "".join(finish_all(group)[0].function for _ in range(4)) == expected
+        assert "".join(finish_all(group, after_s=1.5)[0].function for _ in range(4)) == expected
 
 
 @pytest.mark.parametrize("other", [{"time_limit_ms": 5}, {"depth": 1}, {"consistency": 1}])
@@ -101,7 +102,7 @@ def test_each_call_of_a_failed_batch_is_repeated_alone_if_it_has_retries() -> No
 
 
 def test_a_batch_is_smaller_if_its_arguments_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(function_queues, "MAX_BATCH_BYTES", 250)
+    monkeypatch.setattr(batching, "MAX_BATCH_BYTES", 250)
     group = group_with()
     assert batches(group.submit(header(), *"abc", given=bytes(100))) == [["a", "b"]]
 

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.placement.near_data import PATIENCE
 from ray_sched.core.runs.requests import RunRequest
+from ray_sched.core.scheduling.deferral import PATIENCE
 from tests.world.messages import ids
 from tests.world.pipelines import SIZE, Pipelines, ip
 
@@ -46,10 +46,11 @@ def test_a_higher_priority_and_a_nested_call_go_first() -> None:
 def test_clients_take_turns() -> None:
     group, busy = busy_with_a_result()
     for id in "12":
-        group.needs(f"consume {id}", "a")
         group.needs(f"other {id}", client_id="other")
+        group.needs(f"consume {id}", "a")
     runs = [busy]
     for _ in range(4):
+        group.now += 1
         runs += group.finish(runs[-1])
     assert ids(runs[1:]) == ["other 1", "consume 1", "other 2", "consume 2"]
 

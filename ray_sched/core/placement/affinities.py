@@ -1,0 +1,96 @@
+"""Which executors have the state for each value of the call option `affinity`, and what that is worth.
+
+The scheduler cannot see when a function drops its state. So a value keeps only as many executors as its share
+of the recent calls needs. Otherwise each value would in time prefer all executors, and overflow their caches.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, OrderedDict, deque
+from dataclasses import dataclass
+from typing import Final, TypeVar
+
+from ray_sched.core.bounded_dict import BoundedDict
+from ray_sched.core.placement.executor import Address
+
+T = TypeVar("T")
+
+MAX_VALUES: Final = 100_000
+MAX_FUNCTIONS: Final = 10_000
+RECENT_CALLS: Final = 1024
+HEADROOM: Final = 1.5
+UNKNOWN_WARM_UP_S: Final = 0.5
+AVERAGED_RUNS: Final = 20
+
+_Key = tuple[str, str]
+"""The kind of executor, and the value."""
+
+
+@dataclass(slots=True)
+class _Mean:
+    seconds: float = 0.0
+    runs: int = 0
+
+    def add(self, seconds: float) -> None:
+        self.runs = min(self.runs + 1, AVERAGED_RUNS)
+        self.seconds += (seconds - self.seconds) / self.runs
+
+
+class Affinities:
+    def __init__(self) -> None:
+        self.counts = Counter[Address]()
+        """How many values each executor has."""
+        self._executors = OrderedDict[_Key, tuple[Address, ...]]()
+        self._recent = deque[_Key]()
+        self._recent_by_value = Counter[_Key]()
+        self._recent_by_kind = Counter[str]()
+        self._run_times = BoundedDict[tuple[str, bool], _Mean](MAX_FUNCTIONS)
+        """By function, and by whether the executor was new to the value."""
+
+    def executors_of(self, kind: str, value: str) -> tuple[Address, ...]:
+        """Return the executors of a value, the newest first."""
+        return self._executors.get((kind, value), ())
+
+    def on_sent(self, kind: str, value: str, address: Address, executors: int, *, may_move: bool) -> bool:
+        """Note a call for one of a kind's `executors`. Return whether that executor is new to the value."""
+        key = kind, value
+        self._count_call(key)
+        before = self._executors.get(key, ())
+        is_new = address not in before and (may_move or not before)
+        share = self._recent_by_value[key] / self._recent_by_kind[kind]
+        after = ((address, *before) if is_new else before)[: math.ceil(HEADROOM * share * max(1, executors))]
+        self._executors[key] = after
+        self._executors.move_to_end(key)
+        if after != before:
+            self.counts.update(after)
+            _subtract(self.counts, *before)
+        if len(self._executors) > MAX_VALUES:
+            _subtract(self.counts, *self._executors.popitem(last=False)[1])
+        return is_new
+
+    def _count_call(self, key: _Key) -> None:
+        self._recent.append(key)
+        self._recent_by_value[key] += 1
+        self._recent_by_kind[key[0]] += 1
+        if len(self._recent) > RECENT_CALLS:
+            oldest = self._recent.popleft()
+            _subtract(self._recent_by_value, oldest)
+            _subtract(self._recent_by_kind, oldest[0])
+
+    def on_measured(self, function: str, was_new: bool, seconds: float) -> None:
+        if (function, was_new) not in self._run_times:
+            self._run_times[function, was_new] = _Mean()
+        self._run_times[function, was_new].add(seconds)
+
+    def warm_up_s(self, function: str) -> float:
+        """Return how much longer a function runs on an executor that is new to its affinity value."""
+        if (cold := self._run_times.get((function, True))) is None:
+            return UNKNOWN_WARM_UP_S
+        return max(0.0, cold.seconds - self._run_times.get((function, False), _Mean()).seconds)
+
+
+def _subtract(counts: Counter[T], *keys: T) -> None:
+    for key in keys:
+        if others := counts.pop(key) - 1:
+            counts[key] = others

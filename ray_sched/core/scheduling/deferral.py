@@ -1,0 +1,195 @@
+"""Lets calls wait for the executors that their policy prefers (delay scheduling).
+
+1. Such a call is *deferred*: it moves to a queue for these executors, so the calls behind it go on. The first
+   of these executors that has capacity takes it.
+2. The queue is *due* when its first call has waited for `wait_s`. The policy is then asked again, as soon as
+   another executor is free and the client has no other call for it. The call runs there, unless its own
+   executors are expected to finish their queues within `wait_s`.
+3. Overtaking is bounded. A call is *overdue* after `PATIENCE` times `wait_s`, and then goes before its
+   client's other calls. No call joins a long queue in which it would become overdue.
+4. If the policy has named no executor, the call waits in a queue without executors. The policy is asked again
+   for its first call after each event, and periodically for all of them.
+5. A nested call waits for at most `NESTED_S`, because its caller occupies an executor.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Final
+
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.queue import CallQueue, DeferredQueue, WaitingCalls, line_key
+from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.policies.guard import Ranking
+from ray_sched.core.scheduling.filters import Filters
+
+PATIENCE: Final = 20
+LEAST_PATIENCE_S: Final = 1.0
+LONG_QUEUE: Final = 64
+"""The number of calls for each executor from which a queue is long."""
+NESTED_S: Final = 1.0
+REVIEW_S: Final = 0.25
+"""The policy is asked again after this time, because data and executors come and go."""
+UNPLACED_S: Final = 0.05
+UNPLACED_CALL_S: Final = 0.001
+"""The period of rule 4, and what each call adds to it."""
+TIMER_S: Final = 0.001
+MAX_COMPARED: Final = 4
+"""One decision looks at this many due queues, and at as many free executors for which calls wait."""
+
+
+class Deferrals:
+    def __init__(self, executors: ExecutorTable, waiting: WaitingCalls, filters: Filters) -> None:
+        self.timers: Final[list[tuple[float, int, DeferredQueue]]] = []
+        """A heap of `DeferredQueue.due_at`."""
+        self._table = executors
+        self._waiting = waiting
+        self._filters = filters
+        self._serials = itertools.count()
+
+    # --- does a call wait? ---
+
+    def should_wait(self, queue: CallQueue, call: Call, ranking: Ranking, now: float) -> bool:
+        """Return whether a call waits for the executors of a ranking, which are all busy."""
+        wait_s, executors = ranking.wait_s, ranking.executors
+        if call.header.depth and now >= call.changed_at + NESTED_S:
+            return False
+        if wait_s == math.inf:
+            return True
+        if not wait_s or not executors:
+            return False
+        calls, work_s = self._backlog(executors)
+        if not isinstance(queue, DeferredQueue):
+            return calls < LONG_QUEUE or work_s < _patience_s(wait_s)
+        if now < call.changed_at + wait_s:
+            return True
+        # The usual run times may be wrong, so the time since these executors took a call counts, too.
+        busy_s = max(work_s, now - max([each.sent_at for each in executors]))
+        return busy_s < wait_s and now < queue.since[call] + _patience_s(wait_s)
+
+    def _backlog(self, executors: Sequence[Executor]) -> tuple[float, float]:
+        """Estimate how many calls wait for each of these executors, and their run time in seconds."""
+        calls = work_us = 0.0
+        for queue in self._waiting.awaited.get(executors[0], ()):
+            first = queue.first()
+            share = queue.items / len(queue.executors)
+            calls += share
+            work_us += share * self._filters.work_us(first)
+        return calls, work_us / 1e6
+
+    def is_overdue(self, queue: DeferredQueue, call: Call, now: float) -> bool:
+        """Return whether the call of a due queue goes before the other calls of its client."""
+        if queue.wait_s == math.inf or now >= queue.since[call] + _patience_s(queue.wait_s):
+            return True
+        return self._is_lost(queue)
+
+    def _is_lost(self, queue: DeferredQueue) -> bool:
+        call = queue.first()
+        return not any(self._filters.allows(each, queue, call) for each in queue.executors)
+
+    # --- into a queue ---
+
+    def defer(self, queue: CallQueue, call: Call, ranking: Ranking, now: float) -> None:
+        """Let a call wait for the executors of a ranking. The call is the first of its line in `queue`."""
+        if isinstance(queue, DeferredQueue) and {*queue.executors} == {*ranking.executors}:
+            self._keep(queue, call, ranking, now)
+            return
+        # Only the first call of a queue has a timer, so its calls must have similar waits.
+        magnitude = math.inf if ranking.wait_s == math.inf else math.frexp(ranking.wait_s)[1] // 2
+        place = frozenset(ranking.executors) or line_key(call)
+        key = place, ranking.reason, ranking.is_final, magnitude, call.header.depth
+        target = queue.home.deferred.get(key)
+        if target is None:
+            target = DeferredQueue(queue.home, key, ranking.executors, ranking.wait_s, ranking.reason)
+        self._waiting.move(call, target, queue.since[call] if isinstance(queue, DeferredQueue) else now)
+        if (due_at := self._due_at(target, call, ranking, now)) <= now:
+            target.home.due[target] = None
+        elif due_at < target.due_at:
+            self._set_timer(target, due_at)
+
+    def _keep(self, queue: DeferredQueue, call: Call, ranking: Ranking, now: float) -> None:
+        """Leave a call in its queue after the policy was asked again."""
+        if queue.unasked:
+            queue.unasked = min(queue.unasked, queue.count) - 1
+            self._waiting.move(call, queue, queue.since[call])
+            if queue.unasked:
+                return
+        queue.home.due.pop(queue, None)
+        if (due_at := self._due_at(queue, call, ranking, now)) <= now:  # its executors should be free soon
+            due_at = now + min(max(ranking.wait_s / 4, TIMER_S), REVIEW_S)
+        if due_at < queue.due_at:
+            self._set_timer(queue, due_at)
+
+    def _due_at(self, queue: DeferredQueue, call: Call, ranking: Ranking, now: float) -> float:
+        wait_s = min(ranking.wait_s, NESTED_S) if call.header.depth else ranking.wait_s
+        if not queue.executors:
+            review_s = UNPLACED_S + UNPLACED_CALL_S * (queue.count + len(self._waiting.unplaced))
+        else:
+            review_s = math.inf if ranking.is_final else REVIEW_S
+        return min(call.changed_at + wait_s, now + review_s)
+
+    def _set_timer(self, queue: DeferredQueue, due_at: float) -> None:
+        queue.due_at = due_at
+        heapq.heappush(self.timers, (due_at, next(self._serials), queue))
+
+    # --- out of a queue ---
+
+    def wake(self, now: float) -> None:
+        """Mark the queues that are due. Call this after events, before the next decisions."""
+        while self.timers and self.timers[0][0] <= now:
+            due_at, _, queue = heapq.heappop(self.timers)
+            if queue.count and queue.due_at == due_at:
+                queue.due_at = math.inf
+                queue.unasked = 0 if queue.executors else queue.count
+                queue.home.due[queue] = None
+        for queue in _rotate(self._waiting.unplaced):
+            queue.home.due[queue] = None
+
+    def tick(self, now: float) -> None:
+        """Let the calls go on whose executors are no longer candidates. Call this at each heartbeat."""
+        self.wake(now)
+        for queue in self._waiting.queues:
+            if isinstance(queue, DeferredQueue) and queue.executors and self._is_lost(queue):
+                queue.home.due[queue] = None
+
+    def due_of(self, home: CallQueue) -> list[DeferredQueue]:
+        """Return some of the due queues whose calls came from `home`, and others next time."""
+        return _rotate(home.due)
+
+    def at_free_executors(self, kind: str) -> Iterator[tuple[DeferredQueue, Call, Executor]]:
+        """Yield deferred calls that one of their executors can take now."""
+        table, awaited = self._table, self._waiting.awaited
+        free = table.with_capacity[kind].available.items
+        ready: Iterable[Executor] = awaited
+        if len(free) < len(awaited):
+            ready = filter(awaited.__contains__, [*free, *table.limited_capacity, *table.restricted])
+        found = (
+            self._waiting_for(each, awaited[each]) for each in ready if each.can_run and each.kind == kind
+        )
+        return itertools.chain.from_iterable(itertools.islice(filter(None, found), MAX_COMPARED))
+
+    def _waiting_for(
+        self, executor: Executor, queues: Collection[DeferredQueue]
+    ) -> list[tuple[DeferredQueue, Call, Executor]]:
+        found = []
+        for queue in queues:
+            calls = queue.heads() if executor.is_reserved or executor.refused else [queue.first()]
+            if call := next((each for each in calls if self._filters.takes(executor, queue, each)), None):
+                found.append((queue, call, executor))
+        return found
+
+
+def _patience_s(wait_s: float) -> float:
+    return max(PATIENCE * wait_s, LEAST_PATIENCE_S)
+
+
+def _rotate(queues: dict[DeferredQueue, None]) -> list[DeferredQueue]:
+    """Return the first `MAX_COMPARED` queues, and move them to the end."""
+    first = [*itertools.islice(queues, MAX_COMPARED)]
+    for queue in first:
+        queues[queue] = queues.pop(queue)
+    return first

@@ -1,0 +1,170 @@
+"""Step 2: which executors may run a call?
+
+A *candidate* has the call's kind, and the function's pin if the call needs one. It has not refused the call
+(`core/placement/displaced_calls.py`), and is not reserved for shorter calls (`core/placement/reserve.py`).
+
+A candidate is *free* if it has capacity (`core/placement/availability.py`). Some count as free only if no
+others are: first Cloudburst executors, then executors on which a function or a generator waits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+from ray_sched.config import Config
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.queue import CallQueue, FunctionQueue, WaitingCalls
+from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.catalog.plans import Plans
+from ray_sched.core.placement.displaced_calls import DisplacedCalls, refuses
+from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.executor_pool import ExecutorPool, by_node
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.function_queues import FunctionQueues
+from ray_sched.core.placement.reserve import Reserves
+
+Free = ExecutorPool | Sequence[Executor]
+"""Free candidates. They are usually a whole pool of the table, which is not copied."""
+_NONE: Final = ()
+
+
+class Filters:
+    def __init__(
+        self,
+        config: Config,
+        executors: ExecutorTable,
+        waiting: WaitingCalls,
+        sessions: Sessions,
+        functions: FunctionQueues,
+        plans: Plans,
+    ) -> None:
+        self.reserves = Reserves(executors)
+        self.displaced = DisplacedCalls(config, waiting, executors, sessions, self._may_use_reserved)
+        self._uses_overloaded = config.policy.overload != "refuse"
+        self._table = executors
+        self._waiting = waiting
+        self._functions = functions
+        self._plans = plans
+
+    def has_capacity(self, kind: str) -> object:
+        """Return False if certainly no executor of a kind can take a call."""
+        table = self._table
+        is_special = table.limited_capacity or table.restricted or table.cloudburst
+        return table.with_capacity[kind].available.items or is_special
+
+    def first(self, queue: CallQueue, now: float) -> tuple[Call, Free] | None:
+        """Return the first call of a queue that has free candidates, with these."""
+        if free := self.free(queue, call := queue.first(), now):
+            return call, free
+        # Only refusals and the reservation can let a later call pass.
+        if self._table.restricted or self.reserves[queue.kind].has_capacity:
+            for call in queue.heads():
+                if free := self.free(queue, call, now):
+                    return call, free
+        return None
+
+    def free(self, queue: CallQueue, call: Call, now: float) -> Free:
+        """Return the free candidates for a call."""
+        table, kind = self._table, queue.kind
+        if self._needs_cloudburst(queue):
+            return [*table.free[kind].available]
+        if queue.is_pinned:
+            return _least_blocked([each for each in self._holders(queue) if self.takes(each, queue, call)])
+        free: Free = _NONE
+        if not (table.restricted and self.displaced.is_displaced(call)):
+            free = self._ordinary(queue, call, now)
+        if table.restricted and not free:
+            free = self.displaced.executors_for(call, kind)
+        if self._functions.lacks_full_batch(queue):
+            return [each for each in free if not each.batch_runs]
+        return free
+
+    def _ordinary(self, queue: CallQueue, call: Call, now: float) -> Free:
+        table, kind, header = self._table, queue.kind, call.header
+        native, reserve = table.with_capacity[kind], self.reserves[kind]
+        if not header.depth and (reserved := reserve.executor_for(call.turn, self.work_us(call), now)):
+            # On a busy executor, a short call could get behind a long one.
+            return [reserved, *[each for each in native.available.items if not each.runs]]
+        if table.cloudburst and queue.home is self._waiting.lanes[kind].any:
+            cloudburst = table.free[kind]
+            if not native and self._is_usable(cloudburst):
+                return cloudburst
+            if header.has_locations and native:
+                return [*native, *[e for e in cloudburst.available if e.ip in header.fields.locations]]
+        if native.available.items:
+            return native
+        return _least_blocked([each for each in table.limited_capacity if self.takes(each, queue, call)])
+
+    def _is_usable(self, pool: ExecutorPool) -> bool:
+        return bool(pool.available.items) or (self._uses_overloaded and not all(e.suspected for e in pool))
+
+    def takes(self, executor: Executor, queue: CallQueue, call: Call) -> bool:
+        """Return whether a native executor may get a call now, also if others count as free before it."""
+        table = self._table
+        if not executor.can_run or not self.allows(executor, queue, call):
+            return False
+        if executor.batch_runs and self._functions.lacks_full_batch(queue):
+            return False
+        if table.restricted and not queue.is_pinned and self.displaced.is_displaced(call):
+            return executor in self.displaced.executors_for(call, queue.kind)
+        is_deep_enough = executor.takes_any or call.header.depth >= executor.least_depth
+        return executor.has_capacity or (executor in table.limited_capacity and is_deep_enough)
+
+    def allows(self, executor: Executor, queue: CallQueue, call: Call) -> bool:
+        """Return whether a native executor is a candidate for a call, however busy it is."""
+        if not executor.reports or executor.kind != queue.kind:
+            return False
+        if queue.is_pinned:
+            return call.header.name in executor.functions
+        if executor.is_reserved and not self._may_use_reserved(call, queue.kind):
+            return False
+        return not refuses(executor, call)
+
+    def candidates(self, queue: CallQueue, call: Call, free: Free) -> Mapping[str, Collection[Executor]]:
+        """Return the free and the busy candidates for a call, by node."""
+        table, kind = self._table, queue.kind
+        if self._needs_cloudburst(queue):
+            return by_node(free)
+        if queue.is_pinned:
+            return by_node(each for each in self._holders(queue) if each.reports)
+        nodes = table.nodes[kind]
+        if not nodes and isinstance(free, ExecutorPool):
+            return free.by_ip
+        special = filter(None, [self.reserves[kind].executor, *table.restricted, *table.limited_capacity])
+        excluded = [each for each in special if each.kind == kind and not self.allows(each, queue, call)]
+        added = [] if free is table.with_capacity[kind] else [e for e in free if e.is_extra or not e.reports]
+        if excluded or added:
+            nodes = {**nodes}
+        for executor in excluded:
+            if others := [each for each in nodes.pop(executor.ip, ()) if each is not executor]:
+                nodes[executor.ip] = others
+        for executor in added:
+            if not executor.overloaded:
+                nodes[executor.ip] = [*nodes.get(executor.ip, ()), executor]
+        return nodes
+
+    def work_us(self, call: Call) -> int:
+        """Return the expected run time of a call."""
+        header = call.header
+        if not header.is_dag:
+            return self._table.usual_us(header.name)
+        plan = self._plans.of(header.name, header.target.generation)
+        return 0 if plan is None else self._table.work_us(plan.names)
+
+    def _may_use_reserved(self, call: Call, kind: str) -> bool:
+        return call.header.depth > 0 or self.reserves[kind].admits(call.turn, self.work_us(call))
+
+    def _holders(self, queue: CallQueue) -> list[Executor]:
+        assert isinstance(queue.home, FunctionQueue)
+        return self._functions.holders(queue.home)
+
+    def _needs_cloudburst(self, queue: CallQueue) -> bool:
+        """Without Cloudburst executors, native ones give such calls the error that says why they fail."""
+        home = queue.home
+        is_unloadable = type(home) is FunctionQueue and home.key.is_for_originals
+        return is_unloadable and bool(self._table.originals_for_one_shots(queue.kind))
+
+
+def _least_blocked(executors: list[Executor]) -> list[Executor]:
+    return [each for each in executors if not each.takes_any] or executors

@@ -1,0 +1,107 @@
+"""Measures the executor time of calls that have been queued, and corrects what their accounts were charged.
+
+An executor runs its calls in order, and reports how many are unfinished. So the time between two such reports
+belongs to the calls that have ended. A function that waits for another call does not count as unfinished.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from ray_sched.core.calls.shares import Account
+from ray_sched.core.placement.executor import Executor
+
+_NOBODY: Final = Account()
+
+
+@dataclass(slots=True)
+class Charge:
+    """Consecutive runs of one account."""
+
+    account: Account
+    runs: int
+    charged_us: int
+    on_measured: Callable[[float], None] | None = None
+    """Gets the time of the first runs that end, in seconds."""
+
+    def take(self, runs: int) -> Charge:
+        """Split off some of the runs."""
+        part = Charge(self.account, runs, self.charged_us * runs // self.runs)
+        self.runs -= runs
+        self.charged_us -= part.charged_us
+        return part
+
+    def settle(self, used_us: int) -> None:
+        self.account.correct(charged_us=used_us - self.charged_us, running_us=-self.charged_us)
+
+
+@dataclass(slots=True)
+class _Unfinished:
+    since: float
+    """When the first of the runs began."""
+    runs: int = 0
+    charges: deque[Charge] = field(default_factory=deque)
+
+
+class Meter:
+    def __init__(self) -> None:
+        self.executors: Final[dict[Executor, _Unfinished]] = {}
+        """The executors with measured runs."""
+
+    def on_sent(self, executor: Executor, charges: list[Charge], now: float) -> None:
+        """Follow the latest runs of an executor."""
+        unfinished = self.executors.get(executor) or self.executors.setdefault(executor, _Unfinished(now))
+        runs = sum([each.runs for each in charges])
+        if (earlier := len(executor.runs) - runs - unfinished.runs) > 0:  # they have skipped the queue
+            charges = [Charge(_NOBODY, earlier, earlier * executor.runs[0]), *charges]
+        for charge in charges:
+            charge.account.correct(running_us=charge.charged_us)
+            unfinished.charges.append(charge)
+            unfinished.runs += charge.runs
+
+    def on_returned(self, executor: Executor, runs: int) -> None:
+        """Refund the last runs of an executor, which it has not started."""
+        unfinished = self.executors.get(executor)
+        while unfinished is not None and runs and unfinished.charges:
+            part = unfinished.charges[-1].take(min(runs, unfinished.charges[-1].runs))
+            part.settle(0)
+            runs -= part.runs
+            unfinished.runs -= part.runs
+            if not unfinished.charges[-1].runs:
+                unfinished.charges.pop()
+
+    def on_status(self, executor: Executor | None, now: float) -> None:
+        """Settle the runs that an executor has finished."""
+        if executor is None or (unfinished := self.executors.get(executor)) is None:
+            return
+        ended = []
+        while (runs := unfinished.runs - len(executor.runs)) > 0:
+            first = unfinished.charges[0]
+            ended.append(part := first.take(min(runs, first.runs)))
+            part.on_measured = first.on_measured
+            first.on_measured = None
+            unfinished.runs -= part.runs
+            if not first.runs:
+                unfinished.charges.popleft()
+        if ended:
+            scale = (now - unfinished.since) * 1e6 / (sum([each.charged_us for each in ended]) or 1)
+            unfinished.since = now
+            for part in ended:
+                part.settle(used_us := round(part.charged_us * scale))
+                if part.on_measured is not None:
+                    part.on_measured(used_us / 1e6)
+        if not unfinished.runs:
+            del self.executors[executor]
+
+    def tick(self, now: float) -> None:
+        """Charge the runs that take longer than expected. Call this at each heartbeat."""
+        for executor, unfinished in [*self.executors.items()]:
+            self.on_status(executor, now)  # it may have failed
+            if unfinished.charges:
+                first = unfinished.charges[0]
+                more_us = max(0, round((now - unfinished.since) * 1e6) - first.charged_us)
+                first.charged_us += more_us
+                first.account.correct(charged_us=more_us, running_us=more_us)

@@ -1,0 +1,113 @@
+"""Step 1: whose call is next?
+
+Each queue offers its first call that an executor can take now (`core/calls/queue.py`). The offers of one kind
+of executor are compared by the same rules as the calls in a queue: depth, priority, and the client's share.
+The offers of one client are then compared by these rules:
+
+1. A deferred call that would have to leave its preferred executors comes last, unless it is overdue.
+2. Calls that consume large results go before the others, because they free memory.
+3. The function with the least executor time is next. Its deferred calls are older than its other ones.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.queue import LOW_PRIORITY_TURN, CallQueue, FunctionQueue, Lane, WaitingCalls
+from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.function_queues import FunctionQueues
+from ray_sched.core.scheduling.deferral import Deferrals
+from ray_sched.core.scheduling.filters import Filters, Free
+
+PRODUCER_TURN: Final = 63
+"""Rule 2 is skipped once in this many turns, so that a stream of consumers starves no other call."""
+
+
+class Offer(NamedTuple):
+    """A call that could leave its queue now."""
+
+    queue: CallQueue
+    call: Call
+    free: Free
+    """The executors that can take the call."""
+    preferred: Executor | None = None
+    """Set if the call has waited for this executor. Then the policy has already chosen."""
+    is_fallback: bool = False
+    """True for the calls of rule 1."""
+
+
+class CallOrder:
+    def __init__(
+        self, waiting: WaitingCalls, functions: FunctionQueues, filters: Filters, deferrals: Deferrals
+    ) -> None:
+        self.batch_due_at = math.inf
+        """When the next batch that is not full has waited for long enough."""
+        self._waiting = waiting
+        self._functions = functions
+        self._filters = filters
+        self._deferrals = deferrals
+        self._turns = Counter[str]()
+        """By kind: how often several offers were compared."""
+
+    def next(self, now: float) -> Offer | None:
+        """Return the call whose turn it is; None if no executor can take any."""
+        self.batch_due_at = math.inf
+        for kind, lane in self._waiting.lanes.items():
+            if self._filters.has_capacity(kind) and (offers := [*self._offers(kind, lane, now)]):
+                return offers[0] if len(offers) == 1 else self._best(offers, lane)
+        return None
+
+    def _offers(self, kind: str, lane: Lane, now: float) -> Iterator[Offer]:
+        for queue in (*lane, *self._waiting.by_function.values()):
+            if queue.kind != kind:
+                continue
+            if queue.count and self._is_ready(queue, now) and (found := self._filters.first(queue, now)):
+                yield Offer(queue, *found)
+            for due in self._deferrals.due_of(queue) if queue.due else ():
+                if found := self._filters.first(due, now):
+                    yield Offer(due, *found, is_fallback=not self._deferrals.is_overdue(due, found[0], now))
+        for queue, call, executor in self._deferrals.at_free_executors(kind) if self._waiting.awaited else ():
+            yield Offer(queue, call, [executor], executor)
+
+    def _is_ready(self, queue: CallQueue, now: float) -> bool:
+        if type(queue) is not FunctionQueue or (due_at := self._functions.due_at(queue)) <= now:
+            return True
+        self.batch_due_at = min(self.batch_due_at, due_at)
+        return False
+
+    def _best(self, offers: list[Offer], lane: Lane) -> Offer:
+        turn = self._turns[lane.any.kind] = self._turns[lane.any.kind] + 1
+        depth = max([each.call.header.depth for each in offers])
+        offers = [each for each in offers if each.call.header.depth == depth]
+        highest = max(map(_priority_of, offers))
+        lower = [each for each in offers if _priority_of(each) < highest]
+        if lower and not turn % LOW_PRIORITY_TURN:
+            return min(lower, key=lambda each: (each.is_fallback, each.call.came_at))
+
+        def rank(offer: Offer) -> tuple[object, ...]:
+            line = offer.queue.line_of(offer.call)
+            is_producer = offer.queue.home is not lane.consumers and bool(turn % PRODUCER_TURN)
+            return (
+                line.client.rank,
+                offer.is_fallback,
+                is_producer,
+                line.account.rank,
+                offer.preferred is None,
+                offer.queue is offer.queue.home,
+                offer.call.came_at,
+            )
+
+        return min([each for each in offers if _priority_of(each) == highest], key=rank)
+
+
+def _priority_of(offer: Offer) -> int:
+    """Return the priority with which an offer competes.
+
+    A queue offers a lower priority at every eighth turn. That call must not hold up the higher ones.
+    """
+    queue = offer.queue
+    return queue.highest_priority if offer.call is queue.first() else offer.call.header.priority

@@ -1,0 +1,143 @@
+"""Collects what a policy knows of a call: where its inputs and its state are, and where it has failed.
+
+These facts are only hints. They are bounded, and a restarted Ingress learns them again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Final
+
+from ray_sched import policy
+from ray_sched.core.bounded_dict import BoundedDict
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.states import Sent
+from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.placement.executor import Address, Executor
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.references import input_keys
+from ray_sched.core.placement.rules import Rules
+from ray_sched.core.policies.views import ExecutorViews, ReadOnlyCall
+from ray_sched.core.values.inputs import Inputs
+from ray_sched.wire import blocks
+
+BYTES_PER_S: Final = 50e6
+"""The speed at which a large result is moved: that of one transfer on a busy link of 1 Gbit/s."""
+MAX_FAILED_CALLS: Final = 100_000
+MAX_FAILURES: Final = 8
+"""How many of a call's latest failures are remembered."""
+MAX_HOLDERS: Final = 8
+
+
+class Preferences:
+    """`arguments_of` returns the serialized arguments of a call or a step."""
+
+    def __init__(
+        self,
+        executors: ExecutorTable,
+        inputs: Inputs,
+        rules: Rules,
+        dag_runs: DagRuns,
+        arguments_of: Callable[[Call], bytes],
+    ) -> None:
+        self._table = executors
+        self._inputs = inputs
+        self._rules = rules
+        self._dag_runs = dag_runs
+        self._arguments_of = arguments_of
+        self._failures = BoundedDict[str, tuple[Address, ...]](MAX_FAILED_CALLS)
+        """By the id of the call, because a job leaves the table during a long backoff."""
+
+    def keys_of(self, call: Call) -> tuple[str, ...]:
+        """Return the names of a call's inputs that go through the caches of nodes."""
+        keys = input_keys(call.header, self._arguments_of(call))
+        return (*keys, *self._inputs.stored_keys(call)) if call.inputs else keys
+
+    def results_of(self, call: Call) -> list[policy.Input]:
+        blobs = self._inputs.large(call)
+        return [policy.Input(each.name, (*each.machines,), each.size / BYTES_PER_S) for each in blobs]
+
+    def failures_of(self, call: Call) -> tuple[Address, ...]:
+        whole = self._dag_runs.whole(call)
+        return self._failures.get(whole.id, ()) if whole.failures else ()
+
+    def warm_on(self, call: Call, kind: str) -> Sequence[Address]:
+        if call.header.affinity:
+            return self._table.affinities.executors_of(kind, call.header.affinity)
+        last = self._rules.executor_of(call) if call.header.lock else None
+        return () if last is None else (last,)
+
+    def are_alike(self, one: Call, compares_inputs: bool, other: Call) -> bool:
+        """Return whether a policy would give the same answer for two calls with equal options."""
+        if one.header.retries and self.failures_of(one) != self.failures_of(other):
+            return False
+        if not compares_inputs:
+            return True
+        if (one.inputs or other.inputs) and self._inputs.large(one) != self._inputs.large(other):
+            return False
+        return self.keys_of(one) == self.keys_of(other)
+
+    def has_mixed_items(self, block: Call, kind: str) -> bool:
+        """Return whether the items of a block may prefer different nodes."""
+        if len(self._table.nodes[kind]) == 1 or len(keys := self.keys_of(block)) <= 1:
+            return False
+        return keys != input_keys(block.header, blocks.items_in(block.arguments)[0])
+
+    def on_failed(self, call: Call) -> None:
+        """Note that a call has failed on the executor that has it."""
+        if call.header.retries and isinstance(call.state, Sent):
+            failures = *self.failures_of(call), call.state.executor
+            self._failures[self._dag_runs.whole(call).id] = failures[-MAX_FAILURES:]
+
+    def note_inputs(self, calls: Iterable[Call], function: str, executor: Executor, now: float) -> None:
+        """Note that a node is going to cache the inputs of these calls."""
+        if len(self._table.nodes[executor.kind]) > 1:
+            for call in calls:
+                for key in self.keys_of(call):
+                    self._table.cached_keys.on_sent(executor.ip, key, function, now)
+
+    def note_affinity(
+        self, call: Call, function: str, executor: Executor, *, has_waited: bool
+    ) -> Callable[[float], None] | None:
+        """Note where a call's affinity value runs. Return what needs the call's run time, if anything.
+
+        A call that `has_waited` for this executor does not take its value back from a newer one.
+        """
+        if not (value := call.header.affinity):
+            return None
+        affinities, count = self._table.affinities, len(self._table.reporting[executor.kind])
+        is_new = affinities.on_sent(executor.kind, value, executor.address, count, may_move=not has_waited)
+        return partial(affinities.on_measured, function, is_new)
+
+
+class ReadOnlyQueuedCall(ReadOnlyCall):
+    """The view of a queued call. It works out each fact only when the policy reads it."""
+
+    __slots__ = ("_kind", "_preferences")
+
+    def __init__(
+        self, call: Call, function: str, kind: str, views: ExecutorViews, preferences: Preferences
+    ) -> None:
+        super().__init__(call, function, views)
+        self._kind = kind
+        self._preferences = preferences
+
+    def _find_inputs(self) -> list[policy.Input]:
+        stored = self._stored(self._preferences.keys_of(self._call))
+        return stored + self._preferences.results_of(self._call) if self._call.inputs else stored
+
+    @property
+    def failed_on(self) -> Sequence[policy.ExecutorView]:
+        return [*map(self._views.at, self._preferences.failures_of(self._call))]
+
+    @property
+    def warm_on(self) -> Sequence[policy.ExecutorView]:
+        return [*map(self._views.at, self._preferences.warm_on(self._call, self._kind))]
+
+    @property
+    def loaded_on(self) -> Sequence[policy.ExecutorView]:
+        table = self._views.table
+        last, pinned = table.last_executors.get(self._call.header.name), table.functions.get(self.function)
+        holders = [] if pinned is None else pinned.available.items[:MAX_HOLDERS]
+        return [*map(self._views.__getitem__, holders if last is None else [last, *holders])]

@@ -1,0 +1,101 @@
+"""Step 3: which candidate is best, and is it worth waiting for? The policy answers (`ray_sched/policy`)."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import NamedTuple
+
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.queue import CallQueue, DeferredQueue
+from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.executor_pool import ExecutorPool
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.policies import Rng, any_reachable
+from ray_sched.core.policies.guard import GuardedPolicy, Ranking
+from ray_sched.core.policies.views import ExecutorViews, ReadOnlyCandidates
+from ray_sched.core.scheduling.deferral import Deferrals
+from ray_sched.core.scheduling.filters import Filters, Free
+from ray_sched.core.scheduling.order import Offer
+from ray_sched.core.scheduling.preferences import Preferences, ReadOnlyQueuedCall
+
+
+class Assignment(NamedTuple):
+    """The executor for a call."""
+
+    executor: Executor
+    rule: str
+    """Why the call goes there."""
+    depends_on_inputs: bool = False
+    """True if the policy has read the call's inputs."""
+
+
+class Ranker:
+    def __init__(
+        self,
+        executors: ExecutorTable,
+        filters: Filters,
+        deferrals: Deferrals,
+        preferences: Preferences,
+        policy: GuardedPolicy,
+        rng: Rng,
+    ) -> None:
+        self.views = ExecutorViews(executors)
+        self._table = executors
+        self._filters = filters
+        self._deferrals = deferrals
+        self._preferences = preferences
+        self._policy = policy
+        self._rng = rng
+
+    def place(self, offer: Offer, function: str, now: float) -> Assignment | None:
+        """Return the executor for a call, or defer the call and return None."""
+        queue, call, free = offer.queue, offer.call, offer.free
+        if isinstance(queue, DeferredQueue) and offer.preferred is not None:
+            return Assignment(offer.preferred, queue.reason)
+        view, ranking = self._ask(offer, function, now)
+        for executor in ranking.executors:
+            if executor.suspected and isinstance(free, ExecutorPool) and executor in free:
+                return Assignment(any_reachable(free, self._rng) or executor, ranking.reason)
+            if executor in free or self._filters.takes(executor, queue, call):
+                return Assignment(executor, ranking.reason, view.has_read_inputs)
+        if self._deferrals.should_wait(queue, call, ranking, now):
+            self._deferrals.defer(queue, call, ranking, now)
+            return None
+        executor = ranking.otherwise or self._default_among(free, view)
+        rule = f"fallback from {ranking.reason}" if ranking.reason else "fallback"
+        return Assignment(executor, rule, view.has_read_inputs)
+
+    def accepts(self, queue: CallQueue, call: Call, executor: Executor, now: float) -> bool:
+        """Return whether a call joins the batch for an executor. If not, the call is deferred."""
+        _, ranking = self._ask(Offer(queue, call, [executor]), call.header.name, now)
+        if executor in ranking.executors or not self._deferrals.should_wait(queue, call, ranking, now):
+            return True
+        self._deferrals.defer(queue, call, ranking, now)
+        return False
+
+    def _ask(self, offer: Offer, function: str, now: float) -> tuple[ReadOnlyQueuedCall, Ranking]:
+        queue, call, free = offer.queue, offer.call, offer.free
+        self.views.now = now
+        view = ReadOnlyQueuedCall(call, function, queue.kind, self.views, self._preferences)
+        candidates = ReadOnlyCandidates(
+            self.views, free, partial(self._filters.candidates, queue, call, free)
+        )
+        return view, self._policy.rank(view, candidates, self._rng)
+
+    def _default_among(self, free: Free, view: ReadOnlyQueuedCall) -> Executor:
+        return self._policy.rank_by_default(view, ReadOnlyCandidates(self.views, free), self._rng).executors[
+            0
+        ]
+
+    def obvious_executor(self, queue: CallQueue, call: Call) -> Executor | None:
+        """Return the idle executor that ran the function last, if the policy would certainly choose it.
+
+        This shortcut saves the views. It is for a new call whose header has no preferences.
+        """
+        table = self._table
+        last = table.last_executors.get(call.header.name)
+        if last is None or last.left_us or last.foreign_runs:
+            return None
+        if not (last.has_capacity and last.kind == queue.kind and self._policy.prefers_code):
+            return None
+        return None if len(table.nodes[last.kind]) > 1 and self._preferences.keys_of(call) else last

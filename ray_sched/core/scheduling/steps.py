@@ -1,0 +1,88 @@
+"""Connects the steps of scheduling, and lets them learn from the calls that are sent."""
+
+from __future__ import annotations
+
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
+
+from ray_sched.config import Config
+from ray_sched.core.calls.call import Call, count_of
+from ray_sched.core.calls.queue import WaitingCalls
+from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.calls.table import CallTable
+from ray_sched.core.catalog.plans import Plans
+from ray_sched.core.dispatch.blocks import BlockSplitter
+from ray_sched.core.dispatch.run_sender import RunSender
+from ray_sched.core.placement.executor import Executor
+from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.function_queues import FunctionQueues
+from ray_sched.core.policies import Rng
+from ray_sched.core.policies.guard import GuardedPolicy
+from ray_sched.core.scheduling.batch import Batcher
+from ray_sched.core.scheduling.deferral import Deferrals
+from ray_sched.core.scheduling.filters import Filters
+from ray_sched.core.scheduling.meter import Charge, Meter
+from ray_sched.core.scheduling.order import CallOrder, Offer
+from ray_sched.core.scheduling.preferences import Preferences
+from ray_sched.core.scheduling.rank import Ranker
+
+_origin_of: Final = attrgetter("header", "turn")
+
+
+class Steps:
+    def __init__(
+        self,
+        config: Config,
+        table: CallTable,
+        executors: ExecutorTable,
+        sessions: Sessions,
+        plans: Plans,
+        sender: RunSender,
+        preferences: Preferences,
+        policy: GuardedPolicy,
+        rng: Rng,
+    ) -> None:
+        self.waiting = waiting = WaitingCalls()
+        self.splitter = splitter = BlockSplitter(table, waiting, sessions)
+        self.functions = functions = FunctionQueues(config, waiting, executors)
+        self.filters = filters = Filters(config, executors, waiting, sessions, functions, plans)
+        self.deferrals = deferrals = Deferrals(executors, waiting, filters)
+        self.order = CallOrder(waiting, functions, filters, deferrals)
+        self.ranker = ranker = Ranker(executors, filters, deferrals, preferences, policy, rng)
+        self.batcher = Batcher(
+            config, executors, waiting, splitter, functions, ranker, preferences, sender.bytes_of
+        )
+        self.meter = Meter()
+        self._executors = executors
+        self._preferences = preferences
+
+    def on_sent(
+        self, calls: list[Call], offer: Offer, function: str, executor: Executor, run_us: int, now: float
+    ) -> None:
+        """Note where the inputs and the state of queued calls are now, and begin to measure the calls."""
+        preferences, charges = self._preferences, []
+        preferences.note_inputs(calls, function, executor, now)
+        for _, (*alike,) in groupby(calls, _origin_of):  # only a batch has several
+            call, runs = alike[0], count_of(alike)
+            measure = preferences.note_affinity(call, function, executor, has_waited=bool(offer.preferred))
+            charges.append(Charge(offer.queue.shares.of(call), runs, runs * run_us, measure))
+        self.meter.on_sent(executor, charges, now)
+
+    def on_sent_alone(self, call: Call, function: str, executor: Executor, now: float) -> None:
+        """Note a call that has skipped the queue. It is free of charge, because no other call has waited."""
+        self._preferences.note_inputs([call], function, executor, now)
+        if executor in self.meter.executors:
+            self.meter.on_sent(executor, [], now)
+
+    def tick(self, now: float) -> None:
+        """Do what is due at each heartbeat."""
+        for reserve in self.filters.reserves.values():
+            reserve.age(now)
+        self.filters.displaced.review(now)
+        self.deferrals.tick(now)
+        self.meter.tick(now)
+        for lane in self.waiting.lanes.values():
+            lane.any.shares.forget_idle()
+        self._executors.cached_keys.expire(now)
+        self.ranker.views.clear()  # some executors may have been removed
