@@ -28,7 +28,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import at_exit
 from ray_sched.client.unused import when_unused
-from ray_sched.core.calls.destination import NO_COPY, SHARED_VALUES
+from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.catalog.registry import EXPIRES_S
 from ray_sched.errors import KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
@@ -39,6 +39,13 @@ from ray_sched.runtime.remote_errors import shared_value_gone
 T = TypeVar("T")
 RENEW_S: Final = 3600.0
 CHECK_S: Final = 1.0
+NO_COPY: Final = "no-copy/"
+"""Precedes the hash in the store key of a value that was shared with `copy=False`."""
+
+
+def is_shared_without_copy(key: str) -> bool:
+    """Return whether a store key is from `Client.share` with `copy=False`."""
+    return key.startswith(SHARED_VALUES) and NO_COPY in key
 
 
 class Shared(Generic[T]):

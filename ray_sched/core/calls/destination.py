@@ -14,8 +14,6 @@ SHARED_VALUES: Final = "ray_sched/shared/"
 
 Removing a store key that ends with a slash removes all below it. Any write renews the time to live.
 """
-NO_COPY: Final = "no-copy/"
-"""Precedes the hash in the store key of a value that was shared with `copy=False`."""
 GIVEN: Final = "ray_sched/given/"
 """Prefix of the store keys of large arguments."""
 RESULTS: Final = "ray_sched/results/"
@@ -94,8 +92,3 @@ def _last_call(continuation: cb.Continuation) -> cb.DagCall:
     while continuation.call.continuation.name:
         continuation = continuation.call.continuation
     return continuation.call
-
-
-def is_shared_without_copy(key: str) -> bool:
-    """Return whether a store key is from `Client.share` with `copy=False`."""
-    return key.startswith(SHARED_VALUES) and NO_COPY in key

@@ -11,8 +11,9 @@ from typing import Any, Final
 
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.blobs.reader import Ref
+from ray_sched.client.shared_values import is_shared_without_copy
 from ray_sched.code.hashes import short_hash_of
-from ray_sched.core.calls.destination import SHARED_VALUES, is_shared_without_copy
+from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_log import CANCELLED

@@ -17,8 +17,8 @@ from functools import partial
 from typing import Any, Final
 
 from ray_sched.blobs.shared_files import MAX_MAPPED, digest
+from ray_sched.client.shared_values import is_shared_without_copy
 from ray_sched.core.bounded_dict import BoundedDict
-from ray_sched.core.calls.destination import is_shared_without_copy
 from ray_sched.core.calls.programs import program_of
 from ray_sched.errors import KeyMissingError
 from ray_sched.executor.code.fresh_functions import HINT_AFTER_S
