@@ -482,6 +482,8 @@ def sim(
         report.write_csv(csv_file, runs, varied)
     if timeline:
         report.write_timeline(timeline, runs, varied)
+    if errors := report.policy_errors(runs, varied):
+        _fail("\n".join(errors))
 
 
 def _value(text: str) -> Any:

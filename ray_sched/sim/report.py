@@ -37,6 +37,7 @@ CSV_COLUMNS: Final[dict[str, Callable[[SimulationResult], float]]] = {
     "left_out": lambda o: o.left_out,
     "scheduler_utilization": lambda o: o.scheduler_utilization,
     "labelled_share": lambda o: o.labelled_share,
+    "policy_errors": lambda o: o.policy_errors,
 }
 _Column = tuple[str, int, Callable[[SimulationResult], str]]
 TABLE: Final[tuple[_Column, ...]] = (
@@ -77,6 +78,16 @@ def header(varied: str, width: int, *, has_label: bool = False) -> str:
 def line(run: Simulated, varied: str, width: int, *, has_label: bool = False) -> str:
     cells = "".join(f"{text(run.outcome):>{size}}" for _, size, text in _columns(has_label))
     return f"{run.policy:<{width}}{_varied(varied, run.value)}{cells}"
+
+
+def policy_errors(runs: Iterable[Simulated], varied: str) -> list[str]:
+    """Return a line for each run in which the policy has failed."""
+    return [
+        f"{policy}{f' with {varied}={value}' if varied else ''} failed in {outcome.policy_errors} of its "
+        f"decisions, which the default policy made instead; the last was for {outcome.last_policy_error}"
+        for policy, value, outcome in runs
+        if outcome.policy_errors
+    ]
 
 
 def _columns(has_label: bool) -> Sequence[_Column]:

@@ -89,6 +89,9 @@ class World:
         busy_s = [group.busy_s - group.backlog_s() for group in self._groups]
         clock.run(scenario.duration_s + scenario.drain_s, lambda: not self._calls)
         self._outcome.finish(len(self._calls), busy_s)
+        for policy in (group.policy for group in self._groups if group.policy.errors):
+            self._outcome.policy_errors += policy.errors
+            self._outcome.last_policy_error = policy.last_error
         return self._outcome
 
     def _pin_functions(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from ray_sched.cli.main import main
+from tests.commands import run
 
 SMALL = ("--executors", "6", "--duration-s", "6", "--warm-up-s", "1")
 
@@ -128,3 +130,34 @@ def test_the_share_of_calls_on_labelled_nodes_is_shown(tmp_path: Path) -> None:
     assert both["labelled_share"] == "1"
     assert output.endswith("100.0 %\n")
     assert "label must be NAME=VALUE, got 'ssd'" in sim("--label", "ssd").output
+
+
+def test_options_go_to_the_custom_policy_and_its_errors_are_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("labels.py").write_text("""
+from ray_sched.policy import Policy, Prefer
+class ByLabel(Policy):
+    def __init__(self, wait_s): self.wait_s = wait_s
+    def place_call(self, call, candidates):
+        return Prefer([each for each in candidates.all if each.labels.get("disk") == "ssd"], self.wait_s)
+""")
+    policies = "--policy", "random", "--policy", "labels:ByLabel", "--vary", "policy.options.wait_s=60,-1"
+    done = run("sim", *SMALL, *policies, "--label", "disk=ssd", "--csv", "sim.csv")
+    assert done.returncode == 1
+    assert re.search(r"labels:ByLabel with policy.options.wait_s=-1 failed in \d+ .*ValueError", done.stderr)
+    _, good, _, faulty = csv.DictReader(Path("sim.csv").read_text().splitlines())
+    assert (good["labelled_share"], good["policy_errors"]) == ("1", "0")
+    assert int(faulty["policy_errors"]) >= int(faulty["completed"]) > 0
+
+
+def test_the_command_of_the_example_policy_shows_more_cache_hits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(Path(__file__).parents[2] / "examples")
+    (command,) = re.findall(r"ray-sched (sim .*)", Path("rendezvous.py").read_text().replace("\\\n", ""))
+    done = run(*command.split(), "--duration-s", "20", "--csv", str(tmp_path / "sim.csv"))
+    assert done.returncode == 0, done.stderr
+    default, example = csv.DictReader((tmp_path / "sim.csv").read_text().splitlines())
+    assert float(default["hit_rate"]) < 0.8 < 0.95 < float(example["hit_rate"])

@@ -51,6 +51,13 @@ def test_an_original_client_reaches_an_original_executor_only_with_an_original_f
     assert ids(group.finish(0)) == ["waits"]
 
 
+def test_affinity_does_not_exclude_original_executors() -> None:
+    group = Group(0)
+    group.original(5)
+    group.call(affinity="customer-17")
+    assert [executor.tid for executor, _, _ in group.effects.to_originals] == [5]
+
+
 def test_calls_keep_waiting_for_ours_if_an_original_executor_joins() -> None:
     group = Group(1)
     for id in "long", "first", "second":
