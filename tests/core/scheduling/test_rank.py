@@ -1,0 +1,152 @@
+"""A policy's answers hold, and its faults harm no call."""
+
+import math
+import sys
+
+import pytest
+
+from ray_sched.core.catalog.function_settings import FunctionSettings
+from ray_sched.core.scheduling.deferral import NESTED_S
+from ray_sched.errors import RaySchedError
+from ray_sched.ingress import call_reports
+from ray_sched.policy import Prefer
+from ray_sched.reference import CloudburstReference
+from ray_sched.wire import blocks
+from tests.core.scheduling.timed import Nodes, ip
+from tests.policies import Scripted, ScriptedPicker
+from tests.world.messages import arguments, header, ids
+
+
+@pytest.fixture
+def answering(monkeypatch):
+    """Makes two nodes whose policy gives this answer for the function "odd". The first node is busy."""
+
+    def make(answer, policy=Scripted, **settings):
+        monkeypatch.setattr(policy, "answer", answer)
+        group = Nodes(1, **{"policy.name": f"tests.policies:{policy.__name__}", **settings})
+        group.call("long")
+        group.join(1, ip=ip(1))
+        return group
+
+    return make
+
+
+def first_node(call, candidates):
+    return next(iter(candidates.on(ip(0))), candidates.free[0])
+
+
+ON_FIRST_NODE = {
+    "a busy executor": (first_node, Scripted),
+    "a ranking": (lambda call, candidates: Prefer(candidates.on(ip(0)), math.inf), Scripted),
+    "None": (lambda call, candidates: next((e for e in candidates.free if e.node == ip(0)), None), Scripted),
+    "pick: a busy executor": (lambda pool, request, table: table.executors[ip(0), 0], ScriptedPicker),
+    "pick: None": (lambda pool, *_: next((e for e in pool if e.ip == ip(0)), None), ScriptedPicker),
+}
+
+
+@pytest.mark.parametrize("answer", ON_FIRST_NODE)
+@pytest.mark.parametrize("batch_size", [0, 1])
+def test_calls_wait_in_order_for_the_choice_and_block_no_others(answering, answer, batch_size):
+    group = answering(*ON_FIRST_NODE[answer])
+    group.owner.known.learn({"odd": FunctionSettings(batch_size)}, {})
+    assert group.call("odd", "1") == group.submit(header("odd"), *"234") == group.later(70) == []
+    assert group.cancel("3")
+    group.finish(*group.call("other"))
+    assert [ids(group.finish(0)) for _ in range(4)] == [["1"], ["2"], ["4"], []]
+    assert not group.owner.policy.errors
+
+
+def test_a_call_that_is_never_placed_does_not_hold_up_those_of_its_function(answering):
+    group = answering(
+        lambda call, all: all.free[0] if call.waited_s > 1 and call.options["retries"] else None
+    )
+    group.call("odd", "never")
+    group.call("odd", "later", retries=1)
+    assert ids(group.later(2)) == ["later"]
+    assert "the policy to choose" in call_reports._current(group.owner, group.calls["never"], group.now)
+
+
+def test_the_policy_is_asked_again_if_its_choice_is_lost(answering):
+    group = answering(first_node)
+    group.call("odd")
+    group.nodes[0].is_cut = True
+    group.table.remove((ip(0), 0))
+    assert group.tids(group.later(0.5)) == [1]
+
+
+def test_a_ranking_learns_of_a_new_executor(answering):
+    group = answering(*ON_FIRST_NODE["a ranking"])
+    group.call("odd")
+    assert group.tids(group.join(2, ip=ip(0)) + group.later(0.5)) == [2]
+
+
+@pytest.mark.parametrize("answer", ON_FIRST_NODE)
+def test_a_policy_cannot_hold_a_nested_call_for_ever(answering, answer):
+    group = answering(*ON_FIRST_NODE[answer])
+    assert group.call("odd", depth=1) == []
+    assert group.tids(group.later(NESTED_S)) == [1]
+
+
+def test_deferred_calls_count_against_the_limit_of_the_queue(answering):
+    group = answering(first_node, **{"scheduler.max_waiting_calls": 3})
+    for _ in range(3):
+        group.call("odd")
+    with pytest.raises(RaySchedError, match="max_waiting_calls"):
+        group.call("odd")
+
+
+def recurse(call, candidates):
+    return recurse(call, candidates)
+
+
+FAULTS = {
+    "KeyError": lambda call, candidates: {}[call.function],
+    "SystemExit": lambda call, candidates: sys.exit(1),
+    "RecursionError": recurse,
+    "one of its candidates, got '10.0.0.2:1'": lambda call, candidates: candidates.free[0].name,
+    "wait_s must be": lambda call, candidates: Prefer(candidates.all, math.nan),
+    "otherwise must be": lambda call, candidates: Prefer([], otherwise=first_node(call, candidates)),
+    "TypeError": lambda call, candidates: Prefer(candidates.free[0]),
+    "AttributeError": lambda call, candidates: setattr(candidates.free[0], "node", "elsewhere"),
+    "no attribute 'clear'": lambda call, candidates: call.options.clear(),
+}
+
+
+@pytest.mark.parametrize("error", FAULTS)
+def test_after_an_error_the_default_policy_places_the_call(answering, error, caplog):
+    group = answering(FAULTS[error])
+    runs = group.submit(header("odd"), "1", "2") + group.finish(1)
+    assert ids(runs) == ["1", "2"]
+    status = call_reports.status(group.owner, group.now)
+    assert status["policy_errors"] == 2 and error in status["last_policy_error"]
+    assert sum("policy has failed" in each.message for each in caplog.records) == 1
+
+
+def test_a_policy_cannot_choose_an_executor_of_another_kind(answering):
+    group = answering(lambda pool, request, table: table.executors[ip(0), 7], ScriptedPicker)
+    group.join(7, kind="gpu")
+    assert group.tids(group.call("odd")) == [1]
+
+
+def test_an_ingress_whose_policy_does_not_load_goes_on_with_the_default():
+    group = Nodes(1, **{"policy.name": "tests.policies:Removed"})
+    assert group.call() and "Removed" in group.owner.policy.last_error
+
+
+def test_a_policy_sees_the_options_and_inputs_of_a_call(answering):
+    seen = []
+    group = answering(lambda call, candidates: seen.append((dict(call.options), call.inputs, call.is_job)))
+    group.fetched(0, "k", 0.25)
+    group.call("odd", "1", CloudburstReference("k"), priority=3, affinity="a", time_limit_ms=1500)
+    options, inputs, is_job = seen[0]
+    assert options.items() >= {"priority": 3, "affinity": "a", "time_limit_s": 1.5, "lock": None}.items()
+    assert inputs == (("k", {ip(0)}, 0.25),) and not is_job
+
+
+@pytest.mark.parametrize("name", ["locality", "random", "round-robin", "tests.policies:ScriptedPicker"])
+def test_the_chunks_of_a_map_do_not_depend_on_the_policy(name):
+    group = Nodes(2, **{"policy.name": name})
+    group.submit(
+        header(chunk_size=500), "map", given=blocks.joined([arguments(1).SerializeToString()] * 1000)
+    )
+    assert [call.count for call in group.owner.sessions.sent_calls()] == [500, 500]
