@@ -122,7 +122,7 @@ class _Order(dict[int, _Priorities]):
         if len(priorities) > 1:
             priorities.on_changed(priority)
 
-    def update(self, key: LineKey, line: Line, *, removes: bool) -> None:
+    def on_taken(self, key: LineKey, line: Line, *, removes: bool) -> None:
         """Rank a line that has lost calls, or remove it."""
         depth, priority, _, _ = key
         priorities = self[depth]
@@ -268,10 +268,10 @@ class CallQueue:
             line.account.close_line()
         self.count -= len(taken)
         if self._order is not None:
-            self._order.update(key, line, removes=not line)
+            self._order.on_taken(key, line, removes=not line)
             self.deepest = max(self._order)
             if len(self._lines) == 1:
-                self._order.update(*next(iter(self._lines.items())), removes=True)
+                self._order.on_taken(*next(iter(self._lines.items())), removes=True)
                 self._order = None
         elif not line:
             self.deepest = -1

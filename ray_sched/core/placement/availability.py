@@ -44,6 +44,9 @@ RESERVED_ROOM_US: Final = 5000
 It is larger, because on the other executors these calls may get behind long ones.
 """
 
+BLOCK_US: Final = 20_000
+"""The run time to aim at for a block of a map. A block costs the Ingress as much as a single call."""
+
 LONG_US: Final = 1_000_000
 """The longest run time that executors report, and the assumed run time of a function that never ran."""
 _UNKNOWN_US: Final = itertools.repeat(LONG_US)

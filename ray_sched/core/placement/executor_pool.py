@@ -38,7 +38,7 @@ class IndexedSet:
     def __getitem__(self, position: int) -> Executor:
         return self.items[position]
 
-    def __contains__(self, executor: Executor) -> bool:
+    def __contains__(self, executor: object) -> bool:
         return executor in self._position
 
     def __len__(self) -> int:

@@ -17,7 +17,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.queue import DeferredQueue, FunctionQueue, WaitingCalls
 from ray_sched.core.dispatch.blocks import BlockSplitter
-from ray_sched.core.placement.availability import RESERVED_ROOM_US
+from ray_sched.core.placement.availability import BLOCK_US, RESERVED_ROOM_US
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.scheduling.order import Offer
@@ -28,8 +28,6 @@ from ray_sched.wire.codec import BATCH_CALLS
 
 WAKING_US: Final = 500
 """Calls stay together up to this run time, because waking another executor costs as much."""
-BLOCK_US: Final = 20_000
-"""The run time to aim at for a block of a map. A block costs the Ingress as much as a single call."""
 MAX_BATCH_BYTES: Final = 1 << 24
 """The most bytes of arguments in one batch. A single call may be larger."""
 MAX_SKIPPED: Final = 256

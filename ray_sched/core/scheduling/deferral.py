@@ -6,7 +6,7 @@
    another executor is free and the client has no other call for it. The call runs there, unless its own
    executors are expected to finish their queues within `wait_s`.
 3. Overtaking is bounded. A call is *overdue* after `PATIENCE` times `wait_s`, and then goes before its
-   client's other calls. No call joins a long queue in which it would become overdue.
+   client's other calls. A call with a short wait joins no long queue in which it would become overdue.
 4. If the policy has named no executor, the call waits in a queue without executors. The policy is asked again
    for its first call after each event, and periodically for all of them.
 5. A nested call waits for at most `NESTED_S`, because its caller occupies an executor.
@@ -64,7 +64,7 @@ class Deferrals:
             return False
         calls, work_s = self._backlog(executors)
         if not isinstance(queue, DeferredQueue):
-            return calls < LONG_QUEUE or work_s < _patience_s(wait_s)
+            return wait_s >= LEAST_PATIENCE_S or calls < LONG_QUEUE or work_s < _patience_s(wait_s)
         if now < call.changed_at + wait_s:
             return True
         # The usual run times may be wrong, so the time since these executors took a call counts, too.

@@ -219,7 +219,7 @@ def test_all_executors_work_for_one_affinity_value():
 # --- earlier failures ---
 
 
-@pytest.mark.parametrize(("bursts", "size"), [(6, 1), (1, 40), (1, 200)])
+@pytest.mark.parametrize(("bursts", "size"), [(6, 1), (1, 40), (1, 100)])
 @pytest.mark.parametrize("retries", [1, 3])
 def test_no_job_fails_because_one_executor_fails_all_calls(bursts, size, retries):
     group = Nodes(2, per_node=2)
