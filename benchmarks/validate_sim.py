@@ -1,13 +1,16 @@
 """The simulation against the real system: the same calls, in turn, on both.
 
     python -m benchmarks.validate_sim
+    python -m benchmarks.validate_sim --case references
     python -m benchmarks.validate_sim --policy random --load 0.7 --set policy.max_utilization=1
 
 starts a real group with executors for each policy, sends it the very calls that a scenario draws (open loop),
 and measures latencies as clients see them and utilization as the executors report it. Beforehand, calls of
 no length, one after the other, tell what messages and executors add to each step: that is all that the
 simulation is told of the machine. Writes benchmarks/results/<time>-simulation.json, and ends with exit code
-1 where utilization or p50 differ by more than 20 %.
+1 where utilization, hit rate or p50 differ by more than 20 %.
+
+The case `chains` calls a DAG on one node. For the case `references`, see `validate_references.py`.
 """
 
 from __future__ import annotations
@@ -32,6 +35,8 @@ import yaml
 import zmq
 
 import ray_sched
+from benchmarks import validate_references
+from benchmarks.bench import home_for_ray
 from benchmarks.scheduler import ENVIRONMENT, START_S, Scheduler
 from ray_sched.cluster.launch import config_loading
 from ray_sched.errors import TimedOutError
@@ -189,12 +194,17 @@ class Client:
 
 def configuration(policy: str, given: Mapping[str, str], folder: str) -> str:
     """A file for `up`: functions on all executors, which tell this program their statuses, too."""
-    path = Path(folder, f"{policy}.yaml")
     settings: dict[str, dict[str, Any]] = {
         "policy": {"name": policy, "max_recent_calls": 0},
         "scheduler": {"num_replicas": LOAD.executors},
         "executor": {"scheduler_ips": [IP, OWN_IP]},
     }
+    return write_settings(settings, given, folder)
+
+
+def write_settings(settings: dict[str, dict[str, Any]], given: Mapping[str, str], folder: str) -> str:
+    """Write the settings and those of `--set` to a file, and return its path."""
+    path = Path(folder, "settings.yaml")
     for name, value in given.items():
         section, _, leaf = name.partition(".")
         settings.setdefault(section, {})[leaf] = value
@@ -258,19 +268,41 @@ def line(row: dict[str, Any]) -> str:
     )
 
 
+def references_line(row: dict[str, Any]) -> str:
+    hits, p50, p99 = row["hit_rate"], row["p50_ms"], row["p99_ms"]
+    return (
+        f"{row['policy']:12} {row['load']:.2f}  hits {hits[0]:.1%} / {hits[1]:.1%}, "
+        f"p50 {p50[0]:.1f} / {p50[1]:.1f} ms ({difference(p50):+.1%}), "
+        f"p99 {p99[0]:.0f} / {p99[1]:.0f} ms ({difference(p99):+.1%}); "
+        f"miss {row['miss_ms']:.1f} ms, overhead {row['overhead_ms']:.2f} ms"
+    )
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.validate_sim")
-    parser.add_argument("--policy", action="append", help=f"default: {', '.join(POLICIES)}")
+    parser.add_argument("--case", choices=["chains", "references"], help="default: both")
+    parser.add_argument(
+        "--policy", action="append", help=f"default: {', '.join(POLICIES)}; for references: locality"
+    )
     parser.add_argument("--load", action="append", type=float, help="default: 0.3 and 0.5")
     parser.add_argument("--set", action="append", default=[], help="NAME=VALUE: a setting, for both")
     options = parser.parse_args()
     given = dict(pair.split("=", 1) for pair in options.set)
     os.environ.update(ENVIRONMENT)
-    print(HEADER, flush=True)
     rows: list[dict[str, Any]] = []
-    with tempfile.TemporaryDirectory() as folder:
-        for policy in options.policy or POLICIES:
-            rows += compare(policy, configuration(policy, given, folder), options.load or LOADS)
+    with tempfile.TemporaryDirectory() as folder, home_for_ray() as home:
+        os.environ["HOME"] = home
+        if options.case != "references":
+            print(HEADER, flush=True)
+            for policy in options.policy or POLICIES:
+                rows += compare(policy, configuration(policy, given, folder), options.load or LOADS)
+        if options.case != "chains":
+            print(f"{'policy':12} load  with references: real / simulated", flush=True)
+            for policy in options.policy or ["locality"]:
+                file = write_settings({"policy": {"name": policy}}, given, folder)
+                for each in validate_references.compare(file, options.load or LOADS):
+                    rows.append(each)
+                    print(references_line(each), flush=True)
     result = {
         "command": ["python", "-m", "benchmarks.validate_sim", *sys.argv[1:]],
         "machine": {
@@ -279,16 +311,15 @@ def main() -> int:
             "system": platform.platform(),
         },
         "scenario": dataclasses.asdict(LOAD),
+        "references_scenario": dataclasses.asdict(validate_references.SCENARIO),
         "rows": rows,
     }
     path = Path(__file__).parent / "results" / f"{time.strftime('%Y%m%d-%H%M%S')}-simulation.json"
     path.parent.mkdir(exist_ok=True)
     path.write_text(json.dumps(result, indent=1) + "\n")
     print(f"written to {path}")
-    far = [
-        row for row in rows if max(abs(difference(row[what])) for what in ("utilization", "p50_ms")) > ALLOWED
-    ]
-    return 1 if far else 0
+    pairs = [row[what] for row in rows for what in ("utilization", "hit_rate", "p50_ms") if what in row]
+    return any(abs(difference(pair)) > ALLOWED for pair in pairs)
 
 
 if __name__ == "__main__":
