@@ -59,7 +59,7 @@ def test_the_policy_places_calls_and_pins_also_after_an_error_and_a_restart() ->
     actors = status()["actors"]
     chosen = actors[names.executor_role(HOST, 1)]["pid"]
     with ray_sched.connect(HOST, timeout_s=PATIENCE_S) as client:
-        pid = client.function(lambda: os.getpid())
+        pid = client.function(os.getpid)
 
         def check(name: str) -> None:
             faulty, others = pid.options(affinity=name)(), [pid() for _ in range(20)]
