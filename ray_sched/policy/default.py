@@ -27,6 +27,7 @@ RETRY_WAIT_FACTOR: Final = 4
 MAX_RETRY_WAIT_S: Final = 60.0
 CLOUDBURST_RANDOM_THRESHOLD: Final = 0.2
 """Calls do not wait for Cloudburst executors, so only random choices replicate popular keys there."""
+LOAD: Final = "load"
 LOADED_CODE: Final = "loaded code"
 
 _load_of: Final = attrgetter("load_s")
@@ -123,7 +124,7 @@ class Policy:
             (each for node in best for each in candidates.on(node)),
             key=lambda each: (each.load_s, each not in warm, each not in loaded),
         )
-        return Prefer(ranked, _unless_cheap(wait_s), "data" if most_s else "load", otherwise)
+        return Prefer(ranked, _unless_cheap(wait_s), "data" if most_s else LOAD, otherwise)
 
     def _by_affinity(self, call: CallView, candidates: Candidates) -> Prefer | None:
         """Prefer the executors with the call's state. A new value goes to the one with the fewest values."""
@@ -141,7 +142,7 @@ class Policy:
         for executor in call.loaded_on:
             if not executor.load_s and executor in free:
                 return Prefer([executor], reason=LOADED_CODE)
-        return Prefer([min(self._sample(free), key=_load_of)], reason="load")
+        return Prefer([min(self._sample(free), key=_load_of)], reason=LOAD)
 
     def _among_cloudburst(self, call: CallView, candidates: Candidates) -> Prefer:
         """Choose as Cloudburst's scheduler does: a node that caches most of the keys, without waiting."""
@@ -159,7 +160,7 @@ class Policy:
             node = self._any_of(sorted(node for node, count in usable.items() if count == most))
             there = [each for each in candidates.on(node) if each in free]
             return Prefer([self._any_of(there)], reason="data")
-        return Prefer([self._any_of(free)], reason="load")
+        return Prefer([self._any_of(free)], reason=LOAD)
 
     # --- random choices ---
 
@@ -175,7 +176,7 @@ class Policy:
 
     def _sample(self, executors: Sequence[ExecutorView]) -> list[ExecutorView]:
         count = len(executors)
-        start = int(self.rng.random() * count)
+        start = int(self.rng.random() * count) if count > 1 else 0
         return [executors[(start + offset) % count] for offset in range(min(count, SAMPLE_SIZE))]
 
 

@@ -361,6 +361,8 @@ class DeferredQueue(CallQueue):
         self.items = 0
         """The number of calls. Each item of a block counts."""
         self.due_at = math.inf
+        self.is_lost = False
+        """True if none of the executors was a candidate at the last heartbeat."""
         self.unasked = 0
         """While the policy is asked again about all calls: how many are left."""
 

@@ -6,7 +6,6 @@ and `_decide` takes a call through the four steps of `core/scheduling`.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from typing import Final
 
@@ -26,7 +25,6 @@ from ray_sched.core.scheduling.rank import Assignment
 from ray_sched.core.scheduling.steps import Steps
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.errors import RaySchedError
-from ray_sched.policy.default import LOADED_CODE
 
 MAX_DECISIONS: Final = 200
 """The most decisions before the Ingress reads its ports again."""
@@ -117,15 +115,15 @@ class Dispatcher:
             return False
         return (
             type(queue) is CallQueue
-            and not (header.is_of_map or header.has_preferences)
+            and not (header.is_of_map or header.affinity)
             and executors.with_capacity[queue.kind].available.items
         )
 
     def _send_alone(self, queue: CallQueue, call: Call, route: Route, run_us: int, now: float) -> None:
         steps = self._steps
         try:
-            if executor := steps.ranker.obvious_executor(queue, call):
-                self._sender.send([call], route, executor, LOADED_CODE, run_us, now)
+            if not steps.meter.executors and (obvious := steps.ranker.obvious(queue.kind, call)):
+                self._sender.send([call], route, *obvious, run_us, now)
                 return
             offer = Offer(queue, call, steps.filters.free(queue, call, now))
             if assignment := steps.ranker.place(offer, route.functions[0], now):
@@ -138,11 +136,11 @@ class Dispatcher:
 
     def due_at(self) -> float:
         """Return when a waiting call may be sent, even if no event comes."""
-        heaps = self._executors.ahead, self._steps.deferrals.timers
-        due_at = min([heap[0][0] for heap in heaps if heap], default=math.inf)
-        if self._executors.restricted:
-            due_at = min(due_at, self.displaced.due_at)
-        return min(due_at, self._steps.order.batch_due_at)
+        due_at = self._steps.order.batch_due_at
+        for heap in self._executors.ahead, self._steps.deferrals.timers:
+            if heap and heap[0][0] < due_at:
+                due_at = heap[0][0]
+        return min(due_at, self.displaced.due_at) if self._executors.restricted else due_at
 
     def send_waiting(self, now: float) -> bool:
         """Send waiting calls to the executors that have capacity. Return whether there may be more."""
@@ -154,7 +152,10 @@ class Dispatcher:
             self.displaced.review(now)
         if self._steps.deferrals.timers:
             self._steps.deferrals.wake(now)
-        return all(self.waiting.count and self._decide(now) for _ in range(MAX_DECISIONS))
+        decisions = 0
+        while decisions < MAX_DECISIONS and self.waiting.count and self._decide(now):
+            decisions += 1
+        return decisions == MAX_DECISIONS
 
     def _decide(self, now: float) -> bool:
         """Send one message, or defer one call. Return False if no executor can take any call."""

@@ -50,8 +50,9 @@ class GuardedPolicy:
         self._config = config
         self._on_error = on_error
         self._rng: Rng | None = None
-        self.prefers_code = type(policy) is Policy or bool(getattr(policy, "prefers_code", False))
-        """True if the policy need not be asked about a plain call for which an idle executor has the code."""
+        self.is_default = type(policy) is Policy
+        self.prefers_code = self.is_default or bool(getattr(policy, "prefers_code", False))
+        """True if the policy need not be asked about a function that only one Cloudburst executor has."""
 
     def status(self) -> dict[str, Any]:
         return {"policy_errors": self.errors, "last_policy_error": self.last_error}

@@ -83,9 +83,8 @@ class Deferrals:
 
     def is_overdue(self, queue: DeferredQueue, call: Call, now: float) -> bool:
         """Return whether the call of a due queue goes before the other calls of its client."""
-        if queue.wait_s == math.inf or now >= queue.since[call] + _patience_s(queue.wait_s):
-            return True
-        return self._is_lost(queue)
+        is_open_ended = queue.is_lost or queue.wait_s == math.inf
+        return is_open_ended or now >= queue.since[call] + _patience_s(queue.wait_s)
 
     def _is_lost(self, queue: DeferredQueue) -> bool:
         call = queue.first()
@@ -153,8 +152,10 @@ class Deferrals:
         """Let the calls go on whose executors are no longer candidates. Call this at each heartbeat."""
         self.wake(now)
         for queue in self._waiting.queues:
-            if isinstance(queue, DeferredQueue) and queue.executors and self._is_lost(queue):
-                queue.home.due[queue] = None
+            if isinstance(queue, DeferredQueue) and queue.executors:
+                queue.is_lost = self._is_lost(queue)
+                if queue.is_lost:
+                    queue.home.due[queue] = None
 
     def due_of(self, home: CallQueue) -> list[DeferredQueue]:
         """Return some of the due queues whose calls came from `home`, and others next time."""

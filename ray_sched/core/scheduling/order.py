@@ -17,7 +17,14 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call
-from ray_sched.core.calls.queue import LOW_PRIORITY_TURN, CallQueue, FunctionQueue, Lane, WaitingCalls
+from ray_sched.core.calls.queue import (
+    LOW_PRIORITY_TURN,
+    CallQueue,
+    FunctionQueue,
+    Lane,
+    WaitingCalls,
+    line_key,
+)
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.scheduling.deferral import Deferrals
@@ -57,21 +64,31 @@ class CallOrder:
         """Return the call whose turn it is; None if no executor can take any."""
         self.batch_due_at = math.inf
         for kind, lane in self._waiting.lanes.items():
-            if self._filters.has_capacity(kind) and (offers := [*self._offers(kind, lane, now)]):
+            if self._filters.has_capacity(kind) and (offers := self._offers(kind, lane, now)):
                 return offers[0] if len(offers) == 1 else self._best(offers, lane)
         return None
 
-    def _offers(self, kind: str, lane: Lane, now: float) -> Iterator[Offer]:
+    def _offers(self, kind: str, lane: Lane, now: float) -> list[Offer]:
+        offers = []
         for queue in (*lane, *self._waiting.by_function.values()):
-            if queue.kind != kind:
-                continue
-            if queue.count and self._is_ready(queue, now) and (found := self._filters.first(queue, now)):
-                yield Offer(queue, *found)
-            for due in self._deferrals.due_of(queue) if queue.due else ():
-                if found := self._filters.first(due, now):
-                    yield Offer(due, *found, is_fallback=not self._deferrals.is_overdue(due, found[0], now))
+            if (queue.count or queue.due) and queue.kind == kind:
+                found = (
+                    self._filters.first(queue, now) if queue.count and self._is_ready(queue, now) else None
+                )
+                if found:
+                    offers.append(Offer(queue, *found))
+                if queue.due:
+                    offers += self._due_offers(queue, found and found[0], now)
         for queue, call, executor in self._deferrals.at_free_executors(kind) if self._waiting.awaited else ():
-            yield Offer(queue, call, [executor], executor)
+            offers.append(Offer(queue, call, [executor], executor))
+        return offers
+
+    def _due_offers(self, home: CallQueue, offered: Call | None, now: float) -> Iterator[Offer]:
+        for queue in self._deferrals.due_of(home):
+            is_fallback = not self._deferrals.is_overdue(queue, call := queue.first(), now)
+            would_lose = is_fallback and offered is not None and line_key(call) == line_key(offered)
+            if not would_lose and (found := self._filters.first(queue, now)):
+                yield Offer(queue, *found, is_fallback=is_fallback)
 
     def _is_ready(self, queue: CallQueue, now: float) -> bool:
         if type(queue) is not FunctionQueue or (due_at := self._functions.due_at(queue)) <= now:
@@ -83,8 +100,11 @@ class CallOrder:
         turn = self._turns[lane.any.kind] = self._turns[lane.any.kind] + 1
         depth = max([each.call.header.depth for each in offers])
         offers = [each for each in offers if each.call.header.depth == depth]
-        highest = max(map(_priority_of, offers))
-        lower = [each for each in offers if _priority_of(each) < highest]
+        by_priority: dict[int, list[Offer]] = {}
+        for each in offers:
+            by_priority.setdefault(_priority_of(each), []).append(each)
+        highest = by_priority.pop(max(by_priority))
+        lower = [each for some in by_priority.values() for each in some]
         if lower and not turn % LOW_PRIORITY_TURN:
             return min(lower, key=lambda each: (each.is_fallback, each.call.came_at))
 
@@ -101,7 +121,7 @@ class CallOrder:
                 offer.call.came_at,
             )
 
-        return min([each for each in offers if _priority_of(each) == highest], key=rank)
+        return min(highest, key=rank)
 
 
 def _priority_of(offer: Offer) -> int:

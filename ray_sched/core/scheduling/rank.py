@@ -17,6 +17,7 @@ from ray_sched.core.scheduling.deferral import Deferrals
 from ray_sched.core.scheduling.filters import Filters, Free
 from ray_sched.core.scheduling.order import Offer
 from ray_sched.core.scheduling.preferences import Preferences, ReadOnlyQueuedCall
+from ray_sched.policy.default import LOAD, LOADED_CODE
 
 
 class Assignment(NamedTuple):
@@ -52,6 +53,8 @@ class Ranker:
         queue, call, free = offer.queue, offer.call, offer.free
         if isinstance(queue, DeferredQueue) and offer.preferred is not None:
             return Assignment(offer.preferred, queue.reason)
+        if free is self._table.with_capacity[queue.kind] and (obvious := self.obvious(queue.kind, call)):
+            return Assignment(*obvious, depends_on_inputs=len(self._table.nodes[queue.kind]) > 1)
         view, ranking = self._ask(offer, function, now)
         for executor in ranking.executors:
             if executor.suspected and isinstance(free, ExecutorPool) and executor in free:
@@ -87,15 +90,21 @@ class Ranker:
             0
         ]
 
-    def obvious_executor(self, queue: CallQueue, call: Call) -> Executor | None:
-        """Return the idle executor that ran the function last, if the policy would certainly choose it.
+    def obvious(self, kind: str, call: Call) -> tuple[Executor, str] | None:
+        """Return the default policy's executor and rule for a call without preferences, if they are obvious.
 
-        This shortcut saves the views. It is for a new call whose header has no preferences.
+        This shortcut saves the views in the two usual cases: the function's last executor is idle, or only
+        one executor has capacity.
         """
-        table = self._table
-        last = table.last_executors.get(call.header.name)
-        if last is None or last.left_us or last.foreign_runs:
+        table, header = self._table, call.header
+        if not self._policy.is_default or header.has_preferences:
             return None
-        if not (last.has_capacity and last.kind == queue.kind and self._policy.prefers_code):
+        if header.retries and self._preferences.failures_of(call):
             return None
-        return None if len(table.nodes[last.kind]) > 1 and self._preferences.keys_of(call) else last
+        if len(table.nodes[kind]) > 1 and (call.inputs or self._preferences.keys_of(call)):
+            return None
+        last = table.last_executors.get(header.name)
+        if last and last.has_capacity and last.kind == kind and not (last.left_us or last.foreign_runs):
+            return last, LOADED_CODE
+        free = table.with_capacity[kind].available.items
+        return (free[0], LOAD) if len(free) == 1 and not table.limited_capacity else None

@@ -161,7 +161,7 @@ def test_the_shortcut_for_plain_calls_gives_the_answers_of_the_policy(seed, monk
         return ids(group.runs), group.tids(group.runs)
 
     with_shortcut = placed()
-    monkeypatch.setattr(Ranker, "obvious_executor", lambda *_: None)
+    monkeypatch.setattr(Ranker, "obvious", lambda *_: None)
     assert placed() == with_shortcut
 
 
