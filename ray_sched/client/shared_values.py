@@ -35,17 +35,11 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import shared_value_gone
+from ray_sched.runtime.shared_keys import NO_COPY
 
 T = TypeVar("T")
 RENEW_S: Final = 3600.0
 CHECK_S: Final = 1.0
-NO_COPY: Final = "no-copy/"
-"""Precedes the hash in the store key of a value that was shared with `copy=False`."""
-
-
-def is_shared_without_copy(key: str) -> bool:
-    """Return whether a store key is from `Client.share` with `copy=False`."""
-    return key.startswith(SHARED_VALUES) and NO_COPY in key
 
 
 class Shared(Generic[T]):

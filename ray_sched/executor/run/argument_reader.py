@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.blobs.reader import Ref
-from ray_sched.client.shared_values import is_shared_without_copy
 from ray_sched.code.hashes import short_hash_of
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.runs.events import Run
@@ -31,6 +30,7 @@ from ray_sched.kvs.lattices import Lattice
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import shared_value_gone
+from ray_sched.runtime.shared_keys import is_shared_without_copy
 from ray_sched.serialization.small_values import loads_arguments
 from ray_sched.serialization.values import as_error, from_content, from_value, loads
 from ray_sched.wire import answer_forms
