@@ -62,7 +62,7 @@ class CallView(Protocol):
 
     @property
     def function(self) -> str:
-        """The registered name of the function. For a chain, it is that of the first function."""
+        """The name of the function, or of the first function of a chain."""
 
     @property
     def options(self) -> Mapping[str, Any]:

@@ -13,7 +13,6 @@ from graphlib import CycleError, TopologicalSorter
 from typing import NamedTuple, TypeVar
 
 from ray_sched.core.calls.destination import has_several_sinks
-from ray_sched.core.policies import Request
 from ray_sched.errors import FunctionNotFoundError, InvalidDagError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
@@ -61,8 +60,6 @@ class Plan(NamedTuple):
     name: str
     functions: tuple[PlannedFunction, ...]
     names: tuple[str, ...]
-    requests: tuple[tuple[str, Request], ...]
-    """Each function's name, and the policy's request for a call without references."""
     sources: tuple[tuple[int, bytes], ...]
     """The functions that begin the DAG: the position of each, and the constant part of its `DagTrigger`."""
     is_chain: bool
@@ -110,7 +107,6 @@ def plan_of(dag: cb.Dag) -> Plan:
         name=dag.name,
         functions=functions,
         names=tuple(upstream),
-        requests=tuple((function.name, Request(function.name)) for function in functions),
         sources=tuple(
             (position, cb.DagTrigger(target_function=name, source=BEGIN).SerializeToString())
             for position, (name, sources) in enumerate(upstream.items())

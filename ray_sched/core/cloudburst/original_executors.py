@@ -191,7 +191,7 @@ def pick_holders(
     picked = []
     colocated = plan.dag.colocated
     machines = _machines_with_all(table, colocated) if colocated else set()
-    for name, request in plan.requests:
+    for name in plan.names:
         pool = holders = table.functions.get(name)
         if pool is None or holders is None:
             break
@@ -202,7 +202,7 @@ def pick_holders(
         if policy.prefers_code and pool.sizes == ONE:
             executor: Executor | None = pool.available.items[0]
         else:
-            executor = policy.pick(pool, requests.get(name, request), table, rng, call)
+            executor = policy.pick(pool, requests.get(name) or Request(name), table, rng, call)
             holders.cursor = pool.cursor
             if executor is not None and executor.suspected:
                 executor = any_reachable(pool, rng)  # the policy also picks overloaded ones at random

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
+from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.pins.states import (
     CANCELLED,
     HELD,
@@ -65,7 +66,8 @@ class Placement:
             candidates = self._colocated(pin, candidates)
         candidates = [each for each in candidates if not self._restarts(each.address)] or candidates
         views = ExecutorViews(self._executors, self._functions_at)
-        return self._policy.place_pin(PinView(pin.function, pin.dag), candidates, views, self._rng)
+        view = PinView(*[name.partition(GENERATED_MARK)[0] for name in (pin.function, pin.dag)])
+        return self._policy.place_pin(view, candidates, views, self._rng)
 
     def may_keep(self, pin: TrackedPin, address: Address) -> bool:
         """Return whether the pin may go to an executor that has its function already."""

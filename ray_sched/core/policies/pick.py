@@ -13,7 +13,7 @@ from ray_sched.config import PolicyConfig
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_pool import ExecutorPool
 from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.policies.views import ReadOnlyCandidates
+from ray_sched.core.policies.views import ReadOnlyCall, ReadOnlyCandidates
 from ray_sched.policy.default import LOADED_CODE
 
 
@@ -79,7 +79,7 @@ class PickAdapter(policy.Policy):
         self._last_pool = ExecutorPool()
 
     def place_call(self, call: policy.CallView, candidates: policy.Candidates) -> policy.Choice:
-        assert isinstance(candidates, ReadOnlyCandidates)
+        assert isinstance(call, ReadOnlyCall) and isinstance(candidates, ReadOnlyCandidates)
         views, pool = candidates._views, candidates._usable
         has_choice_of_data = len(candidates.nodes) > 1 and call.inputs
         if self._prefers_code and not has_choice_of_data:
@@ -88,7 +88,7 @@ class PickAdapter(policy.Policy):
                     return policy.Prefer([each], reason=LOADED_CODE)
         if not isinstance(pool, ExecutorPool):
             pool = self._last_pool = self._last_pool.only(pool)
-        request = Request(call.function, [each.key for each in call.inputs])
+        request = Request(call._function, [each.key for each in call.inputs])
         picked = self._picker.pick(pool, request, views.table, self.rng)
         if not isinstance(picked, Executor):
             return picked

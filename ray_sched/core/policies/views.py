@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from ray_sched import policy
 from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.placement.availability import LONG_US, ROOM_US
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_pool import ExecutorPool, IndexedSet, by_node
@@ -203,7 +204,7 @@ class ReadOnlyCall:
 
     @property
     def function(self) -> str:
-        return self._function
+        return self._function.partition(GENERATED_MARK)[0]
 
     @property
     def options(self) -> Mapping[str, Any]:

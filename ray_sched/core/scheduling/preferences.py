@@ -138,6 +138,6 @@ class ReadOnlyQueuedCall(ReadOnlyCall):
     @property
     def loaded_on(self) -> Sequence[policy.ExecutorView]:
         table = self._views.table
-        last, pinned = table.last_executors.get(self._call.header.name), table.functions.get(self.function)
+        last, pinned = table.last_executors.get(self._call.header.name), table.functions.get(self._function)
         holders = [] if pinned is None else pinned.available.items[:MAX_HOLDERS]
         return [*map(self._views.__getitem__, holders if last is None else [last, *holders])]
