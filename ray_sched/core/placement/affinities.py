@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections import Counter, OrderedDict, deque
-from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from ray_sched.core.bounded_dict import BoundedDict
@@ -21,20 +20,10 @@ MAX_FUNCTIONS: Final = 10_000
 RECENT_CALLS: Final = 1024
 HEADROOM: Final = 1.5
 UNKNOWN_WARM_UP_S: Final = 0.5
-AVERAGED_RUNS: Final = 20
+RECENT_RUNS: Final = 20
 
 _Key = tuple[str, str]
 """The kind of executor, and the value."""
-
-
-@dataclass(slots=True)
-class _Mean:
-    seconds: float = 0.0
-    runs: int = 0
-
-    def add(self, seconds: float) -> None:
-        self.runs = min(self.runs + 1, AVERAGED_RUNS)
-        self.seconds += (seconds - self.seconds) / self.runs
 
 
 class Affinities:
@@ -45,7 +34,7 @@ class Affinities:
         self._recent = deque[_Key]()
         self._recent_by_value = Counter[_Key]()
         self._recent_by_kind = Counter[str]()
-        self._run_times = BoundedDict[tuple[str, bool], _Mean](MAX_FUNCTIONS)
+        self._run_times = BoundedDict[tuple[str, bool], deque[float]](MAX_FUNCTIONS)
         """By function, and by whether the executor was new to the value."""
 
     def executors_of(self, kind: str, value: str) -> tuple[Address, ...]:
@@ -80,14 +69,17 @@ class Affinities:
 
     def on_measured(self, function: str, was_new: bool, seconds: float) -> None:
         if (function, was_new) not in self._run_times:
-            self._run_times[function, was_new] = _Mean()
-        self._run_times[function, was_new].add(seconds)
+            self._run_times[function, was_new] = deque(maxlen=RECENT_RUNS)
+        self._run_times[function, was_new].append(seconds)
 
     def warm_up_s(self, function: str) -> float:
-        """Return how much longer a function runs on an executor that is new to its affinity value."""
+        """Return how much longer a function runs on an executor that is new to its affinity value.
+
+        Only the fastest run on the other executors counts, because they may have dropped the state.
+        """
         if (cold := self._run_times.get((function, True))) is None:
             return UNKNOWN_WARM_UP_S
-        return max(0.0, cold.seconds - self._run_times.get((function, False), _Mean()).seconds)
+        return max(0.0, sum(cold) / len(cold) - min(self._run_times.get((function, False), [0.0])))
 
 
 def _subtract(counts: Counter[T], *keys: T) -> None:

@@ -171,8 +171,8 @@ def test_the_shortcut_for_plain_calls_gives_the_answers_of_the_policy(seed, monk
 class Models(Nodes):
     """Four executors keep 8 models each. A load takes 0.2 s, and a call 10 ms."""
 
-    def __init__(self):
-        super().__init__(4, per_node=4)
+    def __init__(self, executors=4):
+        super().__init__(executors, per_node=4)
         self.table.set_run_time("f", 10_000)
         self._caches = [functools.lru_cache(8)(str) for _ in range(4)]
 
