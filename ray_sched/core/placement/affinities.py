@@ -41,12 +41,12 @@ class Affinities:
         """Return the executors of a value, the newest first."""
         return self._executors.get((kind, value), ())
 
-    def on_sent(self, kind: str, value: str, address: Address, executors: int, *, may_move: bool) -> bool:
-        """Note a call for one of a kind's `executors`. Return whether that executor is new to the value."""
+    def on_sent(self, kind: str, value: str, address: Address, executors: int) -> None:
+        """Note a call for one of a kind's `executors`."""
         key = kind, value
         self._count_call(key)
         before = self._executors.get(key, ())
-        is_new = address not in before and (may_move or not before)
+        is_new = address not in before
         share = self._recent_by_value[key] / self._recent_by_kind[kind]
         after = ((address, *before) if is_new else before)[: math.ceil(HEADROOM * share * max(1, executors))]
         self._executors[key] = after
@@ -56,7 +56,6 @@ class Affinities:
             _subtract(self.counts, *before)
         if len(self._executors) > MAX_VALUES:
             _subtract(self.counts, *self._executors.popitem(last=False)[1])
-        return is_new
 
     def _count_call(self, key: _Key) -> None:
         self._recent.append(key)

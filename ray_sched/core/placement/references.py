@@ -35,7 +35,8 @@ _SHARED_KEY: Final = re.compile(rb"\x8c.(%s[ -~]+)\x94" % re.escape(_SHARED), re
 # What pickle and cloudpickle write for a reference. To read its opcodes takes ten times as long.
 _REFERENCE: Final = re.compile(
     rb"\x80[\x04\x05]\x95.{8}\x8c\x1bcloudburst\.shared\.reference\x94\x8c\x13CloudburstReference\x94\x93\x94"
-    rb"\)\x81\x94\}\x94\(\x8c\x03key\x94\x8c(.)(.*)\x94\x8c\x0bdeserialize\x94[\x88\x89]ub\.",
+    rb"\)\x81\x94\}\x94\(\x8c\x03key\x94\x8c(.)(.*)\x94\x8c\x0bdeserialize\x94[\x88\x89]"
+    rb"(?:\x8c\x04copy\x94\x89)?ub\.",
     re.DOTALL,
 )
 

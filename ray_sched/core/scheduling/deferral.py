@@ -37,6 +37,7 @@ REVIEW_S: Final = 0.25
 UNPLACED_S: Final = 0.05
 UNPLACED_CALL_S: Final = 0.001
 """The period of rule 4, and what each call adds to it."""
+MAX_RECALLED: Final = 2048
 TIMER_S: Final = 0.001
 MAX_COMPARED: Final = 4
 """One decision looks at this many due queues, and at as many free executors for which calls wait."""
@@ -156,6 +157,18 @@ class Deferrals:
                 queue.is_lost = self._is_lost(queue)
                 if queue.is_lost:
                     queue.home.due[queue] = None
+
+    def recall(self, affinity: str, executors: Iterable[Executor]) -> None:
+        """Let the policy rank the calls of an affinity value again, because the value has a new executor.
+
+        Otherwise that executor would soon be idle again, and take over one value after the other.
+        """
+        waiting = self._waiting
+        for queue in {queue: None for each in executors for queue in waiting.awaited.get(each, ())}:
+            searched = itertools.islice(queue, MAX_RECALLED if queue.wait_s < math.inf else 0)
+            for call in reversed([each for each in searched if each.header.affinity == affinity]):
+                waiting.remove(call, may_return=True)
+                waiting.add(queue.home, [call], first=True)
 
     def due_of(self, home: CallQueue) -> list[DeferredQueue]:
         """Return some of the due queues whose calls came from `home`, and others next time."""

@@ -6,7 +6,6 @@ These facts are only hints. They are bounded, and a restarted Ingress learns the
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from typing import Final
 
 from ray_sched import policy
@@ -96,19 +95,6 @@ class Preferences:
             for call in calls:
                 for key in self.keys_of(call):
                     self._table.cached_keys.on_sent(executor.ip, key, function, now)
-
-    def note_affinity(
-        self, call: Call, function: str, executor: Executor, *, has_waited: bool
-    ) -> Callable[[float], None] | None:
-        """Note where a call's affinity value runs. Return what needs the call's run time, if anything.
-
-        A call that `has_waited` for this executor does not take its value back from a newer one.
-        """
-        if not (value := call.header.affinity):
-            return None
-        affinities, count = self._table.affinities, len(self._table.reporting[executor.kind])
-        is_new = affinities.on_sent(executor.kind, value, executor.address, count, may_move=not has_waited)
-        return partial(affinities.on_measured, function, is_new)
 
 
 class ReadOnlyQueuedCall(ReadOnlyCall):

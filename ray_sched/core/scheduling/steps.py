@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
@@ -61,13 +63,23 @@ class Steps:
         self, calls: list[Call], offer: Offer, function: str, executor: Executor, run_us: int, now: float
     ) -> None:
         """Note where the inputs and the state of queued calls are now, and begin to measure the calls."""
-        preferences, charges = self._preferences, []
-        preferences.note_inputs(calls, function, executor, now)
+        charges = []
+        self._preferences.note_inputs(calls, function, executor, now)
         for _, (*alike,) in groupby(calls, _origin_of):  # only a batch has several
             call, runs = alike[0], count_of(alike)
-            measure = preferences.note_affinity(call, function, executor, has_waited=bool(offer.preferred))
+            measure = self._note_affinity(call, function, executor) if call.header.affinity else None
             charges.append(Charge(offer.queue.shares.of(call), runs, runs * run_us, measure))
         self.meter.on_sent(executor, charges, now)
+
+    def _note_affinity(self, call: Call, function: str, executor: Executor) -> Callable[[float], None]:
+        """Note where a call's affinity value runs. Return the function that gets the call's run time."""
+        table, kind, value = self._executors, executor.kind, call.header.affinity
+        before = table.affinities.executors_of(kind, value)
+        table.affinities.on_sent(kind, value, executor.address, len(table.reporting[kind]))
+        is_new = executor.address not in before
+        if is_new:
+            self.deferrals.recall(value, filter(None, map(table.executors.get, before)))
+        return partial(table.affinities.on_measured, function, is_new)
 
     def on_sent_alone(self, call: Call, function: str, executor: Executor, now: float) -> None:
         """Note a call that has skipped the queue. It is free of charge, because no other call has waited."""

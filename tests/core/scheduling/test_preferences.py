@@ -199,6 +199,17 @@ def test_few_calls_of_a_shuffled_backlog_load_a_model(seed):
     assert len(group.answers) == 960 and group.loads <= 0.04 * 960
 
 
+def test_executors_that_join_take_over_models_from_overflowing_caches():
+    group = Models(2)
+    for number, model in enumerate(random.Random(0).sample([*range(24)] * 40, 960)):
+        group.send(number, model)
+    group.work(3, group.run_s)
+    group.join(2)
+    group.join(3)
+    group.work(60, group.run_s)
+    assert len(group.answers) == 960 and group.loads <= 0.1 * 960
+
+
 def test_calls_that_come_one_by_one_spread_their_models():
     group = Models()
     for number in range(96):
