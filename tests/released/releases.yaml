@@ -8,12 +8,17 @@
 # The last section, `reworded`, applies to all releases. It maps a phrase in their tests and pages to the present one.
 # The replacement is literal and reaches all their files, so a short phrase needs some of the code around it.
 
-0.4.0:
-  commit: 451e09fa
+0.5.0:
+  commit: "24623c79"
   internal:
     it reads the source tree: &source-tree
       - tests/system/test_examples.py::test_the_files_of_the_architecture_page_exist
       - tests/system/test_examples.py::test_the_architecture_page_names_every_folder
+
+0.4.0:
+  commit: 451e09fa
+  internal:
+    it reads the source tree: *source-tree
     it prints a private attribute of the client: &private-attribute
       - tests/system/test_one_port.py::test_a_client_finds_out_that_it_needs_the_relay
     it reads the outbox's table, whose sent rows are now deleted a moment after the commit:
