@@ -361,6 +361,8 @@ class DeferredQueue(CallQueue):
         self.items = 0
         """The number of calls. Each item of a block counts."""
         self.due_at = math.inf
+        self.is_mixed = False
+        """True if the policy has placed a call after it has passed over an earlier one."""
         self.is_lost = False
         """True if none of the executors was a candidate at the last heartbeat."""
         self.unasked = 0
@@ -383,7 +385,8 @@ class DeferredQueue(CallQueue):
         self.items -= count_of(taken)
         for each in taken:
             del self.since[each]
-        if run_us is not None:  # the calls that the policy has just passed over stay at the end
+        if run_us is not None and self.unasked:
+            self.is_mixed |= self.unasked < self.count + len(taken)
             self.unasked = 0
         return taken
 

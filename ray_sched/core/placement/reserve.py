@@ -91,6 +91,14 @@ class Reserve:
         elif all(e is reserved or (not e.has_capacity and now - e.sent_at >= STUCK_S) for e in executors):
             self._holders = {each.client for each in executors if each is not reserved}
 
+    def move_to_idle(self) -> None:
+        """Reserve another executor in place of the present one, if one is idle."""
+        idle = (each for each in self._table.with_capacity[self._kind].available.items if not each.runs)
+        if self.executor is not None and (other := next(idle, None)):
+            self._table.set_reserved(other, True)
+            self._table.set_reserved(self.executor, False)
+            self.executor = other
+
     def _is_needed(self, now: float) -> bool:
         has_both = now - self._light_at < QUIET_S and bool(self._heavy) and self._light not in self._heavy
         return has_both and len(self._table.reporting[self._kind]) > 1

@@ -92,5 +92,5 @@ class PickAdapter(policy.Policy):
         picked = self._picker.pick(pool, request, views.table, self.rng)
         if not isinstance(picked, Executor):
             return picked
-        # A Cloudburst executor is no candidate while it has a call.
-        return None if picked.is_booked and picked not in pool else views[picked]
+        will_be_candidate = (picked.is_booked or picked.is_reserved) and views[picked] not in candidates
+        return None if will_be_candidate else views[picked]

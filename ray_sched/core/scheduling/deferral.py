@@ -17,13 +17,14 @@ from __future__ import annotations
 import heapq
 import itertools
 import math
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import Final
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import CallQueue, DeferredQueue, WaitingCalls, line_key
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.policies.guard import Ranking
 from ray_sched.core.scheduling.filters import Filters
 
@@ -38,17 +39,38 @@ UNPLACED_S: Final = 0.05
 UNPLACED_CALL_S: Final = 0.001
 """The period of rule 4, and what each call adds to it."""
 MAX_RECALLED: Final = 2048
+"""`recall` searches this many calls of each queue."""
 TIMER_S: Final = 0.001
 MAX_COMPARED: Final = 4
 """One decision looks at this many due queues, and at as many free executors for which calls wait."""
+MAX_QUEUES: Final = 8
+"""If this many queues wait for an executor, further calls share queues. A decision visits all of them."""
+MAX_ASKED: Final = 16
+"""After an event, the policy is asked about this many calls of a queue that `is_mixed`."""
+
+
+class _Key(NamedTuple):
+    """What the calls of a queue have in common. Only the first has a timer, so their waits must be alike."""
+
+    executors: frozenset[Executor]
+    reason: str
+    is_final: bool
+    magnitude: float
+    """Equal for waits within a factor of four."""
+    depth: int
+    calls: Hashable = None
+    """Separates calls whose wait has no end, because the policy may change its answer for only some."""
 
 
 class Deferrals:
-    def __init__(self, executors: ExecutorTable, waiting: WaitingCalls, filters: Filters) -> None:
+    def __init__(
+        self, executors: ExecutorTable, waiting: WaitingCalls, functions: FunctionQueues, filters: Filters
+    ) -> None:
         self.timers: Final[list[tuple[float, int, DeferredQueue]]] = []
         """A heap of `DeferredQueue.due_at`."""
         self._table = executors
         self._waiting = waiting
+        self._functions = functions
         self._filters = filters
         self._serials = itertools.count()
 
@@ -61,7 +83,7 @@ class Deferrals:
             return False
         if wait_s == math.inf:
             return True
-        if not wait_s or not executors:
+        if wait_s <= self._least_wait_s(queue, call) or not executors:
             return False
         calls, work_s = self._backlog(executors)
         if not isinstance(queue, DeferredQueue):
@@ -71,6 +93,13 @@ class Deferrals:
         # The usual run times may be wrong, so the time since these executors took a call counts, too.
         busy_s = max(work_s, now - max([each.sent_at for each in executors]))
         return busy_s < wait_s and now < queue.since[call] + _patience_s(wait_s)
+
+    def _least_wait_s(self, queue: CallQueue, call: Call) -> float:
+        """Return what a wait has to save. Deferred calls of a function with batches make these smaller."""
+        if self._functions.batch_size(queue) <= 1:
+            return 0.0
+        settings = self._functions.known.settings_of(call.header.name)
+        return max(settings.batch_wait_s, self._table.run_us.get(call.header.name, 0) / 1e6)
 
     def _backlog(self, executors: Sequence[Executor]) -> tuple[float, float]:
         """Estimate how many calls wait for each of these executors, and their run time in seconds."""
@@ -95,21 +124,32 @@ class Deferrals:
 
     def defer(self, queue: CallQueue, call: Call, ranking: Ranking, now: float) -> None:
         """Let a call wait for the executors of a ranking. The call is the first of its line in `queue`."""
-        if isinstance(queue, DeferredQueue) and {*queue.executors} == {*ranking.executors}:
+        key = self._key_for(queue.home, call, ranking)
+        if isinstance(queue, DeferredQueue) and _is_same_wait(queue.key, key):
             self._keep(queue, call, ranking, now)
             return
-        # Only the first call of a queue has a timer, so its calls must have similar waits.
-        magnitude = math.inf if ranking.wait_s == math.inf else math.frexp(ranking.wait_s)[1] // 2
-        place = frozenset(ranking.executors) or line_key(call)
-        key = place, ranking.reason, ranking.is_final, magnitude, call.header.depth
+        executors = [each for each in ranking.executors if each in key.executors]
         target = queue.home.deferred.get(key)
         if target is None:
-            target = DeferredQueue(queue.home, key, ranking.executors, ranking.wait_s, ranking.reason)
+            target = DeferredQueue(queue.home, key, executors, ranking.wait_s, ranking.reason)
         self._waiting.move(call, target, queue.since[call] if isinstance(queue, DeferredQueue) else now)
-        if (due_at := self._due_at(target, call, ranking, now)) <= now:
+        if queue is queue.home and self._due_at(target, call, ranking, now) <= now:
             target.home.due[target] = None
-        elif due_at < target.due_at:
-            self._set_timer(target, due_at)
+        else:
+            self._set_timer(target, call, ranking, now)
+
+    def _key_for(self, home: CallQueue, call: Call, ranking: Ranking) -> _Key:
+        header, executors = call.header, ranking.executors
+        magnitude = math.inf if ranking.wait_s == math.inf else math.frexp(ranking.wait_s)[1] // 2
+        key = _Key(frozenset(executors), ranking.reason, ranking.is_final, magnitude, header.depth)
+        if not executors:
+            return key._replace(calls=line_key(call))
+        queues = max([len(self._waiting.awaited.get(each, ())) for each in executors])
+        if magnitude == math.inf and not ranking.is_final and queues < MAX_QUEUES - 1:
+            return key._replace(calls=(header.name, header.options.SerializeToString()))
+        if queues < MAX_QUEUES or key in home.deferred:
+            return key
+        return key._replace(executors=frozenset(each for each in executors if each.ip == executors[0].ip))
 
     def _keep(self, queue: DeferredQueue, call: Call, ranking: Ranking, now: float) -> None:
         """Leave a call in its queue after the policy was asked again."""
@@ -119,10 +159,7 @@ class Deferrals:
             if queue.unasked:
                 return
         queue.home.due.pop(queue, None)
-        if (due_at := self._due_at(queue, call, ranking, now)) <= now:  # its executors should be free soon
-            due_at = now + min(max(ranking.wait_s / 4, TIMER_S), REVIEW_S)
-        if due_at < queue.due_at:
-            self._set_timer(queue, due_at)
+        self._set_timer(queue, call, ranking, now)
 
     def _due_at(self, queue: DeferredQueue, call: Call, ranking: Ranking, now: float) -> float:
         wait_s = min(ranking.wait_s, NESTED_S) if call.header.depth else ranking.wait_s
@@ -132,9 +169,12 @@ class Deferrals:
             review_s = math.inf if ranking.is_final else REVIEW_S
         return min(call.changed_at + wait_s, now + review_s)
 
-    def _set_timer(self, queue: DeferredQueue, due_at: float) -> None:
-        queue.due_at = due_at
-        heapq.heappush(self.timers, (due_at, next(self._serials), queue))
+    def _set_timer(self, queue: DeferredQueue, call: Call, ranking: Ranking, now: float) -> None:
+        if (due_at := self._due_at(queue, call, ranking, now)) <= now:  # its executors should be free soon
+            due_at = now + min(max(ranking.wait_s / 4, TIMER_S), REVIEW_S)
+        if due_at < queue.due_at:
+            queue.due_at = due_at
+            heapq.heappush(self.timers, (due_at, next(self._serials), queue))
 
     # --- out of a queue ---
 
@@ -147,6 +187,8 @@ class Deferrals:
                 queue.unasked = 0 if queue.executors else queue.count
                 queue.home.due[queue] = None
         for queue in _rotate(self._waiting.unplaced):
+            if queue.is_mixed:
+                queue.unasked = max(queue.unasked, MAX_ASKED)
             queue.home.due[queue] = None
 
     def tick(self, now: float) -> None:
@@ -195,6 +237,13 @@ class Deferrals:
             if call := next((each for each in calls if self._filters.takes(executor, queue, each)), None):
                 found.append((queue, call, executor))
         return found
+
+
+def _is_same_wait(before: Hashable, key: _Key) -> bool:
+    """Return whether a call can stay in its queue. It can if only the length of its wait has changed."""
+    assert isinstance(before, _Key)
+    has_same_end = (before.magnitude == math.inf) == (key.magnitude == math.inf)
+    return has_same_end and (before.executors, before.is_final) == (key.executors, key.is_final)
 
 
 def _patience_s(wait_s: float) -> float:

@@ -6,7 +6,7 @@ The offers of one client are then compared by these rules:
 
 1. A deferred call that would have to leave its preferred executors comes last, unless it is overdue.
 2. Calls that consume large results go before the others, because they free memory.
-3. The function with the least executor time is next. Its deferred calls are older than its other ones.
+3. The function with the least executor time is next. Its deferred calls go first, the oldest first.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class CallOrder:
                     offers += self._due_offers(queue, found and found[0], now)
         for queue, call, executor in self._deferrals.at_free_executors(kind) if self._waiting.awaited else ():
             offers.append(Offer(queue, call, [executor], executor))
-        return offers
+        return [each for each in offers if each.free]  # a later offer may have reserved the last executor
 
     def _due_offers(self, home: CallQueue, offered: Call | None, now: float) -> Iterator[Offer]:
         for queue in self._deferrals.due_of(home):
@@ -116,7 +116,6 @@ class CallOrder:
                 offer.is_fallback,
                 is_producer,
                 line.account.rank,
-                offer.preferred is None,
                 offer.queue is offer.queue.home,
                 offer.call.came_at,
             )

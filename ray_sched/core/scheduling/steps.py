@@ -49,7 +49,7 @@ class Steps:
         self.splitter = splitter = BlockSplitter(table, waiting, sessions)
         self.functions = functions = FunctionQueues(config, waiting, executors)
         self.filters = filters = Filters(config, executors, waiting, sessions, functions, plans)
-        self.deferrals = deferrals = Deferrals(executors, waiting, filters)
+        self.deferrals = deferrals = Deferrals(executors, waiting, functions, filters)
         self.order = CallOrder(waiting, functions, filters, deferrals)
         self.ranker = ranker = Ranker(executors, filters, deferrals, preferences, policy, rng)
         self.batcher = Batcher(
@@ -91,6 +91,8 @@ class Steps:
         """Do what is due at each heartbeat."""
         for reserve in self.filters.reserves.values():
             reserve.age(now)
+        for kind in {queue.kind: None for queue in self.waiting.unplaced}:
+            self.filters.reserves[kind].move_to_idle()  # the policy may insist on the reserved executor
         self.filters.displaced.review(now)
         self.deferrals.tick(now)
         self.meter.tick(now)

@@ -130,6 +130,28 @@ def test_overtaking_is_bounded():
     assert 10 < group.started.index(("waits", 1)) <= PATIENCE * MISS_S / 0.1 + 2
 
 
+def test_an_overdue_call_goes_before_younger_calls_that_wait_for_the_free_executor():
+    group = busy_with_data()
+    group.fetched(1, "other", 60)
+    group.call("f", "waits", REFERENCE)
+    group.join(2, ip=ip(2))
+    group.submit(
+        header(), *map(str, range(100)), given=arguments(CloudburstReference("other")).SerializeToString()
+    )
+    group.call("long")
+    group.work(8, lambda run, tid: 0.1 if tid == 1 else 100)
+    assert group.started.index(("waits", 1)) <= PATIENCE * MISS_S / 0.1 + 3
+
+
+def test_a_cheap_miss_does_not_split_a_batch():
+    group = Nodes(2)
+    group.owner.known.learn({"f": FunctionSettings(4, batch_wait_s=5)}, {})
+    for number in range(4):
+        group.fetched(number % 2, f"{number}", 0.002)
+        runs = group.call("f", "", CloudburstReference(f"{number}"))
+    assert len(runs) == 4 and len({*group.tids(runs)}) == 1
+
+
 @pytest.mark.parametrize("way", ["message", "block", "batch"])
 def test_calls_with_different_inputs_are_not_sent_together_to_one_node(way):
     group = Nodes(2)

@@ -1,12 +1,13 @@
 """A policy's answers hold, and its faults harm no call."""
 
 import math
+import random
 import sys
 
 import pytest
 
 from ray_sched.core.catalog.function_settings import FunctionSettings
-from ray_sched.core.scheduling.deferral import NESTED_S
+from ray_sched.core.scheduling.deferral import MAX_QUEUES, NESTED_S
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress import call_reports
 from ray_sched.policy import Prefer
@@ -150,3 +151,70 @@ def test_the_chunks_of_a_map_do_not_depend_on_the_policy(name):
         header(chunk_size=500), "map", given=blocks.joined([arguments(1).SerializeToString()] * 1000)
     )
     assert [call.count for call in group.owner.sessions.sent_calls()] == [500, 500]
+
+
+def test_a_reservation_that_begins_during_a_decision_leaves_no_call_without_candidates(answering):
+    group = answering(lambda call, candidates: Prefer(candidates.free))
+    group.owner.known.learn({"short": FunctionSettings(2)}, {})
+    group.table.set_run_time("short", 100)
+    group.call("long")
+    group.call("odd")
+    group.call("short", "short", client_id="service")
+    assert ids(group.finish(0)) == ["short"] and not group.owner.policy.errors
+
+
+@pytest.mark.parametrize("answer", ["a ranking", "None", "pick: a busy executor"])
+def test_the_reservation_moves_away_from_the_only_executor_that_a_policy_accepts(answering, answer):
+    group = answering(*ON_FIRST_NODE[answer])
+    group.finish(0)
+    group.table.set_run_time("short", 100)
+    group.finish(*group.call("short", client_id="service"))
+    assert group.table.executors[ip(0), 0].is_reserved and group.call("odd") == []
+    assert group.tids(group.later(0.1)) == [0] and group.table.executors[ip(1), 1].is_reserved
+
+
+@pytest.mark.parametrize("later", ["final", "open-ended"])
+def test_the_first_call_of_a_queue_does_not_decide_for_one_with_other_options(answering, later):
+    def answer(call, candidates):
+        first = first_node(call, candidates)
+        if call.waited_s < 1:
+            return Prefer([first], 5 if later == "final" else math.inf)
+        if call.options["retries"]:
+            return candidates.free[0]
+        return first if later == "final" else Prefer([first], math.inf)
+
+    group = answering(answer)
+    group.call("odd", "stays")
+    group.call("odd", "goes", retries=1)
+    assert ids(group.later(2)) == ["goes"]
+
+
+def test_unplaced_calls_for_a_free_executor_pass_those_for_a_stuck_one(answering):
+    group = answering(lambda call, all: next((e for e in all.free if e.node == call.inputs[0].key), None))
+    group.call("long")
+    group.join(2, ip=ip(2))
+    for number in range(100):
+        group.call("odd", "", CloudburstReference(ip(number % 2)))
+    group.work(1.5, lambda run, tid: 0.01 if tid else 100)
+    assert group.dispatcher.waiting.count == 50
+
+
+def test_a_ranking_that_varies_neither_spins_nor_makes_a_queue_for_each_call(answering):
+    rng, asked = random.Random(1), []
+
+    def answer(call, candidates):
+        asked.append(call)
+        return Prefer(rng.sample([each for each in candidates.all if each.load_s], 3), 2.0)
+
+    group = answering(answer)
+    group.table.set_run_time("odd", 1)
+    for tid in range(2, 20):
+        group.call("long")
+        group.join(tid, ip=ip(tid))
+    group.submit(header("odd"), *map(str, range(300)))
+    assert max(map(len, group.dispatcher.waiting.awaited.values())) <= MAX_QUEUES + 1
+    group.now += 2
+    for executor in group.table.executors.values():
+        executor.sent_at = group.now
+    group.flush()
+    assert group.owner.due_at() > group.now and len(asked) < 3000
