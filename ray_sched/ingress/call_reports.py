@@ -442,7 +442,7 @@ def _lines(owner: CallOwner, call: Call, policy: str, executors: ExecutorTable) 
         at, event, state = each.at, each.event, each.state
         if event in (events.SEND, events.HAND_OVER):
             if at > since:
-                yield at, f"it waited for {at - since:.3f} s until an executor had capacity"
+                yield at, f"it waited for {at - since:.3f} s until its executor had capacity"
             yield from _picks(each, owner.plans.functions_of(header.target), policy, executors)
         elif event == events.RETRY and isinstance(state, Paused):
             attempts += 1

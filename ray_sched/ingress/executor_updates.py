@@ -464,6 +464,7 @@ def _describe(executor: Executor, now: float) -> dict[str, Any]:
         "extra": executor.is_extra,
         "open_runs": _open_runs(executor),
         "utilization": round(executor.utilization, 3),
+        "labels": dict(executor.labels),
         "recent_calls": executor.recent,
         "last_status_s": round(now - executor.last_seen, 1),
     }

@@ -54,7 +54,7 @@ class Input(NamedTuple):
     nodes: Collection[str]
     """The nodes that have the value, or are fetching it."""
     miss_s: float
-    """The expected time to fetch the value. It is 0 for a small value, and if nothing is known yet."""
+    """The expected time to fetch the value. It is 0 for a small value, and tiny if it is not known yet."""
 
 
 class CallView(Protocol):

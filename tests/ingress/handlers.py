@@ -50,6 +50,7 @@ class Ingress(World):
         """Let all calls run, and return the ids of the runs that this Ingress has sent."""
         while self.node.open or self.node.outcomes.has_news:
             for run in self.node.open:
+                self.now += 100e-6
                 self.node.succeed(run)
             self.report()
         return [run.id for run in self.runs]

@@ -10,6 +10,7 @@ import pytest
 
 from ray_sched.core.calls.programs import GONE_S, ID_LENGTH
 from ray_sched.core.calls.sessions import SUCCESSOR_S
+from ray_sched.core.runs.load import LATE_S
 from ray_sched.errors import BadMessageError
 from ray_sched.serialization.values import loads
 from ray_sched.wire import calls_pb2 as pb
@@ -135,8 +136,9 @@ def test_a_call_that_comes_back_from_behind_a_slow_one_keeps_its_turn(ingress: I
     _, *behind = ingress.node.open
     assert "b-1" in [run.id for run in behind]
     before = len(ingress.runs)
+    ingress.now += LATE_S
     ingress.node.outcomes.give_back(behind)
-    ingress.report()
+    ingress.send_statuses(ingress.node, is_late=True)
     assert ingress.finish_all()[before:] == ["b-1", *IDS[1:]]
 
 

@@ -78,9 +78,6 @@ class Account:
             return
         start_us = max(self.rank[0], parent._virtual_us - MAX_CREDIT_US)
         parent._virtual_us = max(parent._virtual_us, start_us - self.running_us)
-        if self._is_new:  # otherwise an endless series of new clients would always be first
-            self._is_new = False
-            parent._virtual_us += min(expected_us, MAX_CREDIT_US) // (parent._waiting + 1)
         self._set(start_us + expected_us, next(_serials))
         parent.charge(expected_us)
 
@@ -91,6 +88,17 @@ class Account:
             if charged_us:
                 self._set(self.rank[0] + charged_us, self.rank[1])
             parent.correct(charged_us=charged_us, running_us=running_us)
+
+    def on_used(self, used_us: int) -> None:
+        """Advance the virtual time after an account's first run.
+
+        Otherwise an endless series of new clients would always be first.
+        """
+        if (parent := self.parent) is not None:
+            if self._is_new:
+                self._is_new = False
+                parent._virtual_us += min(used_us, MAX_CREDIT_US) // (parent._waiting + 1)
+            parent.on_used(used_us)
 
     def _set(self, charged_us: int, serial: int) -> None:
         rank = charged_us, serial, self

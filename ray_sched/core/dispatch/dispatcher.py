@@ -216,5 +216,6 @@ class Dispatcher:
             self._steps.on_sent(calls, offer, route.functions[0], executor, run_us, now)
         elif type(queue.home) is FunctionQueue or self._router.cloudburst.may_run(calls[0], queue.kind, now):
             self._handover.send_call(calls[0], executor, now)
+            queue.shares.of(calls[0]).on_used(run_us)  # it reports no times, so the estimate stays
         else:  # native executors have joined since the call was queued
             self.place(calls, now)

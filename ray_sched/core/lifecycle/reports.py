@@ -159,7 +159,8 @@ class RunReports:
         if report.missed:
             returned += self._take_missed(session, report, now)
         if returned and (executor := self._executors.executors.get(session.address)):
-            self._meter.on_returned(executor, sum([call.count for call in returned]))
+            oldest = next(iter(session.calls.values()), None)
+            self._meter.on_returned(executor, sum([call.count for call in returned]), oldest)
         for call in reversed(returned):  # each goes to the front of its queue
             self._attempts.give_back(call, now)
 

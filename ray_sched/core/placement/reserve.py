@@ -33,6 +33,8 @@ class Reserve:
         self._table = table
         self._kind = kind
         self.executor: Executor | None = None
+        self.should_move = False
+        """If true, the next executor with capacity replaces the reserved one."""
         self._heavy: dict[CallerId, float] = {}
         """When each heavy client last had a long call."""
         self._light: CallerId = b""
@@ -60,6 +62,8 @@ class Reserve:
         """Return the reserved executor if a call that is not nested should go there."""
         if not self._heavy and self.executor is None:
             return None
+        if self.should_move:
+            self._move()
         if not self.is_light(client, run_us):
             return None
         self.note(client, run_us, now)
@@ -82,6 +86,7 @@ class Reserve:
         self._heavy = {client: at for client, at in self._heavy.items() if now - at < HEAVY_S}
         self._heavy.update({each.client: now for each in executors if each.left_us > SHORT_US})
         self._holders = None
+        self.should_move = False
         if reserved is None:
             return
         is_taken = (reserved.runs or reserved.least_depth) and now - reserved.sent_at > QUIET_S
@@ -91,13 +96,14 @@ class Reserve:
         elif all(e is reserved or (not e.has_capacity and now - e.sent_at >= STUCK_S) for e in executors):
             self._holders = {each.client for each in executors if each is not reserved}
 
-    def move_to_idle(self) -> None:
-        """Reserve another executor in place of the present one, if one is idle."""
-        idle = (each for each in self._table.with_capacity[self._kind].available.items if not each.runs)
-        if self.executor is not None and (other := next(idle, None)):
+    def _move(self) -> None:
+        others = self._table.with_capacity[self._kind].available.items
+        if self.executor is not None and others:
+            other = min(others, key=lambda each: each.left_us)
             self._table.set_reserved(other, True)
             self._table.set_reserved(self.executor, False)
             self.executor = other
+            self.should_move = False
 
     def _is_needed(self, now: float) -> bool:
         has_both = now - self._light_at < QUIET_S and bool(self._heavy) and self._light not in self._heavy

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.shares import Account
 from ray_sched.core.placement.executor import Executor
 
@@ -45,9 +47,18 @@ class _Unfinished:
     runs: int = 0
     charges: deque[Charge] = field(default_factory=deque)
 
+    def charge_overrun(self, now: float) -> None:
+        """Charge the first runs for the time by which they have exceeded their estimate."""
+        if self.charges:
+            first = self.charges[0]
+            more_us = max(0, round((now - self.since) * 1e6) - first.charged_us)
+            first.charged_us += more_us
+            first.account.correct(charged_us=more_us, running_us=more_us)
+
 
 class Meter:
-    def __init__(self) -> None:
+    def __init__(self, waiting: WaitingCalls) -> None:
+        self._waiting = waiting
         self.executors: Final[dict[Executor, _Unfinished]] = {}
         """The executors with measured runs."""
 
@@ -62,8 +73,8 @@ class Meter:
             unfinished.charges.append(charge)
             unfinished.runs += charge.runs
 
-    def on_returned(self, executor: Executor, runs: int) -> None:
-        """Refund the last runs of an executor, which it has not started."""
+    def on_returned(self, executor: Executor, runs: int, oldest: Call | None) -> None:
+        """Refund the last runs of an executor, which it has not started. It still has the `oldest` call."""
         unfinished = self.executors.get(executor)
         while unfinished is not None and runs and unfinished.charges:
             part = unfinished.charges[-1].take(min(runs, unfinished.charges[-1].runs))
@@ -72,6 +83,17 @@ class Meter:
             unfinished.runs -= part.runs
             if not unfinished.charges[-1].runs:
                 unfinished.charges.pop()
+        if executor.is_late and executor.runs and oldest is not None:
+            self._adopt(executor, oldest)
+
+    def _adopt(self, executor: Executor, slow: Call) -> None:
+        """Charge a call that has skipped the queue after all, because it has held up others."""
+        self.on_sent(executor, [], executor.sent_at)
+        first = self.executors[executor].charges[0]
+        if first.account is _NOBODY:
+            first.account = self._waiting.lanes[executor.kind].any.shares.of(slow)
+            first.account.charge(first.charged_us)
+            first.account.correct(running_us=first.charged_us)
 
     def on_status(self, executor: Executor | None, now: float) -> None:
         """Settle the runs that an executor has finished."""
@@ -91,8 +113,11 @@ class Meter:
             unfinished.since = now
             for part in ended:
                 part.settle(used_us := round(part.charged_us * scale))
+                part.account.on_used(used_us)
                 if part.on_measured is not None:
                     part.on_measured(used_us / 1e6)
+        if executor.is_late:
+            unfinished.charge_overrun(now)
         if not unfinished.runs:
             del self.executors[executor]
 
@@ -100,8 +125,4 @@ class Meter:
         """Charge the runs that take longer than expected. Call this at each heartbeat."""
         for executor, unfinished in [*self.executors.items()]:
             self.on_status(executor, now)  # it may have failed
-            if unfinished.charges:
-                first = unfinished.charges[0]
-                more_us = max(0, round((now - unfinished.since) * 1e6) - first.charged_us)
-                first.charged_us += more_us
-                first.account.correct(charged_us=more_us, running_us=more_us)
+            unfinished.charge_overrun(now)

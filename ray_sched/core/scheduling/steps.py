@@ -55,7 +55,7 @@ class Steps:
         self.batcher = Batcher(
             config, executors, waiting, splitter, functions, ranker, preferences, sender.bytes_of
         )
-        self.meter = Meter()
+        self.meter = Meter(waiting)
         self._executors = executors
         self._preferences = preferences
 
@@ -92,7 +92,7 @@ class Steps:
         for reserve in self.filters.reserves.values():
             reserve.age(now)
         for kind in {queue.kind: None for queue in self.waiting.unplaced}:
-            self.filters.reserves[kind].move_to_idle()  # the policy may insist on the reserved executor
+            self.filters.reserves[kind].should_move = True  # the policy may insist on the reserved executor
         self.filters.displaced.review(now)
         self.deferrals.tick(now)
         self.meter.tick(now)

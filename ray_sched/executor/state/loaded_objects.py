@@ -118,7 +118,7 @@ class LoadedObjects:
         if isinstance(stored, CachedValue):
             return stored.timestamp if self._has_unique_timestamps else (stored.timestamp, stored.inode)
         if isinstance(stored, LWW):
-            return stored.timestamp if will_be_cached else digest(stored.value)
+            return stored.timestamp if will_be_cached else (stored.timestamp, digest(stored.value))
         return stored
 
     def _is_over_limit(self) -> bool:

@@ -173,6 +173,19 @@ def test_the_reservation_moves_away_from_the_only_executor_that_a_policy_accepts
     assert group.tids(group.later(0.1)) == [0] and group.table.executors[ip(1), 1].is_reserved
 
 
+def test_the_reservation_also_moves_if_no_other_executor_is_ever_idle(answering):
+    group = answering(*ON_FIRST_NODE["a ranking"])
+    group.finish(0)
+    group.table.set_run_time("short", 100)
+    group.finish(*group.call("short", client_id="service"))
+    group.submit(header("long"), *map(str, range(50)))
+    group.call("odd", "odd")
+    for _ in range(10):
+        group.call("short", client_id="service")
+        group.work(0.2, lambda run, tid: 0.0001 if run.function == "short" else 0.2)
+    assert ("odd", 0) in group.started
+
+
 @pytest.mark.parametrize("later", ["final", "open-ended"])
 def test_the_first_call_of_a_queue_does_not_decide_for_one_with_other_options(answering, later):
     def answer(call, candidates):

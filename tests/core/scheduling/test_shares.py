@@ -60,6 +60,17 @@ def test_a_series_of_new_clients_does_not_starve_an_old_one():
     assert any(id.startswith("a old") for id, _ in group.started[40:])
 
 
+@pytest.mark.parametrize("client", "ab")
+def test_the_estimate_for_a_new_function_does_not_delay_later_calls(client):
+    group = Nodes(1)
+    backlog(group, "f", 300, "a")
+    for number in range(5):
+        group.work(0.02, lambda run, tid: 0.002)
+        group.call(f"closure {number}", f"{number}", client_id=client)
+        group.work(0.01, lambda run, tid: 0.002)
+        assert f"{number}" in group.answers
+
+
 def test_many_clients_take_turns():
     group, count = Nodes(1), MAX_UNINDEXED + 8
     for number in range(count):
