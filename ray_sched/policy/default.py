@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from operator import attrgetter
 from random import Random
 from typing import Final, TypeVar
@@ -102,10 +102,7 @@ class Policy:
             return None
         if self._takes_random_share(candidates):
             return Prefer([self._any_of(candidates.free)], reason="random share")
-        saved_s: dict[str, float] = {}
-        for value in call.inputs:
-            for node in filter(nodes.__contains__, value.nodes if value.miss_s else ()):
-                saved_s[node] = saved_s.get(node, 0.0) + value.miss_s
+        saved_s = _saved_by_node(call, nodes)
         most_s = max(saved_s.values(), default=0.0)
         best = sorted(node for node, seconds in saved_s.items() if seconds == most_s)
         if call.options["affinity"] and (most_s <= call.warm_up_s or len(best) == len(nodes)):
@@ -178,6 +175,15 @@ class Policy:
         count = len(executors)
         start = int(self.rng.random() * count) if count > 1 else 0
         return [executors[(start + offset) % count] for offset in range(min(count, SAMPLE_SIZE))]
+
+
+def _saved_by_node(call: CallView, nodes: Collection[str]) -> dict[str, float]:
+    """Return the seconds of fetching that each node would save, for those that have an input."""
+    saved_s: dict[str, float] = {}
+    for value in call.inputs:
+        for node in filter(nodes.__contains__, value.nodes if value.miss_s else ()):
+            saved_s[node] = saved_s.get(node, 0.0) + value.miss_s
+    return saved_s
 
 
 def _unless_cheap(seconds: float) -> float:

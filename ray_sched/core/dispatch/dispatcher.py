@@ -126,7 +126,9 @@ class Dispatcher:
                 self._sender.send([call], route, *obvious, run_us, now)
                 return
             offer = Offer(queue, call, steps.filters.free(queue, call, now))
-            if assignment := steps.ranker.place(offer, route.functions[0], now):
+            if not offer.free:  # the reservation has just moved to the last free executor
+                self.waiting.add(queue, [call])
+            elif assignment := steps.ranker.place(offer, route.functions[0], now):
                 self._sender.send([call], route, assignment.executor, assignment.rule, run_us, now)
                 steps.on_sent_alone(call, route.functions[0], assignment.executor, now)
         except RaySchedError as error:

@@ -134,15 +134,7 @@ class Filters:
         special = filter(None, [self.reserves[kind].executor, *table.restricted, *table.limited_capacity])
         excluded = [each for each in special if each.kind == kind and not self.allows(each, queue, call)]
         added = [] if free is table.with_capacity[kind] else [e for e in free if e.is_extra or not e.reports]
-        if excluded or added:
-            nodes = {**nodes}
-        for executor in excluded:
-            if others := [each for each in nodes.pop(executor.ip, ()) if each is not executor]:
-                nodes[executor.ip] = others
-        for executor in added:
-            if not executor.overloaded:
-                nodes[executor.ip] = [*nodes.get(executor.ip, ()), executor]
-        return nodes
+        return _changed(nodes, excluded, added) if excluded or added else nodes
 
     def work_us(self, call: Call) -> int:
         """Return the expected run time of a call."""
@@ -168,3 +160,17 @@ class Filters:
 
 def _least_blocked(executors: list[Executor]) -> list[Executor]:
     return [each for each in executors if not each.takes_any] or executors
+
+
+def _changed(
+    before: Mapping[str, list[Executor]], excluded: list[Executor], added: list[Executor]
+) -> dict[str, list[Executor]]:
+    """Return a copy of the executors by node, without some and with others."""
+    nodes = {**before}
+    for executor in excluded:
+        if others := [each for each in nodes.pop(executor.ip, ()) if each is not executor]:
+            nodes[executor.ip] = others
+    for executor in added:
+        if not executor.overloaded:
+            nodes[executor.ip] = [*nodes.get(executor.ip, ()), executor]
+    return nodes

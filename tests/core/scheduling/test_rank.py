@@ -186,6 +186,15 @@ def test_the_reservation_also_moves_if_no_other_executor_is_ever_idle(answering)
     assert ("odd", 0) in group.started
 
 
+def test_a_new_call_is_queued_if_the_reservation_moves_to_its_only_free_executor(answering):
+    group = answering(lambda call, candidates: Prefer(candidates.free))
+    group.table.set_run_time("short", 9000)
+    group.call("short", client_id="service")
+    group.finish(0)
+    group.dispatcher._reserves["cpu"].should_move = True
+    assert group.call("odd", "1") == [] and ids(group.finish(1)) == ["1"]
+
+
 @pytest.mark.parametrize("later", ["final", "open-ended"])
 def test_the_first_call_of_a_queue_does_not_decide_for_one_with_other_options(answering, later):
     def answer(call, candidates):
