@@ -82,6 +82,8 @@ class Policy:
             return self._rank(call, better)._replace(reason="earlier failures")
         if not better.all:
             return None
+        if not candidates.free and not candidates.overloaded:  # a fallback would leave the candidates
+            return Prefer(better.all, math.inf, "earlier failures")
         repeats = min(max(map(failed.count, failed)) - 1, 10)
         wait_s = RETRY_WAIT_S * RETRY_WAIT_FACTOR**repeats
         # The wait starts again while these executors take calls, because this call's turn will come.

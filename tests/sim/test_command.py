@@ -161,3 +161,12 @@ def test_the_command_of_the_example_policy_shows_more_cache_hits(
     assert done.returncode == 0, done.stderr
     default, example = csv.DictReader((tmp_path / "sim.csv").read_text().splitlines())
     assert float(default["hit_rate"]) < 0.8 < 0.95 < float(example["hit_rate"])
+
+
+def test_calls_run_near_their_data_under_a_load_that_misses_would_not_allow(tmp_path: Path) -> None:
+    scenario = "--call one-shot --references 1 --keys 300 --skew 0 --cache-keys 50 --miss-ms 200 --load 0.4"
+    file = tmp_path / "sim.csv"
+    done = run("sim", *scenario.split(), "--policy", "locality", "--duration-s", "20", "--csv", str(file))
+    assert done.returncode == 0, done.stderr
+    (row,) = csv.DictReader(file.read_text().splitlines())
+    assert float(row["hit_rate"]) >= 0.9 and float(row["p50_ms"]) <= 160 and float(row["p99_ms"]) <= 800

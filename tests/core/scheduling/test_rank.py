@@ -7,10 +7,10 @@ import sys
 import pytest
 
 from ray_sched.core.catalog.function_settings import FunctionSettings
-from ray_sched.core.scheduling.deferral import MAX_QUEUES, NESTED_S
+from ray_sched.core.scheduling.deferral import MAX_QUEUES, NESTED_S, REVIEW_S
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress import call_reports
-from ray_sched.policy import Prefer
+from ray_sched.policy import Policy, Prefer
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import blocks
 from tests.core.scheduling.timed import Nodes, ip
@@ -86,6 +86,16 @@ def test_a_policy_cannot_hold_a_nested_call_for_ever(answering, answer):
     group = answering(*ON_FIRST_NODE[answer])
     assert group.call("odd", depth=1) == []
     assert group.tids(group.later(NESTED_S)) == [1]
+
+
+def test_a_retry_stays_within_the_candidates_that_the_default_policy_is_given(answering):
+    default = Policy()
+    default.rng = random.Random(1)
+    group = answering(lambda call, all: default.place_call(call, all.where(lambda each: each.node != ip(2))))
+    group.end(*group.call("odd", "1", retries=1))
+    group.call("long")
+    assert group.join(2, ip=ip(2)) == group.later(70) == []
+    assert group.tids(group.finish(1) + group.later(REVIEW_S)) == [1]
 
 
 def test_deferred_calls_count_against_the_limit_of_the_queue(answering):
