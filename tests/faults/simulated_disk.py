@@ -67,6 +67,8 @@ class Disk(JobsInMemory):
             raise KvsError(FULL)
         super().commit(changes)
         self._commits.append((changes, {**world.store.values}))
+        if world.fault_rate and not world.was_head_lost and world.rng.random() < 0.02:
+            world.after(0.0, world.jobs.restart_group)  # before the sync: a random time rarely hits that
         if world.now < self.broken_until:
             world.seen["a commit is not synced"] += 1
             raise KvsError(NOT_SYNCED)
