@@ -83,7 +83,8 @@ from django.db import transaction
 from blog.tasks import work
 with transaction.atomic():
     for number in {numbers}:
-        work.using(queue_name={queue!r}).enqueue(number)
+        result = work.using(queue_name={queue!r}).enqueue(number)
+result.refresh()  # an exit waits only a second for the group, and no sweep reads a wrong database
 """
         self.run("-B", "manage.py", "shell", "-v0", "-c", code)
 
