@@ -85,7 +85,7 @@ class Guard:
         self._limits = [*_limits(root)]
         self._used: dict[str, int] = {}
         """By file: how much each executor of this control group used at the last check."""
-        self._kernel_kills = _kernel_kills()
+        self._kernel_kills = _kernel_kills(root)
         self._awaits_end_until = 0.0
         self._rays_part = 0.0
         if os.environ.get("RAY_memory_monitor_refresh_ms") != "0":  # noqa: SIM112
@@ -110,10 +110,11 @@ class Guard:
         machine = _table(f"{self._root}/proc/meminfo")
         found = [Room(1024 * machine["MemAvailable"], 1024 * machine["MemTotal"])]
         for group, total, used, stat, cached in self._limits:
-            sizes = _table(stat)
-            found.append(
-                Room(total - _number(used) + sum(sizes.get(name, 0) for name in cached), total, group)
-            )
+            # A sandbox may show a limit without statistics. The file cache would then count as used.
+            with suppress(OSError):
+                sizes = _table(stat)
+                reclaimable = sum(sizes.get(name, 0) for name in cached)
+                found.append(Room(total - _number(used) + reclaimable, total, group))
         rooms = [
             Room(free - total * self._rays_part - min(total * RESERVE, MAX_RESERVE), total, group)
             for free, total, group in found
@@ -132,7 +133,7 @@ class Guard:
                         living[path] = pid
                     elif path in self._used:
                         ended.append(path)
-        kills = _kernel_kills()
+        kills = _kernel_kills(self._root)
         if kills > self._kernel_kills:
             self._awaits_end_until = time.monotonic() + DYING_S
         if ended and time.monotonic() < self._awaits_end_until:
@@ -240,9 +241,11 @@ def usable_memory() -> int:
     return min([1024 * _table("/proc/meminfo")["MemTotal"], *(limit for _, limit, *_ in _limits("/"))])
 
 
-def _kernel_kills() -> int:
+def _kernel_kills(root: str) -> int:
     """Return how many processes the kernel has killed because memory ran out."""
-    return _table("/proc/vmstat").get("oom_kill", 0)
+    with suppress(OSError):  # sandboxes such as gVisor lack the file
+        return _table(f"{root}/proc/vmstat").get("oom_kill", 0)
+    return 0
 
 
 def _number(path: str) -> int:

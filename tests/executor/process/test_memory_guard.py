@@ -70,8 +70,9 @@ def play(root: Path, files: dict[str, str]) -> None:
         (NEW, "0", 6.5, 10),
         (HIGH, "0", 4.6, 8),
         (IN_CONTAINER, "0", 4.5, 10),
+        ({name: text for name, text in IN_CONTAINER.items() if not name.endswith(".stat")}, "0", 31, 64),
     ],
-    ids=["machine", "with Ray's monitor", "version 2", "memory.high", "version 1"],
+    ids=["machine", "with Ray's monitor", "version 2", "memory.high", "version 1", "sandbox"],
 )
 def test_the_smallest_limit_counts(
     tmp_path: Path,
@@ -128,7 +129,7 @@ def test_a_small_executor_is_not_the_cause_unless_the_kernel_killed_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, kills = tmp_path / "a.memory", [3]
-    monkeypatch.setattr(memory_guard, "_kernel_kills", lambda: kills[0])
+    monkeypatch.setattr(memory_guard, "_kernel_kills", lambda root: kills[0])
     monkeypatch.setattr(Guard, "room", lambda guard: Room(-1, 2 * GIB) if path.exists() else Room(0, 0))
     monkeypatch.setattr(memory_guard, "LONGEST_PAUSE_S", 0.01)
     monkeypatch.setattr(memory_guard, "DYING_S", WAIT_S)
