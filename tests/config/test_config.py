@@ -287,3 +287,22 @@ def test_origins_are_written_as_browsers_send_them() -> None:
     for wrong in "shop.example", "https://shop.example/cart", "https://*.example", "null":
         with pytest.raises(ConfigError, match="origins without a path"):
             origins(wrong)
+
+
+@pytest.mark.parametrize("service", ["RAY_SCHED", "RAY_SCHED_HTTP", "RAY_SCHED_WEB"])
+def test_the_variables_of_a_kubernetes_service_are_no_settings(service: str) -> None:
+    links = {
+        "SERVICE_HOST": "192.0.2.1",
+        "SERVICE_PORT": "80",
+        "SERVICE_PORT_HTTP": "80",
+        "PORT": "tcp://192.0.2.1:80",
+        "PORT_80_TCP": "tcp://192.0.2.1:80",
+        "PORT_80_TCP_PROTO": "tcp",
+        "PORT_80_TCP_PORT": "80",
+        "PORT_53_UDP_ADDR": "192.0.2.1",
+    }
+    variables = {f"{service}_{name}": value for name, value in links.items()}
+    assert load(None, variables, {}) == Config()
+    assert load(None, variables | {"RAY_SCHED_WEB_PORT": "81"}, {}).web.port == 81
+    with pytest.raises(ConfigError, match="unknown setting RAY_SCHED_HTTP_PORT"):
+        load(None, variables | {"RAY_SCHED_HTTP_PORT": "81"}, {})

@@ -38,6 +38,8 @@ _MAY_INSTALL_US: Final = (
 """In a conda environment: this package, or a file or repository that may contain it."""
 _PREFIX: Final = "RAY_SCHED_"
 _OTHER_VARIABLES: Final = ("RAY_SCHED_STATE_DIR", "RAY_SCHED_KEYS", ray_environment.ANY_RAY, processes.MARK)
+_SERVICE_LINK: Final = r"\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)"
+"""The start of each `NAME=VALUE` that Kubernetes sets for a Service, such as one named `ray-sched-web`."""
 
 _ORIGINAL_SETTINGS: Final = {
     "ip": "host",
@@ -186,6 +188,8 @@ def _from_environment(environ: Mapping[str, str], known: Mapping[str, Field]) ->
     for variable, value in environ.items():
         if not variable.startswith(_PREFIX) or variable in _OTHER_VARIABLES or not value.strip():
             continue  # a variable without a value counts as not given
+        if re.match(_SERVICE_LINK, f"{variable}={value}"):
+            continue
         if variable in removed:
             log.warning("environment: %s is no longer a setting and is ignored", variable)
         elif variable not in by_variable:
