@@ -3,7 +3,7 @@
 # The first start creates the keys. The group's keys are next to its store, and the client's in a separate volume.
 services:
   keys:
-    image: ray-sched
+    image: ray-sched-keys  # two builds that export the same tag at once can fail
     build: {context: .., dockerfile: deploy/Dockerfile}
     volumes: ["store:/store", "client-keys:/keys"]
     command:

@@ -195,6 +195,12 @@ def test_a_group_in_the_image_stops_before_docker_kills_it() -> None:
     assert longest_stop_s(service["environment"]) + 10 <= int(service["stop_grace_period"].removesuffix("s"))
 
 
+def test_compose_builds_each_tag_once() -> None:
+    files = read("deploy/compose.yaml"), read("deploy/compose.keys.yaml")
+    tags = [each["image"] for file in files for each in file["services"].values() if "build" in each]
+    assert len(tags) == len({*tags})
+
+
 def test_systemd_signals_only_the_main_process_and_waits_for_it() -> None:
     lines = re.findall(r"^(\w+)=(.*)", (ROOT / "deploy/ray-sched.service").read_text(), re.MULTILINE)
     unit, variables = dict(lines), dict(value.split("=") for name, value in lines if name == "Environment")
