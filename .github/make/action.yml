@@ -24,6 +24,7 @@ runs:
     - if: inputs.as_root == 'true'
       shell: bash
       run: |
+        chmod o+x "$HOME"  # some tests read the clone as another user, or from a user namespace
         sudo git config --global --add safe.directory "$PWD"
         sudo apt-get update -q
         sudo apt-get install -qy bubblewrap debian-archive-keyring debootstrap iproute2 nginx-light postgresql rsync

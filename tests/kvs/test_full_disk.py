@@ -16,6 +16,7 @@ from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import keep_room_to_open
+from tests.namespaces import UNSHARE
 
 WITH_SMALL_DISK = 'mount -t tmpfs -o size=32m tmpfs "$1" && exec "$2" -m "$3" "$4" "$1" "$5"'
 
@@ -25,7 +26,7 @@ WITH_SMALL_DISK = 'mount -t tmpfs -o size=32m tmpfs "$1" && exec "$2" -m "$3" "$
 @pytest.mark.slow
 def test_a_full_disk_is_named_and_deleting_makes_room(ip: str, tmp_path: Path, size: int) -> None:
     """In a namespace of its own, every user may mount a disk, unless the system forbids it."""
-    namespace = ["unshare", "--map-root-user", "--mount", "bash", "-c"]
+    namespace = [*UNSHARE, "--mount", "bash", "-c"]
     mount = [*namespace, 'mount -t tmpfs tmpfs "$0"', str(tmp_path)]
     if subprocess.run(mount, check=False, capture_output=True).returncode:
         pytest.skip("this system does not let its users mount a disk")
