@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -31,8 +32,36 @@ _SETTINGS: Final = {
 }
 """The setting of each option."""
 CONNECT_S: Final = 5.0
+OWN_NAME_IP: Final = "127.0.1.1"
+"""The address that a machine's own name has in the `/etc/hosts` of Debian and Ubuntu."""
 
-host_option = click.option("--host", metavar="HOST", help="Address of the group.  [default: 127.0.0.1]")
+
+def _host_or_head(ctx: click.Context, _: click.Parameter, host: str | None) -> str | None:
+    """Return the value of `--host`. On a head node, no host and the machine's own name mean its group."""
+    named = host or os.environ.get("RAY_SCHED_HOST")
+    if sys.platform != "linux" or (not named and ctx.params.get("address")):
+        return host
+    from ray_sched.client.transport.port_probe import greeting_address
+    from ray_sched.client.transport.routes import resolve
+    from ray_sched.cluster.launch import running_groups
+
+    if named and resolve([named]) != [OWN_NAME_IP]:
+        return host
+    loopback = OWN_NAME_IP if named else Config.host
+    hosts = [entry.host for entry in running_groups.find_all()]
+    # The groups on other loopback addresses are mostly those of `start()`, which belong to one program.
+    heads = [each for each in hosts if not each.startswith("127.")]
+    if len(heads) != 1 or loopback in hosts or greeting_address(loopback):
+        return host
+    return heads[0]
+
+
+host_option = click.option(
+    "--host",
+    metavar="HOST",
+    callback=_host_or_head,
+    help="Address of the group.  [default: RAY_SCHED_HOST, else 127.0.0.1, else this head node's group]",
+)
 keys_option = click.option(
     "--keys",
     metavar="FOLDER",

@@ -15,6 +15,7 @@ from typing import Any, BinaryIO, Final
 
 import click
 
+from ray_sched.cli.common import OWN_NAME_IP
 from ray_sched.cli.stopping import drain_lines
 from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import ray_cluster, running_groups
@@ -137,7 +138,12 @@ def who_can_run_code(config: Config) -> str:
 
 
 def warnings(config: Config) -> Iterator[str]:
-    """Yield a warning for each way in which other machines can run code here."""
+    """Yield a warning for each way in which other machines can run code here, or cannot connect."""
+    if config.host == OWN_NAME_IP:
+        yield (
+            f"ray-sched: warning: other machines cannot connect, because {OWN_NAME_IP} is a loopback address "
+            "(see /etc/hosts); to admit them, pass this machine's IP address as --host"
+        )
     if not config.security.curve and not config.host.startswith("127."):
         yield (
             f"ray-sched: warning: anyone who can reach {config.host} can run code here; set security.curve, "

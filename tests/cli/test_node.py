@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from ray_sched.cli.node.definition import Node
+from ray_sched.cli.node import definition
+from ray_sched.cli.node.definition import Node, node_file
 from ray_sched.cli.node.ray_command import RayCommand
 from ray_sched.errors import ConfigError
 
@@ -54,3 +55,14 @@ def test_a_worker_is_the_same_after_another_login_and_other_settings_of_the_head
     assert Node.of(WORKER, str(settings), "", {"SSH_TTY": "2", "URL": "a"}) == Node.load(saved)
     assert Node.of(WORKER, str(settings), "", {"URL": "b"}) != Node.load(saved)
     assert saved.stat().st_mode & 0o077 == 0
+
+
+def test_machines_with_one_home_folder_have_their_own_nodes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path))
+    first = node_file("lock")
+    with monkeypatch.context() as patch:
+        patch.setattr(definition, "machine_id", lambda: "other")
+        assert node_file("lock") != first
+    assert node_file("lock") == first == tmp_path / "node/lock"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import tempfile
@@ -13,6 +14,7 @@ from typing import Any, Final
 from ray_sched.cli.node.ray_command import RayCommand
 from ray_sched.cluster.launch import config_loading
 from ray_sched.cluster.launch.policy_check import with_checked_policy
+from ray_sched.cluster.launch.processes import machine_id
 from ray_sched.cluster.launch.running_groups import state_folder
 from ray_sched.config import Config, PolicyConfig
 from ray_sched.errors import ConfigError
@@ -87,6 +89,13 @@ def node_file(name: str) -> Path:
     """Return the path of one of this machine's files in the state folder."""
     folder = state_folder() / "node"
     folder.mkdir(mode=0o700, exist_ok=True)
+    # Machines may share a home folder. The first one owns `node`, where version 0.5 has its files, too.
+    owner = folder / "owner"
+    with contextlib.suppress(OSError):  # it exists, or the disk is full
+        owner.symlink_to(machine_id())
+    if owner.is_symlink() and os.readlink(owner) != machine_id():
+        folder = folder.with_name(f"node@{machine_id()}")
+        folder.mkdir(mode=0o700, exist_ok=True)
     return folder / name
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import functools
+import hashlib
 import os
 import signal
 import socket
@@ -58,8 +59,20 @@ def sigterm_blocked() -> Iterator[None]:
 @functools.cache
 def machine() -> str:
     """Return an id of this machine, its current boot, and this container."""
-    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    boot = _id_in("/proc/sys/kernel/random/boot_id")
     return f"{socket.gethostname()} {boot} {os.readlink('/proc/self/ns/pid')}"
+
+
+@functools.cache
+def machine_id() -> str:
+    """Return an id of this machine that survives a reboot. Clones of an image may share either part of it."""
+    return hashlib.sha256(f"{socket.gethostname()} {_id_in('/etc/machine-id')}".encode()).hexdigest()[:12]
+
+
+def _id_in(file: str) -> str:
+    with contextlib.suppress(OSError):  # containers and sandboxes may lack it
+        return Path(file).read_text().strip()
+    return "unknown"
 
 
 def was_restarted(earlier: str) -> bool:

@@ -155,15 +155,13 @@ def _local_options() -> dict[str, Any]:
 def connect(address: str, timeout_s: float = RAY_TIMEOUT_S) -> None:
     """Connect this process to the Ray cluster at `HOST:PORT`, or `auto`. Raises NotRunningError.
 
-    RAY_AUTH_MODE must be the same as on the cluster's nodes. For a cluster that `ray-sched up` started for
-    this user, this function sets it until `ray.shutdown`; so the commands import Ray only afterwards.
+    RAY_AUTH_MODE must be the same as on the cluster's nodes. If this user supervises a group of that cluster
+    here, this function sets it until `ray.shutdown`; so the commands import Ray only afterwards.
     """
     address = _reachable(address)
     running_groups.check_connection(address, timeout_s)
     with contextlib.ExitStack() as token:
-        if address.startswith(_LOOPBACK) and any(
-            entry.folder and entry.ray_address == address for entry in running_groups.find_all()
-        ):
+        if _needs_token(address):
             token.enter_context(ray_environment.variables(ray_environment.TOKEN | _token_variables()))
         if address.startswith(_LOOPBACK):
             token.enter_context(ray_environment.variables(ray_environment.SYSTEM_RESOLVER))
@@ -171,6 +169,13 @@ def connect(address: str, timeout_s: float = RAY_TIMEOUT_S) -> None:
         with ray_environment.variables(uv):
             _join(address)
         ray_internals.after_shutdown(token.pop_all().close)
+
+
+def _needs_token(address: str) -> bool:
+    if "RAY_AUTH_MODE" in os.environ and not address.startswith(_LOOPBACK):
+        return False
+    supervised = [entry for entry in running_groups.find_all() if entry.pid and entry.ray_address == address]
+    return any(entry.folder or entry.needs_token for entry in supervised)
 
 
 @contextlib.contextmanager

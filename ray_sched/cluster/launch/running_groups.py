@@ -15,7 +15,7 @@ import shutil
 import socket
 import tempfile
 import time
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Final
 
@@ -44,6 +44,10 @@ class RunningGroup:
     """Where the supervisor runs, as `processes.machine` returns it; empty: here."""
     drain_s: float = 0.0
     """Time that running calls have to finish at a stop; 0 for a group of `start()`, or of version 0.2."""
+    machine_id: str = field(default_factory=processes.machine_id)
+    """The machine that has started the group. Files of version 0.5 lack it, and count as this machine's."""
+    needs_token: bool = False
+    """Whether its Ray cluster is known to require Ray's token."""
 
     @property
     def alive(self) -> bool:
@@ -55,6 +59,8 @@ class RunningGroup:
     @property
     def is_elsewhere(self) -> bool:
         """Whether it belongs to another machine or container, whose processes cannot be seen from here."""
+        if self.machine_id != processes.machine_id():
+            return True
         return self.machine not in ("", processes.machine()) and not processes.was_restarted(self.machine)
 
     def cluster_is_gone(self) -> bool:
@@ -145,7 +151,9 @@ def claim(entry: RunningGroup) -> None:
 
 
 def set_ray_address(entry: RunningGroup, ray_address: str) -> None:
-    _write_draft(replace(entry, ray_address=ray_address)).replace(_file(entry.host))
+    """Write the Ray cluster to which this process has connected."""
+    needs_token = os.environ.get("RAY_AUTH_MODE") == "token"
+    _write_draft(replace(entry, ray_address=ray_address, needs_token=needs_token)).replace(_file(entry.host))
 
 
 def detach(entry: RunningGroup) -> RunningGroup:
@@ -169,7 +177,9 @@ def find(host: str) -> RunningGroup | None:
     for file in (_file(host), *(folder / f"{host}.json" for folder in _older_folders())):
         if (entry := _read(file)) is not None:
             break
-    if entry is None or entry.alive:
+    if entry is None or entry.is_elsewhere:  # another machine may have claimed the file just now
+        return None
+    if entry.alive:
         return entry
     entry.clean_up(grace_s=0.0)
     file.unlink(missing_ok=True)
@@ -207,11 +217,10 @@ def only(group: str | None = None) -> RunningGroup:
 def _file(host: str) -> Path:
     """Return the file of a host. If another machine uses it, this one has a file of its own."""
     file = state_folder() / f"{host}.json"
-    entry = _read(file)
-    if entry is None or not entry.is_elsewhere:
-        return file
     here = hashlib.sha256(processes.machine().encode()).hexdigest()[:8]
-    return file.with_name(f"{host}@{here}.json")
+    own = file.with_name(f"{host}@{here}.json")
+    entry = _read(file)
+    return own if own.exists() or (entry is not None and entry.is_elsewhere) else file
 
 
 def _older_folders() -> list[Path]:
@@ -234,7 +243,7 @@ def _read(file: Path) -> RunningGroup | None:
     try:
         found = json.loads(file.read_text())
         # Later versions may add fields.
-        names = (field.name for field in fields(RunningGroup))
+        names = (each.name for each in fields(RunningGroup))
         return RunningGroup(**{name: found[name] for name in names if name in found})
     except FileNotFoundError:
         return None

@@ -115,6 +115,21 @@ def test_files_of_other_machines_and_containers_are_left_alone() -> None:
     assert '"other boot' in file.read_text()
 
 
+@pytest.mark.parametrize(
+    "state_there",
+    [{"pid": 0, "ray_address": f"{HOST}:1"}, {"machine": f"{socket.gethostname()} boot pid:[1]"}],
+    ids=["detached", "same hostname"],
+)
+def test_machines_with_one_home_folder_keep_their_own_groups(state_there: dict[str, object]) -> None:
+    running_groups.claim(dataclasses.replace(OWN, machine_id="other", **state_there))
+    assert running_groups.find_all() == []
+    running_groups.claim(OWN)
+    file = running_groups.state_folder() / f"{HOST}.json"
+    assert json.loads(file.read_text())["machine_id"] == "other"
+    file.unlink()  # the other machine stops its group
+    assert running_groups.find_all() == [OWN]
+
+
 def test_a_group_ends_when_its_machine_is_started_again() -> None:
     name, boot, _ = processes.machine().split()
     running_groups.claim(dataclasses.replace(OWN, machine=f"{name} not-{boot} pid:[1]"))
