@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ray_sched.cli.common import connect_to, host_option, keys_option, print_lines
+from ray_sched.code.requirements import read_requirements
 from ray_sched.config.sizes import bytes_in
 from ray_sched.errors import BadMessageError, DeployError
 
@@ -140,7 +141,8 @@ def _watch(
     from ray_sched.cli.watching import AppOutput, SavedFiles
     from ray_sched.core.catalog.releases import default_app
 
-    saved = SavedFiles(_project(modules, read_env(), settings), env_files)
+    named_files = [*filter(None, [*env_files, settings["requirements"]])]
+    saved = SavedFiles(_project(modules, read_env(), settings), named_files)
     app, shown = settings["app"] or default_app(modules, settings["django"]), set[str]()
     with AppOutput(client, app).shown():
         try:
@@ -185,6 +187,12 @@ def _watch(
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="Read environment variables from a dotenv file, as python-dotenv does. Can be repeated; a file "
     "may refer to the variables of earlier files. --env takes precedence.",
+)
+@click.option(
+    "--requirements",
+    metavar="FILE",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Install the packages of this pip requirements file for the release's executors.",
 )
 @click.option(
     "--include",
@@ -272,6 +280,8 @@ def deploy(
         raise click.UsageError("specify a MODULE, such as shop.tasks, or --django SETTINGS")
     variables = _environment(env_file, env)
     if dry_run:
+        if settings["requirements"]:
+            read_requirements(settings["requirements"])
         _list_files(_project(modules, variables, settings))
         return
     with connect_to(host, keys) as client:
@@ -305,7 +315,7 @@ def apps(host: str | None, keys: Path | None, as_json: bool) -> None:
 @host_option
 @keys_option
 def rollback(app: str, to: int | None, host: str | None, keys: Path | None) -> None:
-    """Roll back to the files, environment and settings of an earlier release.
+    """Roll back to the files, packages, environment and settings of an earlier release.
 
     This creates a new release, as `deploy` does. The command lists the data files that it cannot restore.
     """

@@ -24,6 +24,7 @@ from ray_sched.cluster import local_mode, names, node_logs, ray_internals
 from ray_sched.cluster.launch.import_hook.sitecustomize import remove_proxies
 from ray_sched.cluster.launch.processes import MARK, raise_file_limit
 from ray_sched.config import Config
+from ray_sched.journal.runtime_folder import keep_from_ageing
 from ray_sched.observe.logs import configure
 
 log = logging.getLogger(__name__)
@@ -61,6 +62,8 @@ def prepare_hot_process(config: Config, role: str) -> None:
     if not local_mode.is_on():
         configure(config, role)
         node_logs.note_process(config.group_name)
+        if logs := ray_internals.logs_folder():
+            keep_from_ageing(logs.parent)  # Ray's session folder has the packages of kinds and releases
         raise_file_limit()
         set_kill_order(role)
         take_own_share()

@@ -8,10 +8,12 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from ray_sched.cluster import ray_nodes
+from ray_sched.cluster.app_packages import Installation, with_requirements
 from ray_sched.cluster.messages import WantedRelease
 from ray_sched.config import Config, KindConfig
 from ray_sched.config.cores import usable_cores
 from ray_sched.core.placement.scaling import Scaling
+from ray_sched.errors import InvalidArgumentError
 from ray_sched.wire.kinds import CPU, GPU, is_nameless
 
 MAX_CRASHES: Final = 2
@@ -52,6 +54,11 @@ class KindState:
     """When calls last needed an executor."""
     extras: Scaling = field(default_factory=lambda: Scaling(EXTRA, EXTRA_IDLE_S))
     """Scales the kind's extra executors."""
+    installation: Installation | None = None
+
+    @property
+    def awaits_packages(self) -> bool:
+        return self.installation is not None and not self.installation.has_succeeded
 
     @property
     def is_spare(self) -> bool:
@@ -97,13 +104,17 @@ def state_of_release(config: Config, name: str, wanted: WantedRelease, before: K
         return KindState(
             KindConfig(), Scaling(name, 0), 0, 0, f"add executor.kinds.{wanted.kind}", release=wanted
         )
-    settings = config.kinds[wanted.kind]
+    try:
+        settings = with_requirements(config.kinds[wanted.kind], wanted.requirements, wanted.timeout_s)
+    except InvalidArgumentError as error:
+        return KindState(KindConfig(), Scaling(name, 0), 0, 0, str(error), release=wanted)
     most: float = settings.max_count or math.inf
     if wanted.most is not None:
         most = wanted.most
     elif not config.ray_address and not is_nameless(name):
         most = settings.max_count or max(wanted.least, 1, usable_cores() // settings.num_cpus)
-    if before is not None and not before.is_spare:  # an error of a spare must not fail its release
+    # An error of a spare must not fail its release.
+    if before is not None and not before.is_spare and before.settings == settings:
         return replace(before, least=wanted.least, most=most, release=wanted)
     if is_nameless(name):  # it needs only partners
         to_add = ""
@@ -112,4 +123,8 @@ def state_of_release(config: Config, name: str, wanted: WantedRelease, before: K
     else:
         to_add = ray_nodes.to_add(settings, not config.ray_address)
     scaling = Scaling(name, config.executor.idle_timeout_s)
-    return KindState(settings, scaling, wanted.least, most, to_add, release=wanted)
+    state = KindState(settings, scaling, wanted.least, most, to_add, release=wanted)
+    has_spare = before is not None and before.settings == settings
+    if wanted.requirements and wanted.is_starting and not has_spare and not to_add:
+        state.installation = Installation(settings, is_own_cluster=not config.ray_address)
+    return state

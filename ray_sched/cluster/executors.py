@@ -36,7 +36,7 @@ from typing import Any, Final, NamedTuple
 import ray
 from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayTaskError, RuntimeEnvSetupError
 
-from ray_sched.cluster import local_mode, names, ray_internals, ray_nodes
+from ray_sched.cluster import app_packages, local_mode, names, ray_internals, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.executor_kinds import EXTRA, FIRST_RETRY_S, state_of_kind, state_of_release
 from ray_sched.cluster.messages import ExecutorInfo, ReleaseSupply, Supply, SupplyOfKind, WantedRelease
@@ -270,7 +270,7 @@ class Executors:
         least, most = state.least, state.most
         if not is_nameless(kind):
             most = min(most, self._most - sum(e.reserves and e.kind != kind for e in self._watched.values()))
-            if state.is_spare and not self._has_room_for_spare(kind):
+            if state.awaits_packages or (state.is_spare and not self._has_room_for_spare(kind)):
                 most = 0
         elif not self._watched.ready(kind):
             least, most = state.bounds_while_loading()
@@ -405,15 +405,15 @@ class Executors:
 
     def _follow(self, releases: Mapping[str, WantedRelease], now: float) -> None:
         """Have a kind for each release, and end the executors that it does not need or cannot use."""
-        self._kinds = {
-            kind: each for kind, each in self._kinds.items() if not each.release or kind in releases
-        }
+        for kind in [kind for kind, each in self._kinds.items() if each.release and kind not in releases]:
+            if installation := self._kinds.pop(kind).installation:
+                installation.cancel()
         for kind, wanted in releases.items():
             if (before := self._kinds.get(kind)) is None or before.release != wanted:
-                if before and before.is_spare and before.settings != self._config.kinds.get(wanted.kind):
+                self._kinds[kind] = state = state_of_release(self._config, kind, wanted, before)
+                if before and before.is_spare and before.settings != state.settings:
                     for name in [name for name, each in self._watched.items() if each.kind == kind]:
                         self._kill(name)
-                self._kinds[kind] = state_of_release(self._config, kind, wanted, before)
         ready = Counter[str]()
         for name, watched in [*self._watched.items()]:
             if not watched.is_placed or not is_release(watched.kind) or watched.is_leaving:
@@ -456,6 +456,8 @@ class Executors:
             functions = tuple({function for load in ready for function in load.functions})
             error = state.error or self._to_add_for_partner(kind)
             return ReleaseSupply(len(ready), functions, error, idle_s=now - state.called_at)
+        if state.installation and state.awaits_packages:
+            return ReleaseSupply(error=state.installation.error, is_installing=True)
         if own:
             is_waiting = all(each.address is None and now - each.since >= SLOW_S for each in own)
             lacks_room = is_waiting and ray_nodes.may_be_full(state.settings, not self._config.ray_address)
@@ -560,7 +562,10 @@ class Executors:
             self._on_info(name, watched, done.result())
             self._call(name, watched, self._watch_s())
         elif isinstance(error, (RuntimeEnvSetupError, ActorUnschedulableError)):
-            if watched.is_placed:  # the text has tracebacks, and all output of the installer
+            wanted = (self._releases or {}).get(watched.kind)
+            if wanted and wanted.requirements and isinstance(error, RuntimeEnvSetupError):
+                self._on_failed(watched.kind, app_packages.failure_text(error))  # its calls wait for a retry
+            elif watched.is_placed:  # the text has tracebacks, and all output of the installer
                 lines = [line.strip() for line in str(error).splitlines() if line.strip()]
                 self._on_failed(watched.kind, " ".join(lines[-2:]), is_broken=watched.reserves)
             self._forget(name)

@@ -122,6 +122,9 @@ class WantedRelease(NamedTuple):
     """The functions of a nameless release."""
     is_spare: bool = False
     """The release does not exist yet. Its executor starts a process, and loads nothing until it does."""
+    requirements: tuple[str, ...] = ()
+    is_starting: bool = False
+    """The release is not live yet. Its requirements are installed before its executor starts."""
 
 
 class ReleaseSupply(NamedTuple):
@@ -137,6 +140,7 @@ class ReleaseSupply(NamedTuple):
     """The time since the release last had calls."""
     django: bytes | None = None
     """As in `ReleaseLoad`."""
+    is_installing: bool = False
 
 
 # --- replies ---

@@ -85,16 +85,25 @@ def may_be_full(kind: KindConfig, is_own_cluster: bool) -> bool:
     return bool(_needs(kind, is_own_cluster))
 
 
+def suitable_nodes(kind: KindConfig, is_own_cluster: bool) -> list[str]:
+    """Return the ids of the nodes that have a kind's labels, and are large enough for one executor."""
+    needs = _needs(kind, is_own_cluster)
+    return [
+        node["NodeID"]
+        for node in living_nodes()
+        if all(_matches(node["Labels"].get(name), str(rule)) for name, rule in kind.labels.items())
+        and all(node["Resources"].get(name, 0) >= amount for name, amount in needs.items())
+    ]
+
+
 def to_add(kind: KindConfig, is_own_cluster: bool) -> str:
     """Return what the user has to add for an executor to start.
 
     This is empty if a node is large enough, or if Ray may add such a node.
     """
+    if suitable_nodes(kind, is_own_cluster):
+        return ""
     needs = _needs(kind, is_own_cluster)
-    for node in living_nodes():
-        has_labels = all(_matches(node["Labels"].get(name), str(rule)) for name, rule in kind.labels.items())
-        if has_labels and all(node["Resources"].get(name, 0) >= amount for name, amount in needs.items()):
-            return ""
     if not is_own_cluster and ray_internals.may_add_nodes(needs):
         return ""
     described = [

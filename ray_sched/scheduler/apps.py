@@ -119,7 +119,7 @@ class Apps:
             self._remove(request.name)
         elif request.action != AppRequest.LIST:
             raise BadMessageError("this group does not support that app request: upgrade it")
-        return AppReleases(releases=self.shown(request.name))
+        return AppReleases(releases=self.shown(request.name), installs_requirements=True)
 
     def _offer(self, id: str) -> AppReleases:
         """Keep the pieces of a list for a while, and say which of them the store has."""
@@ -175,12 +175,13 @@ class Apps:
             self._publish()
 
     def shown(self, app: str = "") -> list[AppRelease]:
-        """Return the releases of an app, or of all apps, without the values of their variables."""
+        """Return the releases of an app, or of all apps, without requirements and values of variables."""
         table = ReleaseTable(self._published.serialized())
         shown = table.of(app) if app else table.all
         for release in shown:
             supply = self._supply.get(kind_of(release), ReleaseSupply())
             release.settings.env.update(dict.fromkeys(release.settings.env, ""))
+            release.settings.ClearField("requirements")
             release.executors = supply.ready
             release.error = release.error or supply.error
             if release.state == STARTING:
@@ -188,6 +189,8 @@ class Apps:
         return shown
 
     def _note(self, release: AppRelease, supply: ReleaseSupply) -> str:
+        if supply.is_installing:
+            return "it is preparing its packages"
         left = self._left_to_lender.get(kind_of(release))
         if left is None:
             return "it is waiting for cluster capacity" if supply.lacks_room else ""
@@ -261,13 +264,15 @@ class Apps:
             most = settings.max_executors or None
             for starting in self._table.of(release.app, STARTING):
                 most = self._left_to_lender.get(kind_of(starting), most)
-            wanted[kind_of(release)] = WantedRelease(settings.kind, least, most, settings.timeout_s)
+            wanted[kind_of(release)] = _executors_of(release, least, most)
         for release in self._table.in_state(STARTING):
-            wanted[kind_of(release)] = WantedRelease(release.settings.kind, 1, 1, release.settings.timeout_s)
+            wanted[kind_of(release)] = _executors_of(release, 1, 1)
         # In a shared Ray cluster, a spare would take resources from others.
         for draft in () if self._config.ray_address else self._table.expecting_next(time.time()):
             kind = kinds.of_release(draft.app, self._table.next_number(draft.app))
-            wanted[kind] = WantedRelease(draft.settings.kind, 1, 1, draft.settings.timeout_s, is_spare=True)
+            live = self._table.serving(draft.app)  # the requirements of a failed draft may not install
+            requirements = tuple(live.settings.requirements) if live else ()
+            wanted[kind] = _executors_of(draft, 1, 1)._replace(is_spare=True, requirements=requirements)
         return wanted
 
     def _advance(self, table: ReleaseTable, release: AppRelease, supply: ReleaseSupply) -> None:
@@ -317,6 +322,18 @@ class Apps:
             dropped = {each.name for _, each in table.functions(DRAINING)} - serving.keys()
             self._functions.serve(serving, dropped)
             self._published = table
+
+
+def _executors_of(release: AppRelease, least: int, most: int | None) -> WantedRelease:
+    settings = release.settings
+    return WantedRelease(
+        settings.kind,
+        least,
+        most,
+        settings.timeout_s,
+        requirements=tuple(settings.requirements),
+        is_starting=release.state == STARTING,
+    )
 
 
 def _check_request(id: str) -> None:

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ReleaseSettings(_message.Message):
-    __slots__ = ("modules", "setup", "env", "kind", "min_executors", "max_executors", "max_calls", "max_memory", "timeout_s", "around", "django", "is_draft")
+    __slots__ = ("modules", "setup", "env", "kind", "min_executors", "max_executors", "max_calls", "max_memory", "timeout_s", "around", "django", "is_draft", "requirements")
     class EnvEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -27,6 +27,7 @@ class ReleaseSettings(_message.Message):
     AROUND_FIELD_NUMBER: _ClassVar[int]
     DJANGO_FIELD_NUMBER: _ClassVar[int]
     IS_DRAFT_FIELD_NUMBER: _ClassVar[int]
+    REQUIREMENTS_FIELD_NUMBER: _ClassVar[int]
     modules: _containers.RepeatedScalarFieldContainer[str]
     setup: str
     env: _containers.ScalarMap[str, str]
@@ -39,7 +40,8 @@ class ReleaseSettings(_message.Message):
     around: str
     django: str
     is_draft: bool
-    def __init__(self, modules: _Optional[_Iterable[str]] = ..., setup: _Optional[str] = ..., env: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., min_executors: _Optional[int] = ..., max_executors: _Optional[int] = ..., max_calls: _Optional[int] = ..., max_memory: _Optional[int] = ..., timeout_s: _Optional[float] = ..., around: _Optional[str] = ..., django: _Optional[str] = ..., is_draft: bool = ...) -> None: ...
+    requirements: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, modules: _Optional[_Iterable[str]] = ..., setup: _Optional[str] = ..., env: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., min_executors: _Optional[int] = ..., max_executors: _Optional[int] = ..., max_calls: _Optional[int] = ..., max_memory: _Optional[int] = ..., timeout_s: _Optional[float] = ..., around: _Optional[str] = ..., django: _Optional[str] = ..., is_draft: bool = ..., requirements: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DeployedFunction(_message.Message):
     __slots__ = ("name", "signature", "options", "batch_size", "batch_wait_s", "replicas")
@@ -198,16 +200,18 @@ class AppRelease(_message.Message):
     def __init__(self, app: _Optional[str] = ..., number: _Optional[int] = ..., state: _Optional[_Union[AppRelease.State, str]] = ..., settings: _Optional[_Union[ReleaseSettings, _Mapping]] = ..., files: _Optional[str] = ..., request: _Optional[str] = ..., created_at: _Optional[float] = ..., previous: _Optional[int] = ..., copy_of: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[DeployedFunction, _Mapping]]] = ..., error: _Optional[str] = ..., is_removed: bool = ..., django: _Optional[_Union[DjangoProject, _Mapping]] = ..., executors: _Optional[int] = ..., note: _Optional[str] = ...) -> None: ...
 
 class AppReleases(_message.Message):
-    __slots__ = ("releases", "offers", "pieces", "stored")
+    __slots__ = ("releases", "offers", "pieces", "stored", "installs_requirements")
     RELEASES_FIELD_NUMBER: _ClassVar[int]
     OFFERS_FIELD_NUMBER: _ClassVar[int]
     PIECES_FIELD_NUMBER: _ClassVar[int]
     STORED_FIELD_NUMBER: _ClassVar[int]
+    INSTALLS_REQUIREMENTS_FIELD_NUMBER: _ClassVar[int]
     releases: _containers.RepeatedCompositeFieldContainer[AppRelease]
     offers: _containers.RepeatedCompositeFieldContainer[FilesOffer]
     pieces: str
     stored: bytes
-    def __init__(self, releases: _Optional[_Iterable[_Union[AppRelease, _Mapping]]] = ..., offers: _Optional[_Iterable[_Union[FilesOffer, _Mapping]]] = ..., pieces: _Optional[str] = ..., stored: _Optional[bytes] = ...) -> None: ...
+    installs_requirements: bool
+    def __init__(self, releases: _Optional[_Iterable[_Union[AppRelease, _Mapping]]] = ..., offers: _Optional[_Iterable[_Union[FilesOffer, _Mapping]]] = ..., pieces: _Optional[str] = ..., stored: _Optional[bytes] = ..., installs_requirements: bool = ...) -> None: ...
 
 class AppRequest(_message.Message):
     __slots__ = ("action", "name", "id", "settings", "number")

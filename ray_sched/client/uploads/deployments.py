@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from ray_sched.client.jobs import JobRequests, Jobs
@@ -21,6 +22,7 @@ from ray_sched.config.sizes import bytes_in, size_text
 from ray_sched.core.catalog import releases
 from ray_sched.errors import (
     AccessDeniedError,
+    BadMessageError,
     DeployError,
     InvalidArgumentError,
     NoResourcesError,
@@ -94,6 +96,7 @@ class Deployments(Jobs):
         django: str | None = None,
         app: str | None = None,
         env: Mapping[str, str] | None = None,
+        requirements: str | os.PathLike[str] | None = None,
         setup: str | None = None,
         around: str | None = None,
         executors: tuple[int, int | None] = (1, None),
@@ -114,6 +117,8 @@ class Deployments(Jobs):
                 deployed.
             app: The app's name. Default: the top-level package of the first module, or else of `django`.
             env: Environment variables for its executors.
+            requirements: A pip requirements file with [the release's packages](apps.md#packages). A relative
+                path starts at `folder`.
             setup: An initializer, as "MODULE:FUNCTION". Each executor calls it before it imports the modules.
             around: A function, as "MODULE:FUNCTION", that returns a context manager. That wraps [each
                 attempt](jobs.md#per-attempt-hooks) of the app's functions.
@@ -134,7 +139,13 @@ class Deployments(Jobs):
             InvalidArgumentError: An argument is invalid, or the project is too large.
         """
         from ray_sched.code.project import project_of
+        from ray_sched.code.requirements import read_requirements
 
+        if not isinstance(requirements, (str, os.PathLike, type(None))):
+            raise InvalidArgumentError(
+                f"requirements must be the path of a file, got a {type(requirements).__name__}"
+            )
+        packages = [] if requirements is None else read_requirements(Path(folder, requirements))
         try:
             settings = ReleaseSettings(
                 modules=modules,
@@ -142,6 +153,7 @@ class Deployments(Jobs):
                 setup=setup,
                 around=around,
                 env=env,
+                requirements=packages,
                 kind=kind,
                 min_executors=executors[0],
                 max_executors=_limit("the maximum number of executors", executors[1]),
@@ -158,7 +170,7 @@ class Deployments(Jobs):
         return self._deploy_project(name, settings, project_of(settings, folder, include, exclude))
 
     def rollback(self, app: str, to: int | None = None) -> Release:
-        """Deploy a copy of an earlier release's files and settings, and return it when it is live.
+        """Deploy a copy of an earlier release, with its packages and settings. Return it when it is live.
 
         A logged warning lists the data files that have changed in the project folder since then.
 
@@ -207,6 +219,8 @@ class Deployments(Jobs):
         from ray_sched.client.uploads.release_upload import ReleaseUpload
 
         self.peer.require(Feature.APPS)
+        if settings.requirements and not self._reply_patiently(AppRequest(name=app)).installs_requirements:
+            raise BadMessageError("this group runs version 0.5 or earlier, without requirements: upgrade it")
         project.check_size()
         log.info("The release has %s.", project.summary())
         if project.left_out:

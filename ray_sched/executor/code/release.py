@@ -128,7 +128,10 @@ class LoadedRelease:
             self._set_variables()
             return
         fetch = functools.partial(_fetch, kvs, releases.pieces_prefix(self._table_key))
-        self._copy = ReleaseCopy(parse(ReleaseFiles, stored), self._copies, release.request, fetch)
+        files = parse(ReleaseFiles, stored)
+        if self._settings.requirements:  # the packages of the deploying program would hide the release's
+            files.ClearField("package_path")
+        self._copy = ReleaseCopy(files, self._copies, release.request, fetch)
         running = table.in_state(releases.STARTING, releases.SERVING, releases.DRAINING)
         with unlocked:
             self._copy.remove_others({each.request for each in running})
