@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.addresses import module_address
 from tests.commands import Foreground, assert_nothing_left
 
 DEMO = Path(__file__).parents[1] / "examples" / "demo.py"
-HOST = "127.0.5.61"
+HOST = module_address(__name__)
 
 
 @pytest.mark.slow

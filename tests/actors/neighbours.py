@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -15,12 +14,12 @@ from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.wire import ports
 from tests.actors.in_process import group
+from tests.addresses import module_addresses
 from tests.waiting import eventually
 from tests.wire.fakes import FakeExecutor, FakeManagement, Mailbox, Pusher
 from tests.wire.fakes import messages as m
 
-WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-HOST, MANAGEMENT, ORIGINAL = (f"127.0.45.{3 * WORKER + number}" for number in range(1, 4))
+HOST, MANAGEMENT, ORIGINAL = module_addresses(__name__, 3)
 
 
 class Neighbours:

@@ -18,9 +18,10 @@ from ray_sched.scheduler.catalog_store import DAG_INDEX, CatalogStore
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2
 from ray_sched.wire.internal_pb2 import DagRecord, FunctionRecord
+from tests.addresses import module_address
 from tests.dags import dag
 
-IP = "127.0.8.11"
+IP = module_address(__name__)
 RECORD = FunctionRecord()
 CONFIG = Config(host=IP)
 

@@ -8,10 +8,11 @@ from pathlib import Path
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from tests.actors.in_process import executor, group
+from tests.addresses import module_addresses
 from tests.waiting import eventually
 from tests.wire.fakes import LegacyClient, Pusher, messages
 
-FIRST, SECOND, STRANGER, NODE = (f"127.0.39.{number}" for number in range(1, 5))
+FIRST, SECOND, STRANGER, NODE = module_addresses(__name__, 4)
 WRITTEN = "funcs/f"
 """A store key with a value. The fake executor writes no result, and a deleted DAG would wait for one."""
 

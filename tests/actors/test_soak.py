@@ -20,6 +20,7 @@ from ray_sched.core.values.results import RESTORED_S
 from ray_sched.kvs.store import Store
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
+from tests.addresses import new_address
 from tests.dags import dag
 from tests.executor.bench import Bench, chain
 from tests.ingress.test_loop import CONFIG, running
@@ -66,7 +67,7 @@ def test_an_ingress_does_not_grow_as_executors_dags_and_clients_come_and_go(
 ) -> None:
     caplog.set_level(logging.CRITICAL, "ray_sched")  # pytest keeps what is logged, with all objects
     updates = itertools.count(1)
-    config = CONFIG.replace(host="127.0.8.23", **{"constants.remembered": 10})
+    config = CONFIG.replace(host=new_address(), **{"constants.remembered": 10})
     with ExitStack() as stack:
         serve(config.kvs_host, stack, Store())
         ingress = stack.enter_context(running(config))
@@ -99,8 +100,8 @@ def test_an_ingress_does_not_grow_as_executors_dags_and_clients_come_and_go(
         check_growth(play, "Status", "StatusReceived", "ExecutorBusy", "LWW", "Single", "_Times")
 
 
-def test_an_executor_does_not_grow_with_each_call(tmp_path: Path) -> None:
-    with Bench("127.0.17.30", tmp_path) as bench:
+def test_an_executor_does_not_grow_with_each_call(ip: str, tmp_path: Path) -> None:
+    with Bench(ip, tmp_path) as bench:
         bench.start(config=bench.config.replace(**{"constants.remembered": 10}))
         bench.register("f", lambda library, *arguments: len(arguments))
 

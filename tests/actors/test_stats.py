@@ -14,6 +14,7 @@ SHORT_PERIODS = {"constants.stats_period_s": 0.1, "constants.background_nice": 0
 
 @pytest.mark.usefixtures("logging_kept")
 def test_calls_of_each_period_are_logged_without_a_management_node(
+    ip: str,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     lines: list[str] = []
@@ -25,7 +26,7 @@ def test_calls_of_each_period_are_logged_without_a_management_node(
     def periods() -> int:
         return int(stats.status()["counts"].get("reports", 0))
 
-    stats = StatsReporterActor(Config(host="127.0.35.1").replace(**SHORT_PERIODS))
+    stats = StatsReporterActor(Config(host=ip).replace(**SHORT_PERIODS))
     try:
         stats.record(ArrivalBatch({"f": 3, "g": 5}, {"d": [0.5]}))
         eventually(lambda: logged() == 1, "a line about the calls")

@@ -17,6 +17,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from tests.actors import in_process
 from tests.actors.in_process import group
+from tests.addresses import module_addresses
 from tests.dags import dag
 from tests.waiting import eventually
 from tests.wire.fakes import (
@@ -30,7 +31,7 @@ from tests.wire.fakes import (
     messages,
 )
 
-HOST, STORE, NODE, OTHER = "127.0.37.1", "127.0.37.2", "127.0.37.3", "127.0.37.4"
+HOST, STORE, NODE, OTHER = module_addresses(__name__, 4)
 FUNCTION = "f"
 WRITTEN = "result"
 """A store key with a value. The fake executor writes no result, and a deleted DAG would wait for one."""

@@ -21,10 +21,10 @@ from ray_sched.config import Config
 from ray_sched.errors import RefusedError
 from ray_sched.executor.executor_server import ExecutorServer
 from tests.actors.in_process import group
+from tests.addresses import module_address
 from tests.waiting import WAIT_S, eventually
 
-WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-HOST = f"127.0.47.{WORKER + 1}"
+HOST = module_address(__name__)
 
 pytestmark = pytest.mark.filterwarnings("ignore:this group loses its jobs")
 

@@ -8,13 +8,14 @@ import pytest
 
 import ray_sched
 from ray_sched.client.client import Client
+from tests.addresses import new_address
 from tests.apps.shop import RunningGroup, running_group
 from tests.commands import PATIENCE_S
 
 
 @pytest.fixture(scope="package")
 def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningGroup]:
-    with running_group("127.0.8.57", tmp_path_factory.mktemp("apps")) as running:
+    with running_group(new_address(), tmp_path_factory.mktemp("apps")) as running:
         yield running
 
 

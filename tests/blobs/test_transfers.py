@@ -18,6 +18,7 @@ from ray_sched.client.values.arguments import ArgumentDependencies, add_argument
 from ray_sched.config import Config
 from ray_sched.journal.runtime_folder import remove_files
 from ray_sched.wire import cloudburst_pb2 as cb
+from tests.addresses import new_address
 from tests.blobs.files import read_file, write_file
 from tests.waiting import eventually
 
@@ -128,7 +129,7 @@ ResultFolder.create({ip!r}, pathlib.Path({str(tmp_path)!r}), 0).add("result", 1,
 
 
 def test_the_files_of_killed_executors_end_with_their_own_group(tmp_path):
-    config = Config(host="127.0.49.9").replace(**{"executor.runtime_dir": str(tmp_path)})
+    config = Config(host=new_address()).replace(**{"executor.runtime_dir": str(tmp_path)})
     code = f"""
 import os, pathlib
 from ray_sched.blobs.result_folder import ResultFolder

@@ -24,12 +24,13 @@ from ray_sched.cli.main import main
 from ray_sched.cluster.launch import ray_cluster
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError
+from tests.addresses import module_addresses
 from tests.commands import PATIENCE_S, RAY_SCHED, Foreground, Up, assert_nothing_left, left_behind, run, runs
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.usefixtures("without_extras")
 
-HOST, NEIGHBOUR = "127.0.5.43", "127.0.5.48"
+HOST, NEIGHBOUR = module_addresses(__name__, 2)
 
 
 @pytest.fixture
@@ -299,60 +300,60 @@ def test_a_group_in_an_existing_ray_cluster(started: list[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_a_signal_stops_everything_while_it_starts(state: Path, start: Any) -> None:
+def test_a_signal_stops_everything_while_it_starts(ip: str, state: Path, start: Any) -> None:
     """`tests/faults/test_kills.py` sends SIGINT when all is ready."""
-    up = start("  policy ", "--host", "127.0.5.44", "--executors", "1")
+    up = start("  policy ", "--host", ip, "--executors", "1")
     up.signal(signal.SIGTERM)
     assert up.wait() == 130, up.lines
-    assert_nothing_left(state, "127.0.5.44")
+    assert_nothing_left(state, ip)
 
 
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.nightly
-def test_a_second_signal_stops_everything_at_once(state: Path, start: Any) -> None:
-    up = start("Stop it with Ctrl-C", "--host", "127.0.5.45", "--executors", "0")
+def test_a_second_signal_stops_everything_at_once(ip: str, state: Path, start: Any) -> None:
+    up = start("Stop it with Ctrl-C", "--host", ip, "--executors", "0")
     below = psutil.Process(up.process.pid).children(recursive=True)
     up.signal(signal.SIGINT)
     up.wait_for("Stopping everything")
     up.signal(signal.SIGINT)
     assert up.wait() == 130, up.lines
     assert [process for process in below if runs(process)] == []
-    assert_nothing_left(state, "127.0.5.45")
+    assert_nothing_left(state, ip)
 
 
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("part", ["raylet", "gcs_server"])
 @pytest.mark.nightly
-def test_a_group_ends_with_its_ray_node(state: Path, start: Any, part: str) -> None:
-    up = start("Stop it with Ctrl-C", "--host", "127.0.5.52", "--executors", "0")
+def test_a_group_ends_with_its_ray_node(ip: str, state: Path, start: Any, part: str) -> None:
+    up = start("Stop it with Ctrl-C", "--host", ip, "--executors", "0")
     processes = psutil.Process(up.process.pid).children(recursive=True)
     next(process for process in processes if process.name() == part).kill()
     assert up.wait() == 1
     assert "ray-sched: the Ray node of this group has exited, which stopped the group\n" in up.lines
-    assert_nothing_left(state, "127.0.5.52")
+    assert_nothing_left(state, ip)
 
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_the_next_command_cleans_up_after_a_killed_supervisor(state: Path, start: Any) -> None:
-    up = start("  ray ", "--host", "127.0.5.46", "--executors", "0")
-    supervisor = json.loads((state / "127.0.5.46.json").read_text())
+def test_the_next_command_cleans_up_after_a_killed_supervisor(ip: str, state: Path, start: Any) -> None:
+    up = start("  ray ", "--host", ip, "--executors", "0")
+    supervisor = json.loads((state / f"{ip}.json").read_text())
     os.kill(supervisor["pid"], signal.SIGKILL)
     assert up.wait() == 1
     assert "exited unexpectedly" in up.lines[-1]
     assert Path(supervisor["folder"]).exists()
-    assert run("down", "--host", "127.0.5.46").returncode == 1
+    assert run("down", "--host", ip).returncode == 1
     assert not Path(supervisor["folder"]).exists()
-    assert_nothing_left(state, "127.0.5.46")
+    assert_nothing_left(state, ip)
 
 
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.nightly
-def test_a_group_ends_when_its_up_is_killed_before_it_is_detached(state: Path, start: Any) -> None:
-    up = start("  ray ", "--host", "127.0.5.47", "--executors", "0", "--detach")
+def test_a_group_ends_when_its_up_is_killed_before_it_is_detached(ip: str, state: Path, start: Any) -> None:
+    up = start("  ray ", "--host", ip, "--executors", "0", "--detach")
     up.process.kill()
     eventually(lambda: not left_behind(state), "all processes end", PATIENCE_S)
-    assert_nothing_left(state, "127.0.5.47")
+    assert_nothing_left(state, ip)

@@ -13,12 +13,13 @@ import pytest
 
 import ray_sched
 from ray_sched.cluster import names
+from tests.addresses import module_address
 from tests.commands import PATIENCE_S, Up, run
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
-HOST = "127.0.5.78"
+HOST = module_address(__name__)
 POLICY = """
 from ray_sched.policy import Policy
 

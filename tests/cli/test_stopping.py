@@ -14,12 +14,13 @@ import psutil
 import pytest
 
 import ray_sched
+from tests.addresses import module_address
 from tests.commands import PATIENCE_S, RAY_SCHED, Foreground, Up, assert_nothing_left, run
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
 
-HOST = "127.0.5.53"
+HOST = module_address(__name__)
 
 
 @pytest.fixture

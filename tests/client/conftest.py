@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import queue
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -24,10 +23,10 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2, message_types, ports
 from ray_sched.wire.codec import WANTS_REASON, Reply
 from ray_sched.wire.versions import ONLY_OURS, Versions
+from tests.addresses import module_addresses
 from tests.waiting import WAIT_S
 
-WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-IP, KVS_IP, LOCAL_IP = (f"127.0.4.{100 + 3 * WORKER + number}" for number in range(3))
+IP, KVS_IP, LOCAL_IP = module_addresses(__name__, 3)
 """Each process of pytest has its own addresses, because it runs the files of this folder at the same time."""
 
 OK = cb.GenericResponse(success=True).SerializeToString()

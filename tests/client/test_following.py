@@ -30,11 +30,12 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import message_types, ports
 from ray_sched.wire.membership import Membership
 from ray_sched.wire.versions import Versions
-from tests.client.conftest import MIXED, OK, WORKER, FakeScheduler
+from tests.addresses import module_addresses
+from tests.client.conftest import MIXED, OK, FakeScheduler
 from tests.one_port import Forwarder
 from tests.waiting import WAIT_S, eventually
 
-OLD, NEW, THIRD = (f"127.0.14.{10 + 3 * WORKER + number}" for number in range(3))
+OLD, NEW, THIRD = module_addresses(__name__, 3)
 NAME = "head.test"
 
 

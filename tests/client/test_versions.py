@@ -24,8 +24,9 @@ from ray_sched.serialization import own_modules, unpickling
 from ray_sched.serialization.values import dumps, from_value, loads, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.ports import CONNECT, tcp
+from tests.addresses import module_address
 
-HOST = "127.0.4.41"
+HOST = module_address(__name__)
 HERE = "{}.{}".format(*sys.version_info)
 BOTH = f"this program has Python {HERE} and the executors have 3.99, so they cannot run"
 

@@ -18,9 +18,10 @@ from ray_sched.cloudburst import CloudburstConnection, CloudburstReference
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
 from tests.actors.in_process import group
+from tests.addresses import module_address
 from tests.waiting import WAIT_S, eventually
 
-HOST = "127.0.46.1"
+HOST = module_address(__name__)
 
 
 @pytest.fixture(scope="module")

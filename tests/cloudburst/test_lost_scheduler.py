@@ -8,9 +8,10 @@ import pytest
 
 from ray_sched.cloudburst import CloudburstConnection, connection
 from ray_sched.errors import NotRunningError, TimedOutError
+from tests.addresses import module_address
 from tests.ingress.test_loop import CONFIG, running
 
-HOST = "127.0.8.37"
+HOST = module_address(__name__)
 
 
 def test_a_call_without_a_reply_raises_an_error(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,11 +13,12 @@ import pytest
 import ray
 
 from ray_sched.cluster.ray_environment import OWN_CLUSTER, TOKEN
+from tests.addresses import module_address
 from tests.commands import PATIENCE_S, RAY_SCHED
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
 
-HOST = "127.0.5.91"
+HOST = module_address(__name__)
 LIST_FUNCTIONS = """
 import logging, os, ray, ray_sched
 from ray._raylet import get_authentication_mode

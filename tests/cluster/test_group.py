@@ -16,6 +16,7 @@ from ray_sched.cluster.group import Group
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, NotRunningError, PortTakenError, TimedOutError
+from tests.addresses import new_address
 from tests.cluster import standins
 from tests.local_cluster import local_cluster
 from tests.waiting import eventually
@@ -30,12 +31,10 @@ def cluster(without_extras: None) -> Iterator[str]:
 
 
 @pytest.fixture
-def config(tmp_path: Path, request: pytest.FixtureRequest) -> Config:
+def config(tmp_path: Path, ip: str) -> Config:
     """A host for each test, without executors."""
-    tests = sorted(item.name for item in request.session.items if item.fspath == request.node.fspath)
-    host = f"127.0.5.{10 + tests.index(request.node.name)}"
     changes = {"kvs.path": str(tmp_path / "calls"), "executor.count": 0, "stop_timeout_s": 40.0}
-    return Config(host=host).replace(**changes)
+    return Config(host=ip).replace(**changes)
 
 
 def calls(config: Config) -> list[str]:
@@ -87,7 +86,7 @@ def test_actors_become_ready_in_order_and_stop_in_the_opposite_order(config: Con
 @pytest.fixture(scope="module")
 def running(cluster: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Group]:
     """A group that no test changes, with a key-value store elsewhere."""
-    config = Config(host="127.0.5.8").replace(
+    config = Config(host=new_address()).replace(
         **{
             "kvs.path": str(tmp_path_factory.mktemp("running") / "calls"),
             "kvs.host": "127.0.5.9",

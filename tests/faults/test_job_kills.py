@@ -21,6 +21,7 @@ import psutil
 import pytest
 
 import ray_sched
+from tests.addresses import new_address
 from tests.commands import Up
 from tests.faults.test_kills import kill
 from tests.faults.workload import SEED
@@ -66,8 +67,10 @@ def test_confirmed_jobs_run_whenever_everything_is_killed(
     monkeypatch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setenv("RAY_SCHED_EXECUTOR_RUNTIME_DIR", str(tmp_path / "runtime"))
     shop, rng = Shop(tmp_path / "runs"), random.Random(SEED)
+    host = new_address()
     for kills in range(KILLS + 1):
-        host = f"127.0.19.{70 + (kills + 2) // 3}"
+        if kills % 3 == 1:
+            host = new_address()
         up = Up("--host", host, "--executors", "2", "--no-web", "--kvs-path", str(tmp_path / "kvs.db"))
         up.wait_for("Stop it with Ctrl-C")
         command, stop = psutil.Process(up.process.pid), threading.Event()

@@ -21,11 +21,12 @@ import pytest
 
 import ray_sched
 from ray_sched.client.client import Client
+from tests.addresses import module_address
 from tests.commands import Up, assert_nothing_left, runs
 from tests.faults.workload import SEED, SETTINGS, History, check, exists, working
 from tests.waiting import WAIT_S, eventually
 
-HOST = "127.0.19.2"
+HOST = module_address(__name__)
 ACTORS = 10
 QUEUED = 50
 SECONDS = float(os.environ.get("SECONDS") or 8)

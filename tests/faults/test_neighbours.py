@@ -19,6 +19,7 @@ import pytest
 
 import ray_sched
 from ray_sched.client.client import Client
+from tests.addresses import module_address
 from tests.commands import RAY_SCHED, Foreground
 from tests.faults.test_kills import actors_of
 from tests.faults.workload import History, check, working
@@ -27,7 +28,7 @@ from tests.waiting import WAIT_S
 
 log = logging.getLogger(__name__)
 
-HOST = "127.0.19.3"
+HOST = module_address(__name__)
 IS_LONG = bool(os.environ.get("SECONDS"))
 MEMORY = (5 if IS_LONG else 3) * 2**30
 SECONDS = float(os.environ.get("SECONDS") or 24) / 3

@@ -27,6 +27,7 @@ from ray_sched.serialization.values import dumps
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from tests.actors.in_process import group
+from tests.addresses import module_addresses
 from tests.core.checks import check_pins, check_table
 from tests.executor.bench import Bench
 from tests.fuzz.inputs import NOWHERE, SESSION
@@ -34,8 +35,7 @@ from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import FakeExecutor, FakeManagement, FakePeer, LegacyClient, Pusher
 
 WAIT_MS: Final = 20_000
-PEER: Final = "127.0.17.251"
-MANAGEMENT: Final = "127.0.17.252"
+EXECUTOR, PEER, MANAGEMENT = module_addresses(__name__, 3)
 
 
 class Target:
@@ -119,7 +119,7 @@ class Group(Target):
         self._watch_calls()
         self._actors = self.stack.enter_context(group(config))
         pusher = self.stack.enter_context(closing(Pusher()))
-        self._executor = self.stack.enter_context(FakeExecutor(NOWHERE, 0, ip, pusher, gpu=True))
+        self._executor = self.stack.enter_context(FakeExecutor(EXECUTOR, 0, ip, pusher, gpu=True))
         self._peer = self.stack.enter_context(closing(FakePeer(PEER, pusher)))
         self._client = self.stack.enter_context(LegacyClient(ip))
         # From now on the index of functions is a set. Inputs can change its content, but not its type.
@@ -144,6 +144,8 @@ class Group(Target):
         self.stack.enter_context(pytest.MonkeyPatch.context()).setattr(local_mode._Actor, "submit", watched)
 
     def send(self, port: int, frames: list[bytes]) -> None:
+        # Inputs are the same in each run. Both addresses have the same length, so messages stay valid.
+        frames = [frame.replace(NOWHERE.encode(), EXECUTOR.encode()) for frame in frames]
         if port not in ports.REQUEST_PORTS:
             super().send(port, frames)
             return

@@ -18,6 +18,7 @@ from typing import Any, Final
 import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
 
+from tests.addresses import new_address
 from tests.fuzz.inputs import Input, any_input
 from tests.fuzz.targets import TARGETS, Target
 
@@ -31,8 +32,7 @@ CORPUS: Final = Path(__file__).with_name("corpus")
 
 @pytest.fixture(scope="module", params=TARGETS)
 def target(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
-    ip = f"127.0.17.{20 + list(TARGETS).index(request.param)}"
-    with closing(TARGETS[request.param](ip, tmp_path_factory.mktemp("fuzz"))) as target:
+    with closing(TARGETS[request.param](new_address(), tmp_path_factory.mktemp("fuzz"))) as target:
         yield target
 
 

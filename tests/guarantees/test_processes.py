@@ -18,6 +18,7 @@ import pytest
 import ray_sched
 from ray_sched.blobs import shared_files
 from ray_sched.client.client import Client
+from tests.addresses import module_address
 from tests.commands import PATIENCE_S, Up, run
 from tests.faults.test_kills import actors_of, kill
 from tests.guarantees.calls import KINDS, SLOW_S, Calls, each, lines, note, outcome
@@ -25,7 +26,7 @@ from tests.programs.test_large_values import ELSEWHERE
 from tests.waiting import eventually
 from tests.without_extras import extras_hidden
 
-HOST = "127.0.19.4"
+HOST = module_address(__name__)
 EXECUTOR_TIMEOUT_S = 7
 PROGRAM = f"""
 import sys, time, zlib

@@ -37,6 +37,7 @@ from ray_sched.errors import ResultLostError
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.wire.ports import RELAY
 from tests.actors.in_process import group
+from tests.addresses import new_addresses
 from tests.guarantees.calls import SLOW_S, lines, note, wait_for
 from tests.guarantees.steps import MB, SIZE, address, clean, load, occupy, place, total, used_memory
 from tests.memory_limit import memory_limit
@@ -364,7 +365,7 @@ def test_with_keys_results_go_from_machine_to_machine_and_outlast_a_departure(
     def copies() -> list[int]:
         return [len(glob.glob(f"/dev/shm/*/results-*-{ip}.d/*")) for ip in ips]
 
-    host, own_ip, *ips = (f"127.0.49.{number}" for number in range(1, 5))
+    host, own_ip, *ips = new_addresses(4)
     key_files.new("alice", tmp_path / "keys")
     settings = {"security.curve": str(tmp_path / "keys"), "executor.runtime_dir": str(tmp_path / "runtime")}
     config, departed = Config(host=host).replace(**settings), threading.Event()

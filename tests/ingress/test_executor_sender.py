@@ -17,9 +17,10 @@ from ray_sched.ingress.executor_sender import HOLD_S, MAX_HELD, RETRY_S, UNPIN_S
 from ray_sched.wire import sockets as sockets_module
 from ray_sched.wire.ports import CLASSIC, tcp
 from ray_sched.wire.sockets import HIGH_WATER_MARK, MAX_LINGERING, Channels, make_room
+from tests.addresses import module_address
 from tests.waiting import WAIT_S, eventually
 
-HOST = "127.0.12.11"
+HOST = module_address(__name__)
 WAIT_MS = int(WAIT_S * 1000)
 FULL: Address = (HOST, 5)
 """No executor listens there until a test binds its ports."""

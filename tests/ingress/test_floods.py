@@ -12,13 +12,14 @@ from ray_sched.config import Config
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, ports
 from tests.actors.in_process import executor, group
+from tests.addresses import module_addresses
 from tests.floods import flood
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import FakeExecutor, LegacyClient, Pusher
 
 pytestmark = pytest.mark.nightly
 
-HOST, NODE, STRANGER = "127.0.39.11", "127.0.39.12", "127.0.39.13"
+HOST, NODE, STRANGER = module_addresses(__name__, 3)
 
 WRITTEN = "funcs/f"
 """A store key with a value. The fake executor writes no result, and a deleted DAG would wait for one."""

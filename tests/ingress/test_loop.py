@@ -30,11 +30,12 @@ from ray_sched.wire import internal_pb2, ports
 from ray_sched.wire.codec import WANTS_REASON, WORKING
 from ray_sched.wire.message_types import LOOKUP
 from ray_sched.wire.sockets import HIGH_WATER_MARK
+from tests.addresses import module_address, new_address
 from tests.dags import dag
 from tests.waiting import WAIT_S, eventually
 from tests.world.messages import error_of
 
-HOST = "127.0.8.21"
+HOST = module_address(__name__)
 WAIT_MS = int(WAIT_S * 1000)
 CONFIG = Config(host=HOST).replace(
     **{"policy.random_threshold": 0.0, "scheduler.executor_timeout_s": 600.0}  # there are no heartbeats
@@ -390,7 +391,7 @@ def test_an_executor_whose_sockets_are_full_gets_no_calls_until_they_have_room(
 
 @pytest.mark.parametrize("count", [0, 2])
 def test_a_client_may_connect_before_the_executors_of_its_group_have_reported(count: int) -> None:
-    setting = Setting(Config(host="127.0.8.29").replace(**{"executor.count": count}))
+    setting = Setting(Config(host=new_address()).replace(**{"executor.count": count}))
     try:
         setting.in_loop(lambda now: setting.loop.calls.learn(Update(1, 0, True, {}), now))
         assert (b"only-ours" in setting.request(ports.CONNECT, WANTS_REASON)[1]) == bool(count)

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 
@@ -12,14 +11,6 @@ from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from tests.waiting import WAIT_S
 from tests.wire.fakes import Pusher
-
-_addresses = itertools.cycle(f"127.0.2.{number}" for number in range(1, 100))
-
-
-@pytest.fixture
-def ip() -> str:
-    """A loopback address that no other running test uses."""
-    return next(_addresses)
 
 
 @pytest.fixture

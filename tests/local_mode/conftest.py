@@ -9,6 +9,7 @@ import pytest
 import ray_sched.local
 from ray_sched.cluster.group import Group
 from ray_sched.config import Config
+from tests.addresses import new_address
 
 STOP_S = 30.0
 BASE = Config().replace(
@@ -19,6 +20,6 @@ BASE = Config().replace(
 @pytest.fixture(scope="package")
 def group() -> Iterator[Group]:
     """A group that runs during all tests, so that Ray does, too."""
-    group = ray_sched.local.start(BASE.replace(host="127.0.16.1"))
+    group = ray_sched.local.start(BASE.replace(host=new_address()))
     yield group
     ray_sched.local.stop(group, STOP_S)

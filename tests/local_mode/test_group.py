@@ -14,6 +14,7 @@ import ray_sched.local
 from ray_sched.client.client import Client
 from ray_sched.cluster import local_mode, names
 from ray_sched.cluster.group import Group
+from tests.addresses import module_address
 from tests.local_mode.conftest import BASE, STOP_S
 from tests.waiting import WAIT_S, eventually
 
@@ -22,7 +23,7 @@ pytestmark = [
     pytest.mark.skipif(not local_mode.exists(), reason="this version of Ray has no local mode"),
 ]
 
-NEIGHBOUR = "127.0.16.2"
+NEIGHBOUR = module_address(__name__)
 
 
 @pytest.fixture

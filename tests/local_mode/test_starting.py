@@ -14,11 +14,12 @@ import ray_sched
 import ray_sched.local
 from ray_sched.cluster import local_mode, names
 from ray_sched.cluster.group import Group
+from tests.addresses import module_address
 from tests.local_mode.conftest import BASE, STOP_S
 
 pytestmark = pytest.mark.cluster
 
-HOST = "127.0.16.3"
+HOST = module_address(__name__)
 CONFIG = BASE.replace(host=HOST, **{"executor.count": 1})
 
 has_local_mode = pytest.mark.skipif(not local_mode.exists(), reason="this version of Ray has no local mode")

@@ -8,12 +8,13 @@ import ray_sched
 from ray_sched.cluster import names
 from ray_sched.errors import NotRunningError
 from tests.actors.in_process import without_ray
+from tests.addresses import module_addresses
 from tests.members.groups import Member
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import FakeAnna, Pusher
 from tests.wire.fakes import messages as m
 
-ANNA, A, B = (f"127.0.70.{number}" for number in (1, 2, 3))
+ANNA, A, B = module_addresses(__name__, 3)
 ON_ANNA = {"kvs.host": ANNA}
 
 

@@ -20,12 +20,13 @@ from ray_sched.errors import NotPrimaryError, NotRunningError, TimedOutError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON
+from tests.addresses import module_addresses
 from tests.commands import Up, run
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
-PRIMARY, MEMBER = "127.0.72.1", "127.0.16.2"
+MEMBER, PRIMARY = module_addresses(__name__, 2)
 APP = """
 import ray_sched
 

@@ -9,12 +9,13 @@ import pytest
 import ray_sched
 from ray_sched.cluster import names
 from ray_sched.errors import FunctionNotFoundError, NoSuchDagError
+from tests.addresses import module_addresses
 from tests.members.groups import Member
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*kvs-path")
 
-A, B, STRANGER = (f"127.0.71.{number}" for number in (1, 2, 3))
+A, B, STRANGER = module_addresses(__name__, 3)
 
 
 @pytest.fixture(scope="module")

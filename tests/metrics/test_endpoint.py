@@ -15,6 +15,7 @@ from ray_sched.cluster.metrics_publisher import can_export
 from ray_sched.config import Config
 from ray_sched.observe.metrics import METRICS
 from ray_sched.wire import ports
+from tests.addresses import module_addresses
 from tests.local_cluster import local_cluster
 from tests.ray_pages import ray_page
 from tests.waiting import eventually
@@ -26,9 +27,9 @@ pytestmark = [
 ]
 
 WAIT_S = 60.0
-PEER = "127.0.16.22"
+HOST, PEER = module_addresses(__name__, 2)
 """Nobody is there."""
-CONFIG = Config(host="127.0.16.21", start_timeout_s=240.0).replace(
+CONFIG = Config(host=HOST, start_timeout_s=240.0).replace(
     **{
         "executor.count": 2,
         "executor.idle_timeout_s": 8.0,  # executors report their cache counters four times as often

@@ -16,6 +16,7 @@ from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from ray_sched.cluster.launch import config_loading
 from ray_sched.config import PAGE_PORT, Config
+from tests.addresses import module_address
 from tests.nodes.clusters import AutoscaledNodes
 from tests.nodes.state import executors, supply
 from tests.waiting import eventually
@@ -23,7 +24,7 @@ from tests.waiting import eventually
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
 
 ROOT = Path(__file__).parents[2]
-HOST = "127.0.15.11"
+HOST = module_address(__name__)
 SHIPPED = config_loading.load(ROOT / "deploy/group.yaml", {}, {})
 QUICK = {"executor.idle_timeout_s": 2.0, "constants.nodes_period_s": 0.5, "web.port": 0}
 """Shorter times than those that are shipped."""

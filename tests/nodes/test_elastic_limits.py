@@ -8,6 +8,7 @@ import yaml
 
 import ray_sched
 from ray_sched.cluster.group import Group
+from tests.addresses import module_address
 from tests.nodes.clusters import AutoscaledNodes
 from tests.nodes.state import executors
 from tests.nodes.test_elastic import ROOT, START_S, STOP_S, config, nodes
@@ -15,7 +16,7 @@ from tests.waiting import eventually
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
 
-SHIPPED_HOST = "127.0.15.12"
+SHIPPED_HOST = module_address(__name__)
 
 
 def test_the_shipped_cluster_serves_a_call_after_its_idle_time() -> None:

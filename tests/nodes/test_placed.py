@@ -21,13 +21,14 @@ from ray_sched.cluster import names
 from ray_sched.cluster.group import Group
 from ray_sched.cluster.remote_group import RemoteGroup
 from ray_sched.config import Config, KindConfig
+from tests.addresses import module_addresses, new_address
 from tests.nodes.clusters import UNCLOSED, Nodes
 from tests.nodes.state import executors, policy_status, supply
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras"), UNCLOSED]
 
-HOST, RIGHT, LEFT = "127.0.15.31", "127.0.15.32", "127.0.15.33"
+HOST, RIGHT, LEFT = module_addresses(__name__, 3)
 IDLE_S = 1.0
 TOKEN = "secret"
 START_S, STOP_S = 240.0, 30.0
@@ -172,7 +173,7 @@ def test_a_call_survives_a_node_that_dies_while_an_executor_starts_there(
     eventually(all_have_left, "all CPUs are free")
     taken = ray.util.placement_group([{"CPU": 1}] * 3, strategy="SPREAD")
     assert taken.wait(WAIT_S)
-    late = nodes.add("127.0.15.34", 1)
+    late = nodes.add(new_address(), 1)
     call = client.submit(pow, 2, 6)
     eventually(lambda: supply(HOST)["starting"] == 1, "an executor starts")
     nodes.cut(late)
@@ -211,14 +212,14 @@ def test_a_drained_node_finishes_its_call_and_gets_no_new_ones(client: Client, n
     assert {call.result(timeout=START_S) for call in places} <= {"127.0.0.1", LEFT}
 
 
-def test_each_kind_runs_on_a_node_that_has_what_it_needs(client: Client, nodes: Nodes) -> None:
+def test_each_kind_runs_on_a_node_that_has_what_it_needs(ip: str, client: Client, nodes: Nodes) -> None:
     place = client.function(lambda: (ray.util.get_node_ip_address(), os.environ.get("CUDA_VISIBLE_DEVICES")))
     with pytest.raises(ray_sched.NoResourcesError, match="add a node with 2 CPUs"):
         place.options(executor="wide")().result(START_S)
-    nodes.add("127.0.15.39", 2, gpus=1)
+    nodes.add(ip, 2, gpus=1)
     eventually(lambda: not any(kind["to_add"] for kind in policy_status(HOST)["supply"].values()))
     eventually(lambda: not place.options(executor="gpu")().exception(START_S), "the Ingress knows that, too")
-    assert place.options(executor="gpu")().result(START_S) == ("127.0.15.39", "0")
-    assert place.options(executor="wide")().result(START_S)[0] == "127.0.15.39"
+    assert place.options(executor="gpu")().result(START_S) == (ip, "0")
+    assert place.options(executor="wide")().result(START_S)[0] == ip
     hashed = client.function(lambda: hash("text"))
     assert len({hashed.options(executor=kind)().result(START_S) for kind in ("gpu", "wide")}) == 1

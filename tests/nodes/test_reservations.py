@@ -20,13 +20,14 @@ from ray_sched.client.client import Client
 from ray_sched.cluster import names, reservations
 from ray_sched.cluster.group import Group
 from ray_sched.config import Config
+from tests.addresses import module_addresses
 from tests.nodes.clusters import UNCLOSED, Nodes
 from tests.nodes.state import all_reserved, answer, executors, pins, policy_status, reserved
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras"), UNCLOSED]
 
-HOST, NODE = "127.0.15.1", "127.0.15.2"
+HOST, NODE = module_addresses(__name__, 2)
 CONFIG = Config(host=HOST, start_timeout_s=240.0).replace(
     **{
         "executor.count": 1,

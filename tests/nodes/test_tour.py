@@ -23,6 +23,7 @@ from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from ray_sched.cluster.metrics_publisher import can_export
 from ray_sched.config import Config
+from tests.addresses import module_addresses
 from tests.nodes.clusters import UNCLOSED, Nodes
 from tests.nodes.state import answer, executors, pins, reserved, supply
 from tests.ray_pages import ray_page
@@ -30,7 +31,7 @@ from tests.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, UNCLOSED]
 
-HEAD, RIGHT, LEFT, LATER, LAST = (f"127.0.15.{number}" for number in range(21, 26))
+HEAD, RIGHT, LEFT, LATER, LAST = module_addresses(__name__, 5)
 CONFIG = Config(host=HEAD, start_timeout_s=240.0).replace(
     **{
         # One function for each executor, as in the original cluster mode, so that a DAG can be too large.

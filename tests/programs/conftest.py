@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 
+from tests.addresses import module_address
 from tests.commands import PATIENCE_S, Up, run
 
-HOST = "127.0.8.2"
+HOST = module_address(__name__)
 SCRIPTS = Path(__file__).with_name("scripts")
 
 

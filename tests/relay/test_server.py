@@ -16,10 +16,11 @@ from ray_sched.errors import TimedOutError
 from ray_sched.relay import server as module
 from ray_sched.relay.server import Relay
 from ray_sched.wire import ports
+from tests.addresses import module_address
 from tests.one_port import Forwarder
 from tests.waiting import WAIT_S, eventually
 
-CONFIG = Config(host="127.0.42.1")
+CONFIG = Config(host=module_address(__name__))
 NUMBER = 1000
 
 

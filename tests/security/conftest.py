@@ -15,9 +15,10 @@ from ray_sched.cli import key_files
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
 from tests.actors.in_process import group
+from tests.addresses import module_addresses
 from tests.security.bait import Bait
 
-HOST, EXECUTORS, CLIENT = "127.0.18.2", "127.0.18.3", "127.0.18.31"
+HOST, EXECUTORS, CLIENT = module_addresses(__name__, 3)
 """Each has an address of its own, and so the tests know whose port it is."""
 
 

@@ -25,6 +25,7 @@ from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.curve import AdmittedKeys, Keys
 from ray_sched.wire.ports import CLIENTS, FROM_GROUP, RELAY
 from ray_sched.wire.sockets import Channels, bind_pull
+from tests.addresses import new_address
 from tests.security import admission
 from tests.security.admission import Port, table
 from tests.security.conftest import CLIENT, EXECUTORS, HOST
@@ -85,7 +86,7 @@ def test_each_port_admits_only_the_keys_that_the_documentation_names(
     for name in ("group.key", "executor.key"):
         (mallory / name).write_bytes((keys_folder / name).read_bytes())
     for own in (None, Keys.of_client(mallory)):
-        kvs = KvsClient(HOST, "127.0.18.7", timeout_s=0.5, retries=0, keys=own)
+        kvs = KvsClient(HOST, new_address(), timeout_s=0.5, retries=0, keys=own)
         with kvs, pytest.raises(TimedOutError):
             kvs.put_bytes("stolen", b"1")
 
@@ -177,14 +178,14 @@ def test_the_keys_may_be_a_secret_of_kubernetes(tmp_path: Path) -> None:
     assert not AdmittedKeys(group).has(CLIENTS, z85.decode(group.executor))
 
 
-def test_addresses_for_answers_need_a_key(keys_folder: Path) -> None:
+def test_addresses_for_answers_need_a_key(ip: str, keys_folder: Path) -> None:
     alice, group = Keys.of_client(keys_folder / "clients" / "alice"), Keys.of_group(str(keys_folder))
-    address = "tcp://127.0.18.8:45680"
+    address = f"tcp://{ip}:45680"
     with ExitStack() as stack:
         context: zmq.Context[zmq.Socket[bytes]] = stack.enter_context(zmq.Context())
         authenticator = stack.enter_context(closing(Authenticator(context, alice)))
         inbox = stack.enter_context(
-            bind_pull(context, "127.0.18.8", 45680, "nobody", authenticator=authenticator, admits=FROM_GROUP)
+            bind_pull(context, ip, 45680, "nobody", authenticator=authenticator, admits=FROM_GROUP)
         )
         sender, without_keys = (
             stack.enter_context(closing(Channels(context, 8, keys=keys))) for keys in (group, None)

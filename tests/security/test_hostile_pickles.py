@@ -25,11 +25,12 @@ from ray_sched.wire import message_types, ports, shared_pb2
 from ray_sched.wire.relay_protocol import HELLO, WELCOME, RelaySession
 from ray_sched.wire.relay_protocol import Message as Relayed
 from tests.actors.in_process import group
+from tests.addresses import module_addresses
 from tests.security.bait import Bait, lattices, payloads, with_bait
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import LegacyClient, Mailbox, Pusher
 
-HOST, MGMT, NOWHERE, LAST = "127.0.18.4", "127.0.18.9", "127.0.18.44", "127.0.18.45"
+HOST, MGMT, NOWHERE, LAST = module_addresses(__name__, 4)
 MESSAGES: dict[int, Message] = {
     ports.CONNECT: cb.Value(),
     ports.FUNCTION_CREATE: cb.Function(name="hostile_g", body=b"x"),

@@ -21,6 +21,7 @@ from ray_sched.cluster.launch import own_group, running_groups
 from ray_sched.config import Config
 from ray_sched.wire import ports
 from ray_sched.wire.sockets import greets
+from tests.addresses import new_address
 from tests.commands import PATIENCE_S
 from tests.security import stranger
 from tests.security.users import FRIEND, STRANGER, needs_root, sockets_of
@@ -132,7 +133,7 @@ def test_no_port_of_the_group_or_its_clients_serves_another_user(request: pytest
 def test_a_further_user_has_a_private_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.actors.in_process import group  # it imports Ray
 
-    host = "127.0.18.43"
+    host = new_address()
     monkeypatch.setattr("ray_sched.runtime.nesting.home", None)
     settings = {"security.users": (str(FRIEND),), "executor.runtime_dir": str(tmp_path)}
     with group(Config(host=host).replace(**settings)):

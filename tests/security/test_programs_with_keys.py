@@ -16,6 +16,7 @@ import ray_sched
 from ray_sched.cli import key_files
 from ray_sched.config import PAGE_PORT
 from ray_sched.wire.apps_pb2 import AppRequest
+from tests.addresses import module_addresses
 from tests.apps.shop import Project
 from tests.commands import PATIENCE_S, Up, run
 from tests.system.test_guides import GUIDES, follow
@@ -24,7 +25,7 @@ from tests.waiting import eventually
 pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]
 
 SHOP = Path(__file__).parents[2] / "examples/shop"
-GUIDES_HOST, SHOP_HOST = "127.0.18.50", "127.0.18.51"
+GUIDES_HOST, SHOP_HOST = module_addresses(__name__, 2)
 ORDER = """
 import django
 django.setup()

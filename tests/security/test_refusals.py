@@ -21,12 +21,13 @@ from ray_sched.runtime import nesting
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import RELAY
 from tests.actors.in_process import group
+from tests.addresses import module_address
 from tests.programs.conftest import Program
 from tests.security.conftest import HOST
 from tests.waiting import WAIT_S, eventually
 
-OTHER_HOST = "127.0.18.42"
-each_route = pytest.mark.parametrize("host", [HOST, f"{HOST}:{RELAY}"])
+OTHER_HOST = module_address(__name__)
+each_route = pytest.mark.parametrize("host", [HOST, f"{HOST}:{RELAY}"], ids=["direct", "relay"])
 
 
 @pytest.fixture

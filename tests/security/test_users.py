@@ -19,11 +19,12 @@ from ray_sched.errors import ConfigError
 from ray_sched.wire import socket_owners
 from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.sockets import MONITOR_EVENT, bind_pull, new_context
+from tests.addresses import module_address
 from tests.security.admission import KEYLESS
 from tests.security.users import FRIEND, STRANGER, connection_of, needs_root
 from tests.waiting import WAIT_S, eventually
 
-IP = "127.0.18.40"
+IP = module_address(__name__)
 HANDSHAKE = KEYLESS["ZMTP 3.0"]
 
 

@@ -14,12 +14,14 @@ import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from ray_sched.config import Config
+from tests.addresses import module_addresses
 from tests.local_cluster import local_cluster
 from tests.waiting import WAIT_S
 from tests.without_extras import extras_hidden
 
-OTHER_ORIGIN = "http://127.0.8.101:8300"
-CONFIG = Config(host="127.0.8.100", start_timeout_s=240.0).replace(
+GROUP_IP, OTHER_SITE_IP = module_addresses(__name__, 2)
+OTHER_ORIGIN = f"http://{OTHER_SITE_IP}:8300"
+CONFIG = Config(host=GROUP_IP, start_timeout_s=240.0).replace(
     # scikit-learn takes long to import on a busy machine.
     **{"executor.count": 3, "executor.load_timeout_s": 60.0, "web.token": "secret"},
     **{"scheduler.executor_timeout_s": 90.0},  # so does a restart

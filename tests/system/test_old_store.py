@@ -15,6 +15,7 @@ import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from ray_sched.config import Config
+from tests.addresses import reserved
 from tests.system.write_old_store import HOST
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -28,12 +29,14 @@ def old(cluster: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clie
     store = tmp_path_factory.mktemp("old") / "store.db"
     store.write_bytes(gzip.decompress(Path(__file__).with_name("old_store.db.gz").read_bytes()))
     settings = {"kvs.path": str(store), "executor.count": 1, "web.port": 0}
-    group = Group.start(Config(host=HOST, start_timeout_s=240.0).replace(**settings))
-    try:
-        with ray_sched.connect(HOST, timeout_s=WAIT_S) as client:
-            yield client
-    finally:
-        group.stop(30.0)
+    settings["executor.runtime_dir"] = str(store.with_name("runtime"))
+    with reserved(HOST):  # the stored functions and DAGs connect to it
+        group = Group.start(Config(host=HOST, start_timeout_s=240.0).replace(**settings))
+        try:
+            with ray_sched.connect(HOST, timeout_s=WAIT_S) as client:
+                yield client
+        finally:
+            group.stop(30.0)
 
 
 @runs_byte_code

@@ -22,6 +22,7 @@ from ray_sched.client.functions import plain
 from ray_sched.code.annotations import names_in
 from ray_sched.code.signatures import signature_of, with_schemas
 from ray_sched.web.openapi import as_page, describe
+from tests.addresses import new_address
 from tests.web.random_functions import random_functions
 
 
@@ -187,10 +188,10 @@ def year(stay: Stay) -> int:
 
 message = build_function(plain(year), "year")
 assert "Stay" in message.signature
-with Bench("127.0.3.200", pathlib.Path(sys.argv[1])) as bench:
+with Bench(sys.argv[2], pathlib.Path(sys.argv[1])) as bench:
     bench.kvs.put_bytes("funcs/year", message.body)
     bench.start()
     assert bench.ingress.result(bench.ingress.run("year", Stay(datetime.date(2030, 1, 2)))) == 2030
 assert not [name for name in sys.modules if name.startswith("pydantic")]
 """
-    subprocess.run([sys.executable, "-c", program, str(tmp_path)], check=True, timeout=240)
+    subprocess.run([sys.executable, "-c", program, str(tmp_path), new_address()], check=True, timeout=240)

@@ -19,9 +19,10 @@ from ray_sched.errors import PortTakenError
 from ray_sched.web import server
 from ray_sched.web.app import create_app
 from ray_sched.web.server import create_server, listening
+from tests.addresses import module_address
 from tests.waiting import WAIT_S
 
-HOST = "127.0.19.1"
+HOST = module_address(__name__)
 CONFIG = Config().replace(**{"web.token": "secret", "scheduler.max_message_bytes": 1024})
 LENGTH = "Content-Length: 4"
 CHUNKED = "Transfer-Encoding: chunked"

@@ -7,7 +7,6 @@ CONTRIBUTING.md).
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.wire import ports
 from tests.actors.in_process import group
+from tests.addresses import new_address
 from tests.waiting import eventually
 from tests.wire.fakes import (
     AnnaClient,
@@ -71,6 +71,11 @@ class Scheduler:
     anna: FakeAnna | None = None
 
 
+def address_of_fake(request: pytest.FixtureRequest, option: str) -> str:
+    """Return the address at which the target expects a fake, or without a target a new one."""
+    return request.config.getoption(option) if request.config.getoption("--target", "") else new_address()
+
+
 @contextmanager
 def scheduler(
     request: pytest.FixtureRequest,
@@ -102,22 +107,22 @@ def scheduler(
 
 @pytest.fixture(scope="package")
 def executing(request: pytest.FixtureRequest) -> Iterator[Scheduler]:
-    config = Config(host="127.0.6.1").replace(**{"executor.count": 2})
+    config = Config(host=new_address()).replace(**{"executor.count": 2})
     with scheduler(request, EXECUTING, config) as started:
         yield started
 
 
 @pytest.fixture(scope="package")
 def local(request: pytest.FixtureRequest) -> Iterator[Scheduler]:
-    config = Config(host="127.0.6.2").replace(**{"executor.count": 0})
+    config = Config(host=new_address()).replace(**{"executor.count": 0})
     with scheduler(request, LOCAL, config) as started:
         yield started
 
 
 @pytest.fixture(scope="package")
 def cluster(request: pytest.FixtureRequest) -> Iterator[Scheduler]:
-    ip = request.config.getoption("--target-mgmt", "127.0.6.9")
-    config = Config(host="127.0.6.3", mgmt=ip, layout="wide").replace(**{"executor.count": 0})
+    ip = address_of_fake(request, "--target-mgmt")
+    config = Config(host=new_address(), mgmt=ip, layout="wide").replace(**{"executor.count": 0})
     with (
         closing(FakeManagement(ip, layout=ports.WIDE)) as management,
         scheduler(request, CLUSTER, config, management=management) as started,
@@ -127,8 +132,8 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Scheduler]:
 
 @pytest.fixture(scope="package")
 def with_anna(request: pytest.FixtureRequest, pusher: Pusher) -> Iterator[Scheduler]:
-    ip = request.config.getoption("--target-anna", "127.0.6.8")
-    config = Config(host="127.0.6.4").replace(
+    ip = address_of_fake(request, "--target-anna")
+    config = Config(host=new_address()).replace(
         **{"executor.count": 1, "kvs.host": ip, "kvs.routing_ports": ports.KVS_ROUTING_THREADS}
     )
     with (
@@ -140,7 +145,7 @@ def with_anna(request: pytest.FixtureRequest, pusher: Pusher) -> Iterator[Schedu
 
 @pytest.fixture(scope="session")
 def node_addresses() -> Iterator[str]:
-    return (f"127.6.{number // 250}.{1 + number % 250}" for number in itertools.count())
+    return iter(new_address, None)
 
 
 @pytest.fixture
@@ -172,5 +177,5 @@ def pusher() -> Iterator[Pusher]:
 
 @pytest.fixture
 def sink() -> Iterator[FakeSink]:
-    with closing(FakeSink("127.0.6.10")) as sink:
+    with closing(FakeSink(new_address())) as sink:
         yield sink

@@ -11,6 +11,7 @@ from typing import Any
 import cloudpickle
 import pytest
 
+from tests.addresses import new_address
 from tests.waiting import eventually
 from tests.wire.conftest import Scheduler
 from tests.wire.fakes import AnnaClient, FakeSink, LegacyClient, Pusher
@@ -25,7 +26,7 @@ def client(executing: Scheduler) -> Iterator[LegacyClient]:
 
 @pytest.fixture
 def anna(client: LegacyClient, pusher: Pusher) -> Iterator[AnnaClient]:
-    with closing(AnnaClient(client.connect(), "127.0.6.11", pusher)) as anna:
+    with closing(AnnaClient(client.connect(), new_address(), pusher)) as anna:
         yield anna
 
 

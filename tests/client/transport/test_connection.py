@@ -19,10 +19,10 @@ from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import BadMessageError, ConfigError, NotRunningError, TimedOutError
 from ray_sched.wire.codec import WORKING
 from ray_sched.wire.readiness import has_message
+from tests.addresses import module_addresses
 from tests.waiting import WAIT_S, eventually
 
-IP = "127.0.4.31"
-LOCAL_IP = "127.0.4.32"
+IP, LOCAL_IP = module_addresses(__name__, 2)
 PORT = 5003
 
 

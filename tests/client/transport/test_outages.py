@@ -20,10 +20,11 @@ from ray_sched.wire.message_types import DURABLE
 from ray_sched.wire.ports import CLASSIC, CONNECT, HIGH, Layout
 from ray_sched.wire.sockets import bind
 from ray_sched.wire.versions import Versions
+from tests.addresses import module_address
 from tests.client.conftest import IP, KVS_IP, LOCAL_IP, MIXED, FakeScheduler
 from tests.waiting import WAIT_S
 
-HOST = "127.0.4.62"
+HOST = module_address(__name__)
 
 
 @pytest.fixture(autouse=True)

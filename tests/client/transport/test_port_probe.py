@@ -10,8 +10,9 @@ import zmq
 from ray_sched.client.transport.port_probe import find_ports, listening
 from ray_sched.wire.ports import CLASSIC, CONNECT, HIGH, RELAY, Layout, endpoint
 from ray_sched.wire.sockets import bind
+from tests.addresses import module_address
 
-HOST = "127.0.4.61"
+HOST = module_address(__name__)
 
 
 @pytest.mark.parametrize("layout", [CLASSIC, HIGH], ids=lambda layout: layout.name)

@@ -12,8 +12,9 @@ from ray_sched.config import Config
 from ray_sched.errors import PortTakenError
 from ray_sched.wire.ports import CONNECT
 from ray_sched.wire.sockets import bind
+from tests.addresses import module_address
 
-HOST = "127.0.5.72"
+HOST = module_address(__name__)
 
 
 def test_a_group_binds_ports_for_the_scheduler_the_store_and_each_executor() -> None:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import ray_sched
+from tests.addresses import new_address
 from tests.apps.shop import DEPLOY, Shop, running_group
 from tests.postgres import running_postgres
 from tests.waiting import eventually
@@ -25,7 +26,7 @@ def test_each_order_has_one_receipt_across_a_deployment_and_a_rollback(
     database: dict[str, Any], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     done, jobs = threading.Event(), list[str]()
-    with running_group("127.0.8.58", tmp_path_factory.mktemp("group")) as group:
+    with running_group(new_address(), tmp_path_factory.mktemp("group")) as group:
         shop = Shop(tmp_path_factory.mktemp("shop"), group.host, database)
         shop.command(*DEPLOY, "--executors", "2")
         with (

@@ -25,9 +25,10 @@ from ray_sched.kvs.store import Store
 from ray_sched.serialization.values import dumps, loads
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import sockets
+from tests.addresses import module_address
 from tests.waiting import WAIT_S, eventually
 
-IP = "127.0.36.3"
+IP = module_address(__name__)
 
 
 class Sender:

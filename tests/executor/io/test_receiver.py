@@ -24,11 +24,13 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.message_types import RUN
 from ray_sched.wire.ports import WIDE, tcp
+from tests.addresses import module_address
 from tests.executor.bench import is_readable
 from tests.waiting import WAIT_S
 from tests.wire.fakes import Pusher
 
-IP, TID = "127.0.3.99", 120
+IP = module_address(__name__)
+TID = 120
 
 
 class Fixture:

@@ -108,8 +108,8 @@ def test_a_function_that_waits_lets_deeper_runs_in_and_returns_the_others(
     assert [ingress.result(run) for run in (ingress.run("deep", depth=1), waiting)] == [None, None]
 
 
-def test_after_its_end_an_executor_is_no_longer_the_home_of_clients(tmp_path: Path) -> None:
-    with Bench("127.0.17.90", tmp_path) as bench:
+def test_after_its_end_an_executor_is_no_longer_the_home_of_clients(ip: str, tmp_path: Path) -> None:
+    with Bench(ip, tmp_path) as bench:
         bench.start()
-        assert nesting.home is not None and nesting.home.local_ip == "127.0.17.90"
+        assert nesting.home is not None and nesting.home.local_ip == ip
     assert nesting.home is None

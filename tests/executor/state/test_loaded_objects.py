@@ -19,11 +19,11 @@ from ray_sched.kvs.objects import set_lattice
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.serialization.values import dumps
+from tests.addresses import module_addresses
 from tests.waiting import WAIT_S
 from tests.wire.fakes import FakeAnna, Pusher
 
-IP = "127.0.9.133"
-ELSEWHERE = "127.0.9.134"
+IP, ELSEWHERE = module_addresses(__name__, 2)
 """An address without change counters, as on another machine."""
 PADDING = bytes(100_000)
 

@@ -19,11 +19,11 @@ from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.serialization.values import dumps
+from tests.addresses import module_addresses
 from tests.waiting import WAIT_S
 from tests.wire.fakes import FakeAnna, Pusher
 
-IP = "127.0.9.33"
-ELSEWHERE = "127.0.9.34"
+IP, ELSEWHERE = module_addresses(__name__, 2)
 """An address without change counters, as on another machine."""
 LARGE = np.arange(100_000)
 
@@ -63,7 +63,7 @@ def kvs() -> Iterator[KvsClient]:
     store.close()
 
 
-@pytest.mark.parametrize("changes", [IP, ELSEWHERE])
+@pytest.mark.parametrize("changes", [IP, ELSEWHERE], ids=["here", "elsewhere"])
 def test_a_value_is_read_once_for_all_executors_until_it_changes(kvs: KvsClient, changes: str) -> None:
     one, other = Reader(kvs, changes=changes), Reader(kvs, changes=changes)
     kvs.put_bytes("key/1", dumps(LARGE))
@@ -138,7 +138,11 @@ def test_small_values_are_current(kvs: KvsClient) -> None:
     assert reader.cache.get_many({"small": True}) == {"small": None}
 
 
-@pytest.mark.parametrize(("changes", "max_age_s"), [(IP, 0), (ELSEWHERE, 0), (ELSEWHERE, 600)])
+@pytest.mark.parametrize(
+    ("changes", "max_age_s"),
+    [(IP, 0), (ELSEWHERE, 0), (ELSEWHERE, 600)],
+    ids=["here", "elsewhere", "elsewhere-cached"],
+)
 def test_the_least_recently_used_values_go_first(kvs: KvsClient, changes: str, max_age_s: float) -> None:
     reader = Reader(kvs, changes=changes, max_age_s=max_age_s, max_bytes=2_000_000)  # two of 800,000 bytes
     for key in "abc":
