@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import pytest
+import yaml
+from click.testing import CliRunner
 
-from ray_sched.cli.node import definition
+from ray_sched.cli.node import autoscaling, commands, definition, ray_command, running, systemd
 from ray_sched.cli.node.definition import Node, node_file
 from ray_sched.cli.node.ray_command import RayCommand
+from ray_sched.config import Config
 from ray_sched.errors import ConfigError
 
 WORKER = ["ray", "start", "--address", "127.0.0.9"]
@@ -66,3 +70,35 @@ def test_machines_with_one_home_folder_have_their_own_nodes(
         patch.setattr(definition, "machine_id", lambda: "other")
         assert node_file("lock") != first
     assert node_file("lock") == first == tmp_path / "node/lock"
+
+
+def test_a_hostname_on_loopback_is_replaced_by_the_address_that_workers_reach(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(socket, "gethostbyname", lambda name: "127.0.1.1")
+    monkeypatch.setattr(ray_command, "_ip_towards", {"192.0.2.2": "192.0.2.1"}.get)
+    file, copy = tmp_path / "cluster", tmp_path / "copy"
+    file.write_text("provider: {type: local, head_ip: own, worker_ips: [192.0.2.2]}")
+    head = RayCommand(["ray", "start", "--head", f"--autoscaling-config={file}"])
+    worker = RayCommand(["ray", "start", "--address=192.0.2.2", "--node-ip-address=own"])
+    assert head.own_ip() == worker.own_ip() == "192.0.2.1"
+    autoscaling.write_copy(str(file), copy, Config(host=head.own_ip()))
+    assert yaml.safe_load(copy.read_text())["provider"]["head_ip"] == "192.0.2.1"
+
+    monkeypatch.setattr("ray.util.get_node_ip_address", lambda: "127.0.1.1")
+    with pytest.raises(ConfigError, match="own is a loopback address"):
+        RayCommand(["ray", "start", "--head", "--node-ip-address=own"]).own_ip()
+
+
+def test_variables_of_the_unit_override_those_of_the_login(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Node.of(WORKER, None, "", dict.fromkeys(["PATH", "LANG", "URL"], "login")).save(tmp_path / "saved")
+    started: list[Node] = []
+    monkeypatch.setattr(running, "run", started.append)
+    monkeypatch.setattr(systemd, "_property", lambda name: 'LANG=unit "NOTE=a b"')
+    of_service = {"PATH": "default", "LANG": "unit", "URL": "file", "RAY_SCHED_STOP_TIMEOUT_S": "77"}
+    CliRunner().invoke(commands.run, ["--saved", str(tmp_path / "saved")], env=of_service)
+    (node,) = started
+    assert [node.variables[name] for name in ("PATH", "LANG", "URL")] == ["login", "unit", "file"]
+    assert node.config().stop_timeout_s == 77

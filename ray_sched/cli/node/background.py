@@ -30,7 +30,8 @@ def start(node: Node) -> None:
     On the head, this returns when the group is ready. On a worker, it returns at once and a failed start is
     repeated later: Ray's autoscaler would abandon the node after one error.
     """
-    config = node.config()  # faulty settings must not stop a running group
+    # Faulty settings must not stop a running group.
+    config = node.with_variables(systemd.unit_variables()).config()
     saved = node_file(_SAVED)
     if not node.ray.is_head and _runs_already(node, saved):
         click.echo("This node is already running with the same command and settings.")

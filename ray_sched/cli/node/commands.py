@@ -48,10 +48,14 @@ def run(file: str | None, kvs_path: str, saved: Path | None, command: Sequence[s
 
     SIGTERM drains the node. The exit status is 1 if Ray or the group has failed.
     """
-    from ray_sched.cli.node import running
+    from ray_sched.cli.node import running, systemd
     from ray_sched.cli.node.definition import Node
 
-    sys.exit(running.run(Node.load(saved) if saved else Node.of(command, file, kvs_path, os.environ)))
+    if saved:
+        to_run = Node.load(saved).with_variables(systemd.without_defaults(os.environ))
+    else:
+        to_run = Node.of(command, file, kvs_path, os.environ)
+    sys.exit(running.run(to_run))
 
 
 @node.command()

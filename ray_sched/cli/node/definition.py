@@ -7,7 +7,7 @@ import json
 import os
 import tempfile
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -64,6 +64,9 @@ class Node:
             draft.flush()
             os.fsync(draft.fileno())
         os.replace(draft.name, file)
+
+    def with_variables(self, overrides: Mapping[str, str]) -> Node:
+        return replace(self, variables={**self.variables, **overrides})
 
     @property
     def ray(self) -> RayCommand:

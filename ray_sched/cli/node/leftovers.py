@@ -46,19 +46,23 @@ def _stop_group(group: RunningGroup, *, is_draining: bool) -> None:
         click.echo(f"ray-sched: warning: the group on {group.host} was not drained: {error}", err=True)
 
 
-def processes_of_node(port: int) -> list[int]:
-    """Return the raylet with this port, and the processes that name its session. Workers end with it."""
-    commands = _commands()
-    sessions = [
+def sessions_of_node(port: int) -> list[str]:
+    """Return the session folder of the raylet with this port, if one runs."""
+    return [
         word.removeprefix("--session_dir=")
-        for words in commands.values()
+        for words in _commands().values()
         if f"--node_manager_port={port}" in words
         for word in words
         if word.startswith("--session_dir=")
     ]
+
+
+def processes_of_node(port: int) -> list[int]:
+    """Return the raylet with this port, and the processes that name its session. Workers end with it."""
+    sessions = sessions_of_node(port)
     return [
         pid
-        for pid, words in commands.items()
+        for pid, words in _commands().items()
         if any(word.startswith("--") and session in word for word in words for session in sessions)
     ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import socket
@@ -35,7 +36,7 @@ _OF_HEAD: Final = {
 }
 _AUTOSCALER: Final = {
     # `ray up` asks for version 2. That one never starts the last worker of a local cluster, and does not
-    # update a worker that has joined by itself.
+    # update a worker that has joined by itself. Version 1 ignores labels: see `cluster/node_labels.py`.
     "RAY_enable_autoscaler_v2": "0",
 }
 _OF_LOCAL_HEAD: Final = {
@@ -56,6 +57,7 @@ class RayCommand:
             raise ConfigError(
                 "`ray start` requires either --head, or --address with the address of the head node"
             )
+        self.cluster_file = self._value("autoscaling-config")
         self.node_port = self._port("node-manager-port", PORTS["node-manager-port"])
         self._head_host, _, port = self._value("address").partition(":")
         self.gcs_port = _port_number("address", port) if port else self._port("port", GCS_PORT)
@@ -67,23 +69,37 @@ class RayCommand:
         """`HOST:PORT` of the head that a worker joins."""
         return f"{self._head_host}:{self.gcs_port}"
 
+    @property
+    def own_name(self) -> str:
+        """The hostname or address that the user has given to this node, or an empty string."""
+        return self._value("node-ip-address") or self._provider().get("head_ip") or ""
+
     def own_ip(self) -> str:
         """Return the present address of this machine, which may change between starts. Raises ConfigError."""
-        name = self._value("node-ip-address") or self._provider().get("head_ip")
+        name = self.own_name
         try:
-            if name:
+            if name and not is_loopback_name(name):
                 return socket.gethostbyname(name)
             if not self.is_head:
-                with socket.socket(type=socket.SOCK_DGRAM) as route:  # it sends nothing
-                    route.connect((self._head_host, self.gcs_port))
-                    return str(route.getsockname()[0])
-        except OSError as error:
-            raise ConfigError(f"cannot find or reach {name or self._head_host}: {error}") from None
+                return _ip_towards(self._head_host)
+        except (OSError, UnicodeError) as error:
+            hosts = " or ".join(filter(None, (name, self._head_host)))
+            raise ConfigError(f"cannot find or reach {hosts}: {error}") from None
+        for worker in self._provider().get("worker_ips") or ():
+            with contextlib.suppress(OSError, UnicodeError):  # its name may be unknown while it is off
+                if not (ip := _ip_towards(worker)).startswith("127."):
+                    return ip
         from ray.util import get_node_ip_address
 
-        return str(get_node_ip_address())
+        ip = str(get_node_ip_address())
+        if name and ip.startswith("127."):
+            raise ConfigError(
+                f"{name} is a loopback address on this machine (see /etc/hosts), so no other machine could "
+                "connect; use this machine's IP address instead"
+            )
+        return ip
 
-    def words(self, ip: str) -> list[str]:
+    def words(self, ip: str, cluster_file: Path | None = None) -> list[str]:
         """Return the whole command for a node at this address. The user's flags replace the defaults."""
         defaults = [f"--{name}={port}" for name, port in PORTS.items()]
         if self.is_head:
@@ -92,6 +108,8 @@ class RayCommand:
         resolved = [f"--node-ip-address={ip}"]
         if not self.is_head:
             resolved.append(f"--address={self.head_address}")
+        if cluster_file:
+            resolved.append(f"--autoscaling-config={cluster_file}")
         return [ray_program(), "start", *defaults, *self._flags, *resolved]
 
     def variables(self, inherited: Mapping[str, str]) -> dict[str, str]:
@@ -99,12 +117,11 @@ class RayCommand:
         defaults = _VARIABLES | _OF_HEAD if self.is_head else _VARIABLES
         if self._provider().get("type") == "local":
             defaults = defaults | _OF_LOCAL_HEAD
-        required = _AUTOSCALER if self._value("autoscaling-config") else {}
+        required = _AUTOSCALER if self.cluster_file else {}
         return {**defaults, **inherited, **required}
 
     def _provider(self) -> dict[str, Any]:
-        file = self._value("autoscaling-config")
-        return dict(read_cluster_file(file)["provider"]) if file else {}
+        return dict(read_cluster_file(self.cluster_file)["provider"]) if self.cluster_file else {}
 
     def _port(self, flag: str, default: int) -> int:
         given = self._value(flag)
@@ -118,6 +135,21 @@ class RayCommand:
             if name == f"--{flag}":
                 found = value if equals else following
         return found
+
+
+def is_loopback_name(name: str) -> bool:
+    """Return whether a hostname resolves to loopback, as a machine's own name does on Debian."""
+    if name and name.lower() != "localhost":
+        with contextlib.suppress(OSError, UnicodeError):
+            ip = socket.gethostbyname(name)
+            return ip != name and ip.startswith("127.")
+    return False
+
+
+def _ip_towards(host: str) -> str:
+    with socket.socket(type=socket.SOCK_DGRAM) as route:  # it sends nothing
+        route.connect((host, GCS_PORT))
+        return str(route.getsockname()[0])
 
 
 def read_cluster_file(file: str) -> dict[str, Any]:

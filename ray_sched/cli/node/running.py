@@ -10,17 +10,19 @@ import fcntl
 import os
 import secrets
 import subprocess
+import threading
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from ray_sched.cli import starting
+from ray_sched.cli.node import autoscaling, leftovers
 from ray_sched.cli.node.definition import Node, node_file
 from ray_sched.cli.node.progress import report
-from ray_sched.cli.node.ray_command import RayCommand, ray_program
+from ray_sched.cli.node.ray_command import RayCommand, is_loopback_name, ray_program
 from ray_sched.cli.stopping import drain_lines
-from ray_sched.cluster import ray_environment
+from ray_sched.cluster import ray_environment, ray_sessions
 from ray_sched.cluster.launch import processes, running_groups
 from ray_sched.cluster.launch.ray_cluster import write_once
 from ray_sched.cluster.launch.supervisor import INTERRUPTED, exit_code
@@ -84,15 +86,17 @@ def _only_node() -> Iterator[None]:
         file.truncate(0)
 
 
-def _start_ray(ray: RayCommand, ip: str) -> None:
+def _start_ray(ray: RayCommand, ip: str, cluster_file: Path | None = None) -> None:
     # Not a pipe: Ray's processes would keep it open.
     with node_file("ray-start.log").open("w+", errors="replace") as output:
         done = subprocess.run(
-            ray.words(ip), stdin=subprocess.DEVNULL, stdout=output, stderr=output, check=False
+            ray.words(ip, cluster_file), stdin=subprocess.DEVNULL, stdout=output, stderr=output, check=False
         )
         if done.returncode:
             output.seek(0)
             raise NotRunningError("`ray start` failed:\n" + "".join(output.readlines()[-_ERROR_LINES:]))
+    for session in leftovers.sessions_of_node(ray.node_port):  # removing many files must not delay the start
+        threading.Thread(target=ray_sessions.adopt, args=(Path(session),), name="old-sessions").start()
 
 
 def _run_head(ray: RayCommand, config: Config) -> int:
@@ -107,7 +111,15 @@ def _run_head(ray: RayCommand, config: Config) -> int:
         # The store lists DAGs under the group's name, which would otherwise change with the address.
         config = config.replace(group=_first_value(Path(f"{config.kvs.path}-group"), config.host))
     report(f"Starting Ray and the group on {config.host} ...")
-    _start_ray(ray, config.host)
+    if is_loopback_name(ray.own_name):
+        report(
+            f"{ray.own_name} is a loopback address here, so programs on this machine must use {config.host}."
+        )
+    copy = None
+    if ray.cluster_file:
+        copy = node_file("cluster.yaml")
+        os.environ.update(autoscaling.write_copy(ray.cluster_file, copy, config))
+    _start_ray(ray, config.host, copy)
     return starting.start(config, detach=False, on_event=_HeadEvents(config, token).show)
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pwd
+import shlex
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +20,8 @@ SERVICE: Final = "ray-sched-node"
 _UNIT_FILE: Final = Path(f"/etc/systemd/system/{SERVICE}.service")
 _BOOTED: Final = Path("/run/systemd/system")
 """It exists if systemd is the init system: see sd_booted(3)."""
+_OF_EVERY_SERVICE: Final = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE")
+"""The variables of a login for which systemd has defaults, besides `LC_*`: see systemd.exec(5)."""
 
 
 class SystemdError(RaySchedError):
@@ -85,6 +89,21 @@ def is_in_use() -> bool:
 
 def is_active() -> bool:
     return _property("ActiveState") in ("active", "activating", "deactivating")
+
+
+def unit_variables() -> dict[str, str]:
+    """Return what `Environment=` sets for the service, as after `systemctl edit`."""
+    with contextlib.suppress(SystemdError, ValueError):
+        assignments = (word.partition("=") for word in shlex.split(_property("Environment")))
+        return {name: value for name, _, value in assignments}
+    return {}
+
+
+def without_defaults(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of the running service that an operator has set, also with `EnvironmentFile=`."""
+    defaults = {name for name in environ if name in _OF_EVERY_SERVICE or name.startswith("LC_")}
+    defaults -= unit_variables().keys()
+    return {name: value for name, value in environ.items() if name not in defaults}
 
 
 def main_pid() -> int:

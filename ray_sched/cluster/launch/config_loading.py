@@ -22,7 +22,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any, Final, NoReturn, get_origin, get_type_hints
 
-from ray_sched.cluster import ray_environment
+from ray_sched.cluster import node_labels, ray_environment
 from ray_sched.cluster.launch import processes
 from ray_sched.config import ALL_ADDRESSES, Config, Constants, KindConfig
 from ray_sched.config.sizes import bytes_in
@@ -37,7 +37,13 @@ _MAY_INSTALL_US: Final = (
 )
 """In a conda environment: this package, or a file or repository that may contain it."""
 _PREFIX: Final = "RAY_SCHED_"
-_OTHER_VARIABLES: Final = ("RAY_SCHED_STATE_DIR", "RAY_SCHED_KEYS", ray_environment.ANY_RAY, processes.MARK)
+_OTHER_VARIABLES: Final = (
+    "RAY_SCHED_STATE_DIR",
+    "RAY_SCHED_KEYS",
+    ray_environment.ANY_RAY,
+    processes.MARK,
+    node_labels.OFFERED,
+)
 _SERVICE_LINK: Final = r"\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)"
 """The start of each `NAME=VALUE` that Kubernetes sets for a Service, such as one named `ray-sched-web`."""
 

@@ -1,0 +1,37 @@
+"""The `labels` of a kind, and how Ray's autoscaler learns about them.
+
+`ray-sched node` runs version 1 of the autoscaler, which chooses node types by their resources alone. So it
+gives a custom resource to the types that have a kind's labels, and the kind's executors ask for some of it.
+"""
+
+from __future__ import annotations
+
+import os
+import zlib
+from collections.abc import Mapping
+from typing import Any, Final
+
+OFFERED: Final = "RAY_SCHED_LABEL_RESOURCES"
+"""The variable of the head node that lists the resources which some node type has."""
+SHARE: Final = 0.0001
+"""What an executor asks for: Ray's smallest amount. A node has 1."""
+
+
+def matches(labels: Mapping[str, Any], selector: Mapping[str, Any]) -> bool:
+    """Return whether a node's labels fit all rules of a selector: `a`, `!a`, `in(a,b)` or `!in(a,b)`."""
+    return all(_fits(labels.get(name), str(rule)) for name, rule in selector.items())
+
+
+def resource_of(selector: Mapping[str, Any]) -> str:
+    """Return the resource that stands for a selector. Its name has a hash, because Ray forbids commas."""
+    rules = " ".join(sorted(f"{name}={rule}" for name, rule in selector.items()))
+    return f"labels-{zlib.crc32(rules.encode()):08x}"
+
+
+def is_offered(resource: str) -> bool:
+    return resource in os.environ.get(OFFERED, "").split()
+
+
+def _fits(value: str | None, rule: str) -> bool:
+    listed = rule.removeprefix("!").removeprefix("in(").removesuffix(")").split(",")
+    return (value in [each.strip() for each in listed]) != rule.startswith("!")
