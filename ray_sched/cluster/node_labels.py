@@ -13,8 +13,8 @@ from typing import Any, Final
 
 OFFERED: Final = "RAY_SCHED_LABEL_RESOURCES"
 """The variable of the head node that lists the resources which some node type has."""
-SHARE: Final = 0.0001
-"""What an executor asks for: Ray's smallest amount. A node has 1."""
+SHARE: Final = 0.001
+"""What an executor asks for. A node has 1."""
 
 
 def matches(labels: Mapping[str, Any], selector: Mapping[str, Any]) -> bool:

@@ -9,7 +9,7 @@ from typing import Any, Final
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_sched.cluster import ray_internals
+from ray_sched.cluster import node_labels, ray_internals
 from ray_sched.config import KindConfig
 
 _HEAD: Final = "node:__internal_head__"
@@ -64,9 +64,20 @@ def options_of(kind: KindConfig, is_own_cluster: bool) -> dict[str, Any]:
         "num_gpus": kind.num_gpus,
         "memory": kind.memory,
         "label_selector": dict(kind.labels),
+        "resources": {} if is_own_cluster else _label_resources(kind),
         "runtime_env": environment,
     }
     return {name: value for name, value in options.items() if value}
+
+
+def _label_resources(kind: KindConfig) -> dict[str, float]:
+    """Return the resource with which the autoscaler chooses a node type that has a kind's labels."""
+    resource = node_labels.resource_of(kind.labels)
+    if not node_labels.is_offered(resource):
+        return {}
+    # A node that was started by hand has only the labels, and must get executors, too.
+    lacking = {node["NodeID"] for node in living_nodes() if resource not in node["Resources"]}
+    return {resource: node_labels.SHARE} if lacking.isdisjoint(suitable_nodes(kind, False)) else {}
 
 
 def options_beside(kind: KindConfig, node: str) -> dict[str, Any]:
@@ -91,7 +102,7 @@ def suitable_nodes(kind: KindConfig, is_own_cluster: bool) -> list[str]:
     return [
         node["NodeID"]
         for node in living_nodes()
-        if all(_matches(node["Labels"].get(name), str(rule)) for name, rule in kind.labels.items())
+        if node_labels.matches(node["Labels"], kind.labels)
         and all(node["Resources"].get(name, 0) >= amount for name, amount in needs.items())
     ]
 
@@ -116,9 +127,3 @@ def to_add(kind: KindConfig, is_own_cluster: bool) -> str:
     return (
         f"use a machine with {having}" if is_own_cluster else f"add a node with {having} to the Ray cluster"
     )
-
-
-def _matches(value: str | None, rule: str) -> bool:
-    """Return whether a label's value fits a rule of Ray: `a`, `!a`, `in(a,b)` or `!in(a,b)`."""
-    listed = rule.removeprefix("!").removeprefix("in(").removesuffix(")").split(",")
-    return (value in [each.strip() for each in listed]) != rule.startswith("!")
