@@ -43,7 +43,7 @@ class AlreadyRunningError(RaySchedError):
 
 
 class NoLocalModeError(RaySchedError):
-    """This version of Ray, or this process, cannot run a group in Ray's local mode."""
+    """The actor handle of a local group needs Ray's own local mode, which ended with Ray 2.53."""
 
 
 class TimedOutError(RaySchedError, _AnyTimeoutError):

@@ -1,86 +1,200 @@
 """A scheduler group inside your program, for tests and debuggers.
 
-    from ray_sched import Config, connect, local
+    from ray_sched import connect, local
 
-    group = local.start(Config(host="127.0.0.2"))
-    with connect("127.0.0.2") as client:
+    with local.start({"executor.count": 2}) as group, connect(group.host) as client:
         ...
-    local.stop(group)
 
-All actors and functions run in threads of this process, so breakpoints and prints work in them. This needs
-Ray's local mode, which Ray 2.53 is the last version to have.
+All actors and functions run in threads of this process, so mocks, breakpoints and prints work in them.
+`ray_sched.testing` builds on this module.
 """
 
 from __future__ import annotations
 
 import atexit
 import contextlib
-from typing import Final
+import resource
+import warnings
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
 import ray
 
-from ray_sched.cluster import local_mode, names
+from ray_sched.client import connecting, declared
+from ray_sched.cluster import actor_runtime, local_mode, names
+from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
 from ray_sched.cluster.group import Group, OnReady
-from ray_sched.cluster.launch import ray_cluster
+from ray_sched.cluster.launch import config_loading, ray_cluster
 from ray_sched.cluster.launch.bound_ports import check_free
+from ray_sched.cluster.launch.own_group import free_host
 from ray_sched.cluster.launch.policy_check import with_checked_policy
+from ray_sched.cluster.launch.processes import raise_file_limit
+from ray_sched.cluster.local_mode import LAST_VERSION as LAST_VERSION
+from ray_sched.cluster.local_mode import RayLocalRuntime, ThreadRuntime
 from ray_sched.config import Config
-from ray_sched.errors import NoLocalModeError
+from ray_sched.errors import RaySchedError
+from ray_sched.journal.runtime_folder import remove_files
+from ray_sched.runtime import nesting
+from ray_sched.wire.kinds import CPU
+from ray_sched.wire.ports import FIRST_PLACED
 
-LAST_VERSION: Final = "2.53"
-"""The last version of Ray with a local mode."""
+STOP_S: Final = 10.0
+_DEFAULTS: Final = {"executor.count": 1, "web.port": 0}
+"""For settings in a dictionary. They make a group cheap, and the same on every machine."""
 _own_ray: Final = contextlib.ExitStack()
 """Stops Ray; empty if `start` has not started it."""
+_file_limit: Final = contextlib.ExitStack()
+"""Restores the limit of open files. A group has hundreds, and the usual limit is 1,024."""
 
 
-def start(config: Config | None = None, on_ready: OnReady | None = None) -> Group:
+class LocalGroup(Group):
+    """A group in this process. As a context manager, it stops at the end of the block."""
+
+    def __init__(self, config: Config, started: Group, clean_up: contextlib.ExitStack) -> None:
+        super().__init__(started.name, started.handles, started._addresses)
+        self.config = config
+        """The group's settings. After a stop, `start(group.config)` starts the same group again."""
+        self.host = config.host
+        self._clean_up: contextlib.ExitStack | None = clean_up
+
+    @property
+    def url(self) -> str:
+        """The URL of the web page, with its token; "" if `web.port` is 0."""
+        if names.WEB not in self.handles:
+            return ""
+        return str(self.ask("ready", {names.WEB: ()}, self.config.start_timeout_s)[names.WEB]["url"])
+
+    def stop(self, timeout_s: float = STOP_S) -> None:
+        """Stop the group, without waiting for its calls. May be called again. Raises TimedOutError."""
+        if (clean_up := self._clean_up) is None:
+            return
+        self._clean_up = None
+        with clean_up:
+            try:
+                _close_clients(self.config.address)  # while the group still answers them
+            finally:
+                super().stop(timeout_s)
+
+    def __enter__(self) -> LocalGroup:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.stop()
+
+
+def start(
+    config: Config | Mapping[str, Any] | None = None,
+    on_ready: OnReady | None = None,
+    *,
+    ray_local_mode: bool = True,
+) -> LocalGroup:
     """Start a group in this process, and wait until it is ready. Several groups can run.
 
+    Until it stops, `connect()` and decorated functions use the latest one, whatever `RAY_SCHED_HOST` says.
+
     Args:
-        config: The settings. Default: those of `Config()`.
+        config: A `Config`, by default `Config()`, or a dictionary of [settings](settings.md). With a
+            dictionary, the defaults are a private group on a free address, 1 executor, and no web page.
+            Environment variables are ignored.
         on_ready: Is called whenever a part of the group is ready.
+        ray_local_mode: Use Ray's own local mode if Ray has one, and this process is in no Ray cluster. That
+            takes seconds, and only `get_scheduler` needs it.
 
     Raises:
-        NoLocalModeError: This version of Ray has no local mode, or this process is in a Ray cluster.
-        ConfigError: The host is not an address of this machine, or the policy cannot be loaded.
+        ConfigError: A setting is invalid, or the policy cannot be loaded.
         PortTakenError: A port is taken.
         AlreadyRunningError: A group of this name runs here.
         RaySchedError: An actor could not start. This is its error.
     """
-    if not local_mode.exists():
-        raise NoLocalModeError(
-            f"Ray {ray.__version__} has no local mode; the last version that has it is {LAST_VERSION} "
-            f"(pip install 'ray=={LAST_VERSION}.*'). To run a group outside your program: ray-sched up"
-        )
-    if ray.is_initialized() and not local_mode.is_on():
-        raise NoLocalModeError(
-            "this process is connected to a Ray cluster; call ray.shutdown() before you use local mode"
-        )
-    config = with_checked_policy(config or Config())
-    if names.actor_name(config.group_name, names.INGRESS) not in local_mode.actor_names():
+    unused_host = free_host()
+    config = with_checked_policy(_supported(_settings(config, unused_host)))
+    uses_ray = ray_local_mode and local_mode.exists() and not actor_runtime.is_in_cluster()
+    runtime = (RayLocalRuntime if uses_ray else ThreadRuntime)(config.group_name)
+    with contextlib.ExitStack() as clean_up:
+        clean_up.callback(_restore_process)
+        if not actor_runtime.local:
+            _file_limit.callback(
+                resource.setrlimit, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)
+            )
+            raise_file_limit()
+        clean_up.enter_context(runtime.installed())
         check_free(config)
-    if not ray.is_initialized():
-        _own_ray.enter_context(ray_cluster.local_mode())
-        atexit.register(_own_ray.close)
+        if uses_ray and not ray.is_initialized():
+            _own_ray.enter_context(ray_cluster.local_mode())
+            atexit.register(_own_ray.close)
+        if config.host == unused_host and not config.kvs.path:
+            clean_up.callback(remove_files, config)
+        clean_up.enter_context(_as_default(config.address))
+        group = LocalGroup(config, Group.start(config, on_ready), clean_up.pop_all())
     try:
-        return Group.start(config, on_ready)
+        _start_other_kinds(group)
     except BaseException:
-        _stop_ray_if_unused()
+        group.stop()
         raise
+    return group
 
 
-def stop(group: Group, timeout_s: float = 10.0) -> None:
+def stop(group: Group, timeout_s: float = STOP_S) -> None:
     """Stop a group. After the last one, also stop Ray if `start` has started it.
 
     Raises:
         TimedOutError: The group did not stop within `timeout_s` seconds.
     """
+    group.stop(timeout_s)
+
+
+def _settings(config: Config | Mapping[str, Any] | None, unused_host: str) -> Config:
+    if config is None or isinstance(config, Config):
+        return config or Config()
+    if not isinstance(config, Mapping):
+        raise TypeError(f"config must be a Config or a dictionary of settings, got {config!r}")
+    defaults = Config(host=unused_host).replace(**_DEFAULTS, **{"security.private": "host" not in config})
+    return config_loading.load(config, {}, {}, defaults)
+
+
+def _supported(config: Config) -> Config:
+    """Warn of the settings that need processes, and return the settings without a Ray cluster."""
+    ignored = [
+        f"executor.kinds.{name}.runtime_env" for name, kind in config.kinds.items() if kind.runtime_env
+    ]
+    if config.ray_address:
+        ignored.append("ray_address")
+    if ignored:
+        warnings.warn(f"a local group runs in this process, and ignores {', '.join(ignored)}", stacklevel=3)
+    return config.replace(ray_address="")
+
+
+def _start_other_kinds(group: LocalGroup) -> None:
+    """Start the executors that Ray would place: `count` of each kind, and at least one."""
+    config = group.config
+    kinds = [
+        name for name, kind in config.executor.kinds.items() if name != CPU for _ in range(kind.count or 1)
+    ]
+    for tid, kind in enumerate(kinds, FIRST_PLACED):
+        role = names.executor_role(config.host, tid)
+        name = names.actor_name(group.name, role)
+        group.handles[role] = start_actor(EXECUTOR_CLASS, name, {}, (config, tid, kind, config.host))
+        if failure := group.ask("begin", {role: ()}, config.start_timeout_s)[role]:
+            raise RaySchedError(f"an executor of the kind {kind!r} did not start: {failure['error']}")
+
+
+@contextlib.contextmanager
+def _as_default(address: str) -> Iterator[None]:
+    nesting.local_hosts.append(address)
     try:
-        group.stop(timeout_s)
+        yield
     finally:
-        _stop_ray_if_unused()
+        nesting.local_hosts.remove(address)
+        _close_clients(address)  # a function may have connected during the stop
 
 
-def _stop_ray_if_unused() -> None:
-    if not local_mode.actor_names():
+def _close_clients(address: str) -> None:
+    declared.close_default_client(address)
+    connecting.close_shared(address)
+
+
+def _restore_process() -> None:
+    if not any(isinstance(each, RayLocalRuntime) for each in actor_runtime.local.values()):
         _own_ray.close()
+    if not actor_runtime.local:
+        _file_limit.close()

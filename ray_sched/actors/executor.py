@@ -10,7 +10,7 @@ from typing import Any, Final
 import ray
 
 from ray_sched.blobs import shared_files
-from ray_sched.cluster import local_mode, node_logs
+from ray_sched.cluster import actor_runtime, node_logs
 from ray_sched.cluster.actor_process import exit_for_restart, freeze_loaded_objects, prepare_hot_process
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import ExecutorInfo, Partner
@@ -48,6 +48,7 @@ class ExecutorActor:
         from ray_sched.executor.executor_server import ExecutorServer  # see `group.PARTS`
 
         self._config = config
+        self._owns_process = actor_runtime.of(config.group_name).has_processes
         self._started_at = time.time()
         if partner is not None and partner.gpus is not None:
             os.environ[GPUS] = partner.gpus
@@ -66,11 +67,11 @@ class ExecutorActor:
             ip=ip,
             is_extra=is_extra,
             labels=own_labels(),
-            can_restart=not local_mode.is_on(),
+            is_local=not self._owns_process,
             on_stuck=exit_for_restart,
             on_departed=self._leave,
             on_release=self._on_release,
-            owns_process=not local_mode.is_on(),
+            owns_process=self._owns_process,
         )
         self._has_begun = False
         if tid < FIRST_PLACED:
@@ -88,7 +89,7 @@ class ExecutorActor:
         if not self._has_begun:
             self._server.start()
             process_objects.watch()
-            if not local_mode.is_on():
+            if self._owns_process:
                 child_processes.prepare()
                 asyncio_internals.create_loops_on_demand()
                 folder = runtime_folder(self._config.executor.runtime_dir)
@@ -167,13 +168,13 @@ class ExecutorActor:
             self._is_ending = True
             self._changed.notify_all()
         self._server.stop()
-        if not local_mode.is_on():  # Ray kills this process, and its machine may get no other executor
+        if self._owns_process:  # Ray kills this process, and its machine may get no other executor
             shared_files.remove_own()
 
     def _leave(self) -> None:
         def end() -> None:
             self.stop()
-            if not local_mode.is_on():
+            if self._owns_process:
                 ray.kill(ray.get_runtime_context().current_actor, no_restart=True)
 
         # In a thread of its own, because `stop` waits for the thread that calls this.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import ray
 
-from ray_sched.cluster import local_mode, names
+from ray_sched.cluster import actor_runtime, names
 from ray_sched.cluster.actor_process import (
     exit_for_restart,
     freeze_loaded_objects,
@@ -56,7 +56,7 @@ class IngressActor:
         self._loop.start()
         self._metrics = MetricsPublisher(config, names.INGRESS, self._loop.samples)
         freeze_loaded_objects()
-        if not local_mode.is_on():
+        if actor_runtime.of(config.group_name).has_processes:
             self._loop.collector = Collector(time.monotonic())
 
     # --- events from other actors, in the order in which each of them sends ---
@@ -161,6 +161,11 @@ class IngressActor:
     def one_call(self, name: str) -> CallReport | None:
         """Return the report of a call, by its id or idempotency key; None if it is not known."""
         return self._short_report(lambda now: self._loop.calls.one_call(name, now))
+
+    def job_call(self, id: str) -> tuple[bytes, bytes]:
+        """Return the header and the arguments of a listed job that waits, for `ray_sched.testing`."""
+        [row] = self._in_loop(lambda now: self._loop.calls.jobs.file.by_ids([id]))
+        return row.header, row.arguments
 
     def samples(self) -> list[Sample]:
         """Return the metrics of this actor."""

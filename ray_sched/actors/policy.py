@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import ray
 
-from ray_sched.cluster import local_mode, names
+from ray_sched.cluster import actor_runtime, names
 from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.actor_process import prepare_process, run_or_exit, was_restarted
 from ray_sched.cluster.call_trace import ActorTrace, actor_trace
@@ -117,6 +117,11 @@ class PolicyActor:
             on_died=self._on_died,
             on_supply=self._on_supply,
         )
+        has_nodes = actor_runtime.of(group).has_processes
+        self._in_ray: list[Executors | Reservations] = (
+            [self._reservations, self._executors] if has_nodes else []
+        )
+        """The parts whose threads manage the Ray cluster."""
         self._needed_by_calls: Needed = {}
         self._supply: Supply = {kind: SupplyOfKind(to_add=self._table.to_add[kind]) for kind in config.kinds}
         self._died = BoundedDict[Address, float](DEPARTED_KEPT)
@@ -285,9 +290,8 @@ class PolicyActor:
         self._stopping.set()
         self._metrics.stop()
         self._ticker.join(self._config.threads_stop_timeout_s)
-        if not local_mode.is_on():
-            self._executors.stop(self._config.threads_stop_timeout_s / 2)
-            self._reservations.stop(self._config.threads_stop_timeout_s / 2)
+        for part in reversed(self._in_ray):
+            part.stop(self._config.threads_stop_timeout_s / 2)
         self._kvs.close()
         with self._lock:
             self._pin_log.close()
@@ -442,9 +446,8 @@ class PolicyActor:
     def _run(self) -> None:
         self._learn_executors()
         self._recovered.set()
-        if not local_mode.is_on():
-            self._reservations.start()
-            self._executors.start()
+        for part in self._in_ray:
+            part.start()
         next_keys = next_learning = 0.0
         while not self._stopping.wait(TICK_S):
             now = time.monotonic()

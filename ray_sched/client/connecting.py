@@ -58,9 +58,9 @@ def connect(
     Args:
         host: The IP address or hostname of the head node, or HOST:PORT for a [forwarded
             port](deploy.md#remote-access-and-port-forwarding). Separate the hosts of [several
-            schedulers](schedulers.md) with commas. Default: the environment variable `RAY_SCHED_HOST`; in a
-            Ray job, task or actor, the group in the same Ray cluster; otherwise localhost. Inside a remote
-            function, the default is the executor's scheduler.
+            schedulers](schedulers.md) with commas. Default: a local group of this process; the environment
+            variable `RAY_SCHED_HOST`; in a Ray job, task or actor, the group in the same Ray cluster;
+            otherwise localhost. Inside a remote function, the default is the executor's scheduler.
         timeout_s: The request timeout in seconds. It counts only while the scheduler is unresponsive, so a
             request to a busy scheduler may take longer.
         local_ip: This machine's address, to which executors and the key-value store send replies. Default:
@@ -107,7 +107,12 @@ def connect(
 
 def default_host() -> str:
     """Return the host to which a program connects if it names none."""
-    return os.environ.get("RAY_SCHED_HOST") or group_host() or "127.0.0.1"
+    return chosen_host() or group_host() or "127.0.0.1"
+
+
+def chosen_host() -> str:
+    """Return the host of this program's local group, or else `RAY_SCHED_HOST`; "" if there is neither."""
+    return nesting.local_host() or os.environ.get("RAY_SCHED_HOST", "")
 
 
 def open_contact(
@@ -293,9 +298,18 @@ _shared: dict[str, Client] = {}
 _shared_lock = threading.Lock()
 
 
+def close_shared(host: str) -> None:
+    """Close the client that the functions of a local group share."""
+    with _shared_lock:
+        client = _shared.pop(host, None)
+    if client is not None:
+        client.is_shared = False
+        client.close()
+
+
 def reconnect(host: str, timeout_s: float) -> Client:
     """Unpickle a client. On an executor, return the shared client of its group."""
-    home = nesting.home
+    home = nesting.thread_home()
     if home is None:
         return connect(host, timeout_s=timeout_s)
     with _shared_lock:

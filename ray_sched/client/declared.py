@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, ov
 
 from ray_sched.client import tracing
 from ray_sched.client.client import Client
-from ray_sched.client.connecting import CONNECT_S, connect, default_host, reconnect
+from ray_sched.client.connecting import CONNECT_S, chosen_host, connect, default_host, reconnect
 from ray_sched.client.default_keys import default_keys
 from ray_sched.client.functions import RemoteFunction, plain, unless_deployed
 from ray_sched.client.future import Future
@@ -347,7 +347,7 @@ class _Declaration:
             with _one_at_a_time(), client.calls.router.unless_down():
                 is_first = self._bound is None or self._bound.client is not client
                 bound = self._bind(client)
-                if is_first and self.name is not None and nesting.home is None:
+                if is_first and self.name is not None and nesting.home is None and not _is_for_test(client):
                     self._bind_neighbours(client)
                 if self.name is not None and django_databases.is_test_run():
                     _warn_of_real_database(client, self.name)
@@ -432,6 +432,11 @@ class _Declaration:
         return Snapshot(client, self.function)
 
 
+def _is_for_test(client: Client) -> bool:
+    """Return whether a group is local, and cannot have jobs from earlier programs."""
+    return client._host in nesting.local_hosts and not client.peer.is_durable
+
+
 def _warn_of_real_database(client: Client, name: str) -> None:
     """Warn if a Django test calls a function that runs on other databases. It may not use them."""
     release = django_databases.live_release_of(name, client.release_messages())
@@ -485,7 +490,7 @@ def _hash(content: bytes) -> str:
 # --- the client ---
 
 _clients: dict[str, Client] = {}
-"""The default clients, by the value of `RAY_SCHED_HOST`. After a fork they reconnect by themselves."""
+"""The default clients, by `chosen_host`. After a fork they reconnect by themselves."""
 _lock = threading.RLock()
 _failure: tuple[float, Exception | None] = 0.0, None
 """When the group last did not answer, and the error."""
@@ -495,7 +500,11 @@ def default_client() -> Client:
     """Return the client of declared functions. Raises NotRunningError."""
     if nesting.home is not None:
         return reconnect(nesting.home.host, CONNECT_S)
-    host = os.environ.get("RAY_SCHED_HOST", "")
+    return client_for(chosen_host())
+
+
+def client_for(host: str) -> Client:
+    """Return the client that a program's declared functions use for a host. Raises NotRunningError."""
     client = _clients.get(host)
     if client is None or client.is_closed:
         with _one_at_a_time():
@@ -505,10 +514,16 @@ def default_client() -> Client:
     return client
 
 
+def close_default_client(host: str) -> None:
+    """Close the client of declared functions for a group that stops."""
+    if (client := _clients.pop(host, None)) is not None:
+        client.close()
+
+
 def check_default_access() -> None:
     """Raise AccessDeniedError if the group refuses `default_client`. This waits for no group to start."""
     home = nesting.home
-    if home is None and (others := open_sessions(os.environ.get("RAY_SCHED_HOST", ""))):
+    if home is None and (others := open_sessions(chosen_host())):
         others[-1].check_access()
         return
     for address in resolve(hosts_in(default_host() if home is None else home.host)):
@@ -524,8 +539,8 @@ def _connect(host: str) -> Client:
             # The program may close its client at any time. Only a group from `start` ends with it.
             with unless_down(other._host, other._contact.follower.hosts if other._contact.follower else ()):
                 return other.connect_again() if other.group is None else other
-    with unless_down(default_host()):
-        return connect()
+    with unless_down(host or default_host()):
+        return connect(host or None)
 
 
 @contextlib.contextmanager

@@ -336,7 +336,9 @@ class Session:
     def warn_unless_durable(self, stacklevel: int) -> None:
         """Warn once if jobs end with the group. Raises BadMessageError if it has none."""
         self.peer.require(Feature.JOBS)
-        if not self._has_warned and nesting.home is None and not self.calls.router.primary().peer.is_durable:
+        if self._has_warned or nesting.home is not None or self._host in nesting.local_hosts:
+            return
+        if not self.calls.router.primary().peer.is_durable:
             self._has_warned = True
             warnings.warn(
                 "this group loses its jobs and schedules when it stops: start it with --kvs-path FILE (the "

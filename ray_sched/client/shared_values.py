@@ -58,10 +58,11 @@ class Shared(Generic[T]):
 
 
 def _value_of(key: str) -> Any:
-    if nesting.home is None or nesting.home.read is None:
+    home = nesting.thread_home()
+    if home is None or home.read is None:
         return Shared(key)
     try:
-        return nesting.home.read(key)
+        return home.read(key)
     except KeyMissingError:
         raise shared_value_gone() from None
 

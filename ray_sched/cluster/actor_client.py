@@ -38,8 +38,6 @@ class ActorClient:
     def ask(self, method: str, *args: Any) -> Future[Any]:
         try:
             if self._handle is None:
-                if not ray.is_initialized():  # else `ray.get_actor` would start a cluster
-                    raise NotRunningError(f"this process is not connected to Ray, so there is no {self.role}")
                 self._handle = names.find_for_actor(self._group, self.role)
             future: Future[Any] = getattr(self._handle, method).remote(*args).future()
             future.add_done_callback(self._forget_dead_handle)

@@ -20,7 +20,7 @@ from typing import Final
 
 import ray
 
-from ray_sched.cluster import local_mode, names, node_logs, ray_internals
+from ray_sched.cluster import actor_runtime, names, node_logs, ray_internals
 from ray_sched.cluster.launch.import_hook.sitecustomize import remove_proxies
 from ray_sched.cluster.launch.processes import MARK, raise_file_limit
 from ray_sched.config import Config
@@ -42,12 +42,14 @@ EXECUTOR_KILL_SCORE: Final = 300
 """The kernel treats an executor as if it used this many thousandths of the memory more than it does."""
 MAX_KILL_SCORE: Final = 1000
 FILE_LIMIT_CHECK_S: Final = 5.0
+_owns_process = True
+"""False in local mode. It stays so after the group's stop, because threads of actors may end later."""
 
 
 def prepare_process(config: Config, role: str) -> None:
     """Do what `prepare_hot_process` does, and set the thread switch interval and the priority."""
     prepare_hot_process(config, role)
-    if local_mode.is_on():
+    if not _owns_process:
         return
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     if role in BACKGROUND_ROLES:
@@ -57,9 +59,11 @@ def prepare_process(config: Config, role: str) -> None:
 def prepare_hot_process(config: Config, role: str) -> None:
     """Set up logging, the limit of open files, and how the kernel treats this process.
 
-    In Ray's local mode this does nothing, because the process belongs to the program.
+    In local mode this does nothing, because the process belongs to the program.
     """
-    if not local_mode.is_on():
+    global _owns_process
+    _owns_process = actor_runtime.of(config.group_name).has_processes
+    if _owns_process:
         configure(config, role)
         node_logs.note_process(config.group_name)
         if logs := ray_internals.logs_folder():
@@ -128,7 +132,7 @@ def log_reached_file_limit() -> None:
 
 def freeze_loaded_objects() -> None:
     """Exclude all present objects from garbage collection, which would delay calls."""
-    if not local_mode.is_on():
+    if _owns_process:
         gc.freeze()
 
 
@@ -147,7 +151,7 @@ def lower_priority(nice: int) -> None:
 
 def was_restarted() -> bool:
     """Return whether Ray restarted this actor after its process died."""
-    if not ray.is_initialized() or local_mode.is_on():  # `get_runtime_context` would start a cluster
+    if not ray.is_initialized() or not _owns_process:  # `get_runtime_context` would start a cluster
         return False
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # Ray's own property uses a deprecated one
@@ -165,8 +169,8 @@ def run_or_exit(run: Callable[[], None]) -> None:
 
 def exit_for_restart() -> None:
     """Exit, so that Ray restarts the actor. In local mode, where the program would end too, only log."""
-    if local_mode.is_on():
-        log.error("this group has failed: in Ray's local mode no actor is restarted")
+    if not _owns_process:
+        log.error("this group has failed: in local mode no actor is restarted")
         return
     logging.shutdown()
     os._exit(1)

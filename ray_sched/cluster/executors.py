@@ -17,7 +17,6 @@ process. It never takes the last place that `executor.max_count` allows.
 from __future__ import annotations
 
 import contextlib
-import importlib
 import logging
 import math
 import queue
@@ -28,7 +27,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from functools import cache
 from itertools import filterfalse
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -36,7 +34,7 @@ from typing import Any, Final, NamedTuple
 import ray
 from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayTaskError, RuntimeEnvSetupError
 
-from ray_sched.cluster import app_packages, local_mode, names, ray_internals, ray_nodes
+from ray_sched.cluster import actor_runtime, app_packages, names, ray_internals, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.executor_kinds import EXTRA, FIRST_RETRY_S, state_of_kind, state_of_release
 from ray_sched.cluster.messages import ExecutorInfo, ReleaseSupply, Supply, SupplyOfKind, WantedRelease
@@ -82,20 +80,8 @@ def start_actor(cls: str, name: str, options: Mapping[str, Any], args: tuple[Any
 
     Raises ValueError if the name is taken.
     """
-    remote = _remote(cls, name if local_mode.is_on() else "")
-    return remote.options(name=name, **{**OPTIONS, **options}).remote(*args)
-
-
-@cache
-def _remote(cls: str, local_name: str) -> Any:
-    """Return Ray's actor class for `module:Class`. `local_name` is the actor's name in local mode."""
-    module, _, attribute = cls.partition(":")
-    actor_class = getattr(importlib.import_module(module), attribute)
-    groups = dict(getattr(actor_class, "CONCURRENCY_GROUPS", {}))
-    if local_name:
-        actor_class = local_mode.adapted(actor_class, local_name, groups)
-    default = groups.pop(ray_internals.DEFAULT_GROUP, None)
-    return ray.remote(max_concurrency=default, concurrency_groups=groups or None)(actor_class)
+    group, _ = names.group_and_role(name)
+    return actor_runtime.of(group).start(cls, name, {**OPTIONS, **options}, args)
 
 
 class Demand(NamedTuple):

@@ -23,7 +23,7 @@ import ray
 from ray.exceptions import GetTimeoutError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_sched.cluster import local_mode, names, node_logs, reservations
+from ray_sched.cluster import actor_runtime, names, node_logs, reservations
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
 from ray_sched.cluster.launch.bound_ports import group_ports
@@ -85,11 +85,12 @@ _IDLE_POLL_S: Final = 0.25
 
 
 class Group:
-    """A running scheduler group in the connected Ray cluster."""
+    """A running scheduler group in the connected Ray cluster, or in this process."""
 
     def __init__(self, name: str, handles: dict[str, Any], addresses: Sequence[str] = ()) -> None:
         self.name = name
         self.handles = handles
+        self._runtime = actor_runtime.of(name)
         self._addresses = addresses
         """The `HOST:PORT`s that have to be free after the stop."""
 
@@ -171,12 +172,13 @@ class Group:
             raise NotRunningError(
                 f"no scheduler group {name!r} is running in this Ray cluster; start one with: ray-sched up"
             )
+        group = cls(name, handles)
         if names.POLICY in handles and any(map(names.is_placed, handles)):
             # Calls to executors that wait for a node would get no answer.
-            starting = _results({"": handles[names.POLICY].starting.remote()}, _LAST_ANSWER_S)[""]
+            starting = group.ask("starting", {names.POLICY: ()}, _LAST_ANSWER_S)[names.POLICY]
             for role in starting if isinstance(starting, list) else filter(names.is_placed, [*handles]):
                 handles.pop(role, None)
-        return cls(name, handles)
+        return group
 
     def ask(
         self, method: str, arguments: Mapping[str, tuple[Any, ...]], timeout_s: float = 3.0
@@ -185,7 +187,16 @@ class Group:
         pending = {
             role: getattr(self.handles[role], method).remote(*given) for role, given in arguments.items()
         }
-        return _results(pending, timeout_s)
+        self._runtime.wait([*pending.values()], timeout_s, for_all=True)
+        results: dict[str, Any] = {}
+        for role, reply in pending.items():
+            try:
+                results[role] = self._runtime.get(reply, 0)
+            except GetTimeoutError:
+                results[role] = {"error": "not answering"}
+            except RayError as error:
+                results[role] = {"error": str(unwrap_error(role, error))}
+        return results
 
     def status(self, timeout_s: float = 3.0) -> dict[str, dict[str, Any]]:
         return self.ask("status", dict.fromkeys(self.handles, ()), timeout_s)
@@ -225,7 +236,7 @@ class Group:
         while drain is not None and time.monotonic() < deadline:
             answer, running = answer or drain.remote(), None
             try:
-                running = ray.get(answer, timeout=_DRAIN_ANSWER_S)
+                running = self._runtime.get(answer, _DRAIN_ANSWER_S)
             except GetTimeoutError:
                 yield None
                 continue
@@ -249,20 +260,39 @@ class Group:
             # An actor that hangs must leave time for the others.
             share = _INGRESS_SHARE if stage == names.INGRESS else 1 / (len(_STOP_ORDER) - number + 1)
             share_s = max(0.0, deadline - time.monotonic()) * share
-            stopping = {role: self.handles[role].stop.remote() for role in roles}
-            for role, result in _results(stopping, share_s).items():
+            for role, result in self.ask("stop", dict.fromkeys(roles, ()), share_s).items():
                 if result is not None:
                     log.info("%s did not stop cleanly within %.1f s: %s", role, share_s, result["error"])
                     if stage == names.INGRESS:  # it must not outlive the executors and the store
-                        ray.kill(self.handles[stage], no_restart=True)
+                        self._kill(stage)
             if stage == names.POLICY and roles:
-                ray.kill(self.handles[stage], no_restart=True)
-        for handle in self.handles.values():
-            ray.kill(handle, no_restart=True)
-        if not local_mode.is_on():
+                self._kill(stage)
+        for role in self.handles:
+            self._kill(role)
+        if self._runtime.has_processes:
             for name in reservations.listed(self.name):
                 reservations.remove_by_name(name)
         self._await_end(deadline, timeout_s)
+
+    def _kill(self, role: str) -> None:
+        self._runtime.kill(names.actor_name(self.name, role), self.handles[role])
+
+    def _get(self, role: str, reply: Any, deadline: float, timeout_s: float) -> Any:
+        try:
+            return self._runtime.get(reply, max(0.0, deadline - time.monotonic()))
+        except GetTimeoutError:
+            raise TimedOutError(
+                f"{role} did not become ready within start_timeout_s = {timeout_s:g} s"
+            ) from None
+        except RayError as error:
+            raise unwrap_error(role, error) from error
+
+    def _has_answer(self, reply: Any, deadline: float) -> bool:
+        """Wait for an answer in short steps, because Ray delays signal handlers for up to a second."""
+        while not self._runtime.wait([reply], _POLL_S):
+            if time.monotonic() > deadline:
+                return False
+        return True
 
     def _await_ready(
         self, roles: Sequence[str], deadline: float, timeout_s: float
@@ -270,13 +300,13 @@ class Group:
         handles = {role: self.handles[role] for role in roles}
         for role, handle in handles.items():
             if not names.is_executor(role):
-                yield role, _get(role, handle.ready.remote(), deadline, timeout_s)
+                yield role, self._get(role, handle.ready.remote(), deadline, timeout_s)
         executors = {h.ready.remote(): role for role, h in handles.items() if names.is_executor(role)}
         if executors:
             # The others follow. On a machine with many cores, all together take long.
-            ready, _ = ray.wait(list(executors), timeout=max(0.0, deadline - time.monotonic()))
+            ready = self._runtime.wait(list(executors), max(0.0, deadline - time.monotonic()))
             first = ready[0] if ready else next(iter(executors))
-            yield executors[first], _get(executors[first], first, deadline, timeout_s)
+            yield executors[first], self._get(executors[first], first, deadline, timeout_s)
 
     def _await_others(
         self, roles: Sequence[str], deadline: float, timeout_s: float
@@ -288,8 +318,8 @@ class Group:
         """
         answers = {role: self.handles[role].ready.remote() for role in roles if not names.is_executor(role)}
         for role, answer in answers.items():
-            if _has_answer(answer, deadline):
-                yield role, _get(role, answer, deadline, timeout_s)
+            if self._has_answer(answer, deadline):
+                yield role, self._get(role, answer, deadline, timeout_s)
             else:
                 log.warning("%s is still starting after start_timeout_s = %g s", role, timeout_s)
                 yield role, {LATE: True}
@@ -314,7 +344,7 @@ class Group:
         while addresses:
             is_late = time.monotonic() > deadline
             answer = self.handles[names.POLICY].unknown.remote(addresses)
-            unknown = _get(names.POLICY, answer, deadline + _LAST_ANSWER_S, timeout_s)
+            unknown = self._get(names.POLICY, answer, deadline + _LAST_ANSWER_S, timeout_s)
             if len(unknown) != len(addresses):
                 return
             if is_late:
@@ -342,7 +372,7 @@ def _actors(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Cal
     options, gpu_options = _on_host(config)
     is_left_out = {
         names.KVS: not config.has_own_store,
-        names.WEB: not config.web.port or local_mode.is_on(),
+        names.WEB: not config.web.port,
         _EXECUTORS: True,  # they follow below
     }
     with_token = config.replace(**{"web.token": config.web.token or secrets.token_urlsafe(24)})
@@ -381,7 +411,7 @@ def _hash_seed(on_host: Mapping[str, Any], timeout_s: float) -> str:
 
 def _on_host(config: Config) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return Ray's options for the actors on the group's host, and those for its GPU executors."""
-    if local_mode.is_on():
+    if not actor_runtime.of(config.group_name).has_processes:
         return {}, {}
     node = host_node(living_nodes(), config.host, ray.get_runtime_context().get_node_id())
     on_node = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
@@ -401,42 +431,11 @@ def _on_host(config: Config) -> tuple[dict[str, Any], dict[str, Any]]:
     return options, {**options, "num_gpus": share}
 
 
-def _results(pending: Mapping[str, Any], timeout_s: float) -> dict[str, Any]:
-    """Wait for calls; return the result of each by its key, or `{"error": reason}`."""
-    ray.wait(list(pending.values()), num_returns=len(pending), timeout=timeout_s)
-    results: dict[str, Any] = {}
-    for role, ref in pending.items():
-        try:
-            results[role] = ray.get(ref, timeout=0)
-        except GetTimeoutError:
-            results[role] = {"error": "not answering"}
-        except RayError as error:
-            results[role] = {"error": str(unwrap_error(role, error))}
-    return results
-
-
-def _get(role: str, ref: Any, deadline: float, timeout_s: float) -> Any:
-    try:
-        return ray.get(ref, timeout=max(0.0, deadline - time.monotonic()))
-    except GetTimeoutError:
-        raise TimedOutError(f"{role} did not become ready within start_timeout_s = {timeout_s:g} s") from None
-    except RayError as error:
-        raise unwrap_error(role, error) from error
-
-
-def _has_answer(ref: Any, deadline: float) -> bool:
-    """Wait for an answer in short steps, because Ray delays the handlers of signals for up to a second."""
-    while not ray.wait([ref], timeout=_POLL_S)[0]:
-        if time.monotonic() > deadline:
-            return False
-    return True
-
-
 def _find_all(group: str) -> dict[str, Any]:
     handles: dict[str, Any] = {}
     for role in _in_order(names.roles_by_group().get(group, [])):
         with contextlib.suppress(NotRunningError):  # it ended just now
-            handles[role] = names.find(group, role)
+            handles[role] = names.find_for_actor(group, role)
     return handles
 
 

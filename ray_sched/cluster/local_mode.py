@@ -1,53 +1,134 @@
-"""Ray's local mode: all actors of a group live in the process of the program that started them.
+"""Local mode: all actors of a group run in threads of the program that started them.
 
-Ray 2.53 is the last version that has local mode. It runs a call inside `.remote()`, in the thread of the
-caller, and ends the process if two threads call actors at the same time. So only the program's own calls go
-through Ray. Calls between actors come from many threads; this module runs them, and provides what Ray
-provides to actors in processes of their own:
+`ThreadRuntime` needs no Ray cluster. It provides what Ray provides to actors in processes of their own:
 
 - threads for each concurrency group, so that actors which call each other do not block each other;
 - copies of arguments and results, so that no object is shared between actors;
-- errors of constructors, which would abort the process;
+- errors of constructors, which `ready` raises;
 - an event loop for async methods.
+
+`RayLocalRuntime` adds Ray's own local mode, which ended with Ray 2.53. That mode runs a call inside
+`.remote()`, and ends the process if two threads call actors at the same time. So only the program's own calls
+go through Ray.
 """
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
+import contextlib
 import functools
 import inspect
 import pickle
-import threading
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any, Final
 
 import ray
 from ray import cloudpickle
-from ray.exceptions import ActorDiedError, RayTaskError
+from ray.exceptions import ActorDiedError, GetTimeoutError, RayTaskError
 
-from ray_sched.cluster import ray_internals
+from ray_sched.cluster import actor_runtime, names, ray_internals
+from ray_sched.cluster.actor_runtime import ActorRuntime, load_class, ray_class
+from ray_sched.errors import AlreadyRunningError, NoLocalModeError
 
-_MODE: Final = getattr(ray, "LOCAL_MODE", None)
+LAST_VERSION: Final = "2.53"
+"""The last version of Ray with a local mode of its own."""
 _actors: dict[str, _Actor] = {}
-_lock: Final = threading.Lock()
+"""The actors of all local groups, by name."""
 
 
 def exists() -> bool:
-    return _MODE is not None
+    """Return whether this version of Ray has a local mode of its own."""
+    return actor_runtime.LOCAL_MODE is not None
 
 
-def is_on() -> bool:
-    return _MODE is not None and ray_internals.is_in_mode(_MODE)
+class ThreadRuntime(ActorRuntime):
+    """Runs the actors of one group in threads."""
+
+    has_processes = False
+
+    def __init__(self, group: str) -> None:
+        self._group = group
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator[None]:
+        """Be the group's runtime within the block. Raises AlreadyRunningError."""
+        if actor_runtime.local.setdefault(self._group, self) is not self:
+            raise AlreadyRunningError(
+                f"a scheduler group {self._group!r} is already running in this process; stop it with "
+                "local.stop(group), or choose another host"
+            )
+        try:
+            yield
+        finally:
+            for name in self.actor_names(names.NAMESPACE):
+                self.kill(name, None)
+            del actor_runtime.local[self._group]
+
+    def start(self, cls: str, name: str, options: Mapping[str, Any], args: tuple[Any, ...]) -> Any:
+        adapted(load_class(cls))(name, *args)
+        return _actors[name]
+
+    def actor_names(self, namespace: str) -> list[str]:
+        return [name for name in _actors.copy() if names.group_and_role(name)[0] == self._group]
+
+    def find(self, name: str, namespace: str) -> Any:
+        return _actors.get(name)
+
+    def ray_handle(self, name: str, namespace: str) -> Any:
+        raise NoLocalModeError(
+            f"the local group {self._group!r} has no actor handle, which needs Ray's own local mode (Ray "
+            f"{LAST_VERSION}): use ray_sched.connect(), or start a group with: ray-sched up"
+        )
+
+    def get(self, reply: Any, timeout_s: float) -> Any:
+        if not self.wait([reply], timeout_s):
+            raise GetTimeoutError
+        return self._future_of(reply).result()
+
+    def wait(self, replies: Sequence[Any], timeout_s: float, *, for_all: bool = False) -> list[Any]:
+        futures = {self._future_of(reply): reply for reply in replies}
+        until = concurrent.futures.ALL_COMPLETED if for_all else concurrent.futures.FIRST_COMPLETED
+        return [futures[each] for each in concurrent.futures.wait(futures, timeout_s, until).done]
+
+    def _future_of(self, reply: Any) -> Future[Any]:
+        future: Future[Any] = reply.future()
+        return future
+
+    def kill(self, name: str, handle: Any) -> None:
+        """Free the name, and refuse further calls. Nothing can end the actor's threads."""
+        if (actor := _actors.pop(name, None)) is not None:
+            actor.close()
 
 
-def adapted(cls: type[Any], name: str, groups: Mapping[str, int]) -> type[Any]:
-    """Return a subclass of an actor's class whose instance `find` returns under `name`."""
+class RayLocalRuntime(ThreadRuntime):
+    """Gives the program Ray's handles of the actors. Ray must run in its local mode."""
+
+    ray_handle = ActorRuntime.ray_handle
+
+    def start(self, cls: str, name: str, options: Mapping[str, Any], args: tuple[Any, ...]) -> Any:
+        return ray_class(adapted(load_class(cls))).options(name=name, **options).remote(name, *args)
+
+    def _future_of(self, reply: Any) -> Future[Any]:
+        future = super()._future_of(reply)
+        if isinstance(reply, ray.ObjectRef):  # its call has ended, but Ray sets the future in another thread
+            concurrent.futures.wait([future])
+        return future
+
+    def kill(self, name: str, handle: Any) -> None:
+        super().kill(name, handle)
+        if (in_ray := self.ray_handle(name, names.NAMESPACE)) is not None:
+            ray.kill(in_ray, no_restart=True)
+
+
+@functools.cache
+def adapted(cls: Any) -> Any:
+    """Return the subclass of an actor's class for local mode. Its first argument is the actor's name."""
     coroutines = inspect.getmembers(cls, inspect.iscoroutinefunction)
-    members = {each: _blocking(method) for each, method in coroutines}
-    return type(cls.__name__, (_Adapter, cls), {**members, "_name": name, "_groups": dict(groups)})
+    return type(cls.__name__, (_Adapter, cls), {each: _blocking(method) for each, method in coroutines})
 
 
 def _blocking(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -61,29 +142,16 @@ def _blocking(method: Callable[..., Any]) -> Callable[..., Any]:
     return run
 
 
-def actor_names() -> list[str]:
-    with _lock:
-        return list(_actors)
-
-
-def find(name: str) -> Any:
-    """Return an object that other actors use like an actor's handle, or None."""
-    return _actors.get(name)
-
-
 class _Adapter:
-    _name: str
-    _groups: dict[str, int]
     _error: Exception | None = None
 
-    def __init__(self, *args: Any) -> None:
+    def __init__(self, name: str, *args: Any) -> None:
+        self._actor_name = name
         try:
             super().__init__(*args)
-        except Exception as error:
+        except Exception as error:  # Ray's local mode would abort the process
             self._error = error
-            return
-        with _lock:
-            _actors[self._name] = _Actor(self, self._groups)
+        _actors[name] = _Actor(self, getattr(self, "CONCURRENCY_GROUPS", {}))
 
     def ready(self) -> Any:
         if self._error is not None:
@@ -91,11 +159,17 @@ class _Adapter:
         return super().ready()  # type: ignore[misc]
 
     def stop(self) -> None:
-        with _lock:
-            actor = _actors.pop(self._name, None)
-        if actor is not None:
-            super().stop()  # type: ignore[misc]
+        if (actor := _actors.pop(self._actor_name, None)) is not None:
             actor.close()
+            if self._error is None:
+                super().stop()  # type: ignore[misc]
+
+
+class _Reply:
+    """Stands in for an `ObjectRef`."""
+
+    def __init__(self, future: Future[Any]) -> None:
+        self.future = lambda: future
 
 
 class _Actor:
@@ -109,17 +183,16 @@ class _Actor:
         }
 
     def __getattr__(self, method: str) -> Any:
-        def remote(*args: Any) -> Any:
-            future = self.submit(method, args)
-            return SimpleNamespace(future=lambda: future)
-
-        return SimpleNamespace(remote=remote)
+        return SimpleNamespace(remote=lambda *args: _Reply(self.submit(method, args)))
 
     def submit(self, method: str, args: tuple[Any, ...]) -> Future[Any]:
         bound = getattr(self._instance, method)
         pickled = cloudpickle.dumps(args)
         pool = self._pools[ray_internals.concurrency_group(bound)]
         result: Future[Any] = Future()
+        if self._instance._error is not None and method not in ("ready", "stop"):
+            result.set_exception(ActorDiedError())
+            return result
         try:
             pool.submit(_run, bound, method, pickled).add_done_callback(lambda run: _copy(run, result))
         except RuntimeError:  # the pool is closed

@@ -21,13 +21,15 @@ def get_scheduler(group: str | None = None, address: str | None = None, timeout_
 
     Raises:
         NotRunningError: There is no such group, or there are several and `group` is not set.
+        NoLocalModeError: The group is a local one, and this version of Ray has no local mode of its own.
     """
     import ray
 
-    from ray_sched.cluster import names
+    from ray_sched.cluster import actor_runtime, names
     from ray_sched.cluster.handle import SchedulerHandle
 
-    if not ray.is_initialized():
+    is_local = address is None and (group in actor_runtime.local if group else bool(actor_runtime.local))
+    if not ray.is_initialized() and not is_local:
         if address is None:
             entry = running_groups.only(group)
             if not entry.ray_address:

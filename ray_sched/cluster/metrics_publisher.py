@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from ray.util import metrics as ray_metrics
 
-from ray_sched.cluster import local_mode
+from ray_sched.cluster import actor_runtime
 from ray_sched.config import Config
 from ray_sched.observe.metrics import BY_NAME, GAUGE, PREFIX, Sample
 
@@ -21,8 +21,9 @@ _EXPORTERS: Final = ("prometheus_client", "opentelemetry")
 
 
 def metrics_enabled(config: Config) -> bool:
-    """Return whether metrics are published. No node exports any in Ray's local mode."""
-    return bool(config.constants.metrics_period_s) and can_export() and not local_mode.is_on()
+    """Return whether metrics are published. No node exports any in local mode."""
+    has_node = actor_runtime.of(config.group_name).has_processes
+    return has_node and bool(config.constants.metrics_period_s) and can_export()
 
 
 def can_export() -> bool:

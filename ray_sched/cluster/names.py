@@ -51,16 +51,11 @@ def group_and_role(name: str) -> tuple[str, str]:
 
 
 def roles_by_group() -> dict[str, list[str]]:
-    """Return the roles of the running actors in the connected Ray cluster, for each group."""
-    import ray
+    """Return the roles of the running actors for each group, in this process and in its Ray cluster."""
+    from ray_sched.cluster import actor_runtime
 
-    from ray_sched.cluster import local_mode
-
-    if local_mode.is_on():
-        actors = local_mode.actor_names()
-    else:
-        listed = ray.util.list_named_actors(all_namespaces=True)
-        actors = [actor["name"] for actor in listed if actor["namespace"] == NAMESPACE]
+    runtimes = actor_runtime.CLUSTER, *actor_runtime.local.values()
+    actors = [name for runtime in runtimes for name in runtime.actor_names(NAMESPACE)]
     found: dict[str, list[str]] = {}
     for group, role in map(group_and_role, actors):
         if group:
@@ -70,33 +65,23 @@ def roles_by_group() -> dict[str, list[str]]:
 
 def executors() -> dict[str, str]:
     """Return the group of each executor in the Ray cluster, by role; nothing without a connection."""
-    import ray
-
-    from ray_sched.cluster import local_mode
-
-    if not local_mode.is_on() and not ray.is_initialized():  # listing actors would start a cluster
-        return {}
     return {role: group for group, roles in roles_by_group().items() for role in roles if is_executor(role)}
 
 
 def find(group: str, role: str) -> Any:
-    """Return the handle of a running actor. Raises NotRunningError."""
-    import ray
+    """Return Ray's handle of a running actor. Raises NotRunningError, NoLocalModeError."""
+    from ray_sched.cluster import actor_runtime
 
-    try:
-        return ray.get_actor(actor_name(group, role), namespace=NAMESPACE)
-    except ValueError:
-        raise _not_running(group, role) from None
+    if (actor := actor_runtime.of(group).ray_handle(actor_name(group, role), NAMESPACE)) is None:
+        raise _not_running(group, role)
+    return actor
 
 
 def find_for_actor(group: str, role: str) -> Any:
     """Return the handle for another actor, whose calls bypass Ray in local mode. Raises NotRunningError."""
-    from ray_sched.cluster import local_mode
+    from ray_sched.cluster import actor_runtime
 
-    if not local_mode.is_on():
-        return find(group, role)
-    actor = local_mode.find(actor_name(group, role))
-    if actor is None:
+    if (actor := actor_runtime.of(group).find(actor_name(group, role), NAMESPACE)) is None:
         raise _not_running(group, role)
     return actor
 

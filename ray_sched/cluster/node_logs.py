@@ -15,8 +15,9 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_sched.cluster import ray_internals
+from ray_sched.cluster import actor_runtime, ray_internals
 from ray_sched.cluster.ray_nodes import living_nodes
+from ray_sched.errors import BadMessageError
 from ray_sched.observe import log_files
 from ray_sched.observe.log_files import Line, Offsets
 
@@ -43,7 +44,10 @@ def read(
     """Read the logs of all nodes, as `log_files.read` does for one.
 
     Returns the lines, the offsets by node id, and the addresses of the nodes that have not answered.
+    Raises BadMessageError in local mode.
     """
+    if not actor_runtime.is_in_cluster() or group in actor_runtime.local:
+        raise BadMessageError("a local group has no log files: see the output of the program that runs it")
     here, nodes = ray.get_runtime_context().get_node_id(), living_nodes()
     addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in nodes}
     asked = {}

@@ -91,9 +91,10 @@ def _assembled(pieces: list[bytes | str], buffers: list[str]) -> Any:
 
 
 def _read(name: str) -> memoryview:
-    if nesting.home is None or nesting.home.open is None:
+    home = nesting.thread_home()
+    if home is None or home.open is None:
         raise FunctionNotFoundError("only executors can load a function with large variables")
     try:
-        return nesting.home.open(Ref(Kind.VARIABLE, name, key=FUNCTIONS + name)).parts[0]
+        return home.open(Ref(Kind.VARIABLE, name, key=FUNCTIONS + name)).parts[0]
     except NowhereError:
         raise FunctionNotFoundError("a large variable of the function has expired") from None

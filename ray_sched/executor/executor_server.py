@@ -40,6 +40,8 @@ logger = logging.getLogger(__name__)
 
 IN_FLIGHT_S: Final = 0.2
 """Time for which a stopping executor still accepts the calls of other schedulers."""
+LOCAL_STOP_S: Final = 1.0
+"""How long a local executor waits for its function. No kill frees its ports if the group's stop times out."""
 
 
 class ExecutorServer:
@@ -53,7 +55,7 @@ class ExecutorServer:
         on_release: Called in the run thread when the state of the executor's release changes.
         owns_process: Whether programs may change the process's modules, paths and working directory.
             Otherwise functions use those of this process.
-        can_restart: Whether a new process follows `on_stuck`.
+        is_local: Whether the executor runs in the process of a program. No new process follows `on_stuck`.
         is_extra: Whether the executor is only for calls that others have refused.
         labels: The labels of the executor's Ray node.
     """
@@ -69,7 +71,7 @@ class ExecutorServer:
         on_departed: Callable[[], None] = lambda: None,
         on_release: Callable[[ReleaseLoad], None] = lambda release: None,
         owns_process: bool = False,
-        can_restart: bool = True,
+        is_local: bool = False,
         is_extra: bool = False,
         labels: dict[str, str] | None = None,
     ) -> None:
@@ -84,7 +86,7 @@ class ExecutorServer:
         self._on_stuck = on_stuck
         self._on_departed = on_departed
         self._owns_process = owns_process
-        self._can_restart = can_restart
+        self._is_local = is_local
         self._release: LoadedRelease | LoadedNamelessRelease | None = None
         if is_nameless(kind):
             key = nameless_releases.table_key(config)
@@ -101,7 +103,7 @@ class ExecutorServer:
         """
         self._parts = parts = Components(
             self._config, self.ip, self.tid, self.kind, self.history, self._owns_process, self._release,
-            can_restart=self._can_restart,
+            is_local=self._is_local,
         )  # fmt: skip
         parts.reports.is_extra = self.is_extra
         parts.reports.labels = self._labels
@@ -204,7 +206,7 @@ class ExecutorServer:
         if self._config.shares_executors:
             time.sleep(IN_FLIGHT_S)
         self._parts.stopping.set()
-        deadline = time.monotonic() + timeout_s
+        deadline = time.monotonic() + (min(timeout_s, LOCAL_STOP_S) if self._is_local else timeout_s)
         self._parts.receiver.wake()
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))

@@ -63,6 +63,8 @@ MAX_USER_MESSAGES: Final = 10_000
 """User messages that may wait to be received. Further ones replace the oldest."""
 LINGER_MS: Final = 500
 """How long a closed socket may still send its messages."""
+LOCAL_LINGER_MS: Final = 10
+"""The same for a local executor. Its Ingress stops before it, so each test would wait for the whole time."""
 DIED: Final = previous_process.ProcessEnd().outcome()
 
 
@@ -124,7 +126,7 @@ class Components:
         owns_process: bool,
         release: LoadedRelease | LoadedNamelessRelease | None = None,
         *,
-        can_restart: bool = True,
+        is_local: bool = False,
     ) -> None:
         executor, constants = config.executor, config.constants
         journal_path = runtime_file(config, f"{ip}-{tid}.journal")
@@ -132,6 +134,7 @@ class Components:
         self._guarded_path = journal_path.with_suffix(memory_guard.SUFFIX)
         keys = Keys.of_executor(config.security.curve)
         self.config = config
+        self._linger_ms = LOCAL_LINGER_MS if is_local and not config.shares_executors else LINGER_MS
         self.place = f"{ip}:{tid}"
         self.history = history
         self.release = release
@@ -199,9 +202,8 @@ class Components:
             config, self.kvs, self.outbox, self.reports, self.unfinished, history, self.place, self.events.add
         )
         max_age_s = 0.0 if config.kvs.host == "embedded" else config.kvs.cache_age_s
-        self.cache = ValueCache(
-            self.kvs, self.blobs.cache, max_age_s, ChangeCounters(config.kvs_host), self.load.cache
-        )
+        self._changes = ChangeCounters(config.kvs_host)
+        self.cache = ValueCache(self.kvs, self.blobs.cache, max_age_s, self._changes, self.load.cache)
         self.objects = LoadedObjects(
             self.cache,
             executor.object_cache_bytes,
@@ -219,9 +221,11 @@ class Components:
             self.receiver.take_messages,
         )
         others = {tcp(host, STATUS): host for host in config.scheduler_ips if host != config.address}
-        self._home = nesting.home = nesting.Home(
+        self._home = nesting.Home(
             config.address, ip, config.kvs.routing_ports, keys, self.objects.read, self.blobs.open, others
         )
+        if not is_local:
+            nesting.home = self._home
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
         self.programs = LoadedPrograms(folder, self._stored_program) if owns_process else None
         self.functions = Functions(
@@ -239,7 +243,7 @@ class Components:
             depart_linger_s=constants.depart_linger_s,
             limit=MAX_WAITING,
         )
-        self.thread_settings = ThreadSettings()
+        self.thread_settings = ThreadSettings(self._home if is_local else None)
         self.stack = CallStack(self.load, self._set_alarm)
         self.loop = EventLoop(self.thread_settings.apply)
         self.async_calls = AsyncCalls(
@@ -251,7 +255,7 @@ class Components:
             self.load,
             self.programs,
             self._left_running,
-            can_restart=can_restart,
+            can_restart=not is_local,
         )
         if self.programs is not None:
             self.programs.check_switch = self.occupancy.check_switch
@@ -337,14 +341,15 @@ class Components:
         self.async_calls.close()
         self.unfinished.close()
         self._guarded_path.unlink(missing_ok=True)
-        self.reports.close(LINGER_MS)
+        self.reports.close(self._linger_ms)
         self.blobs.close()
+        self._changes.close()
         self.kvs.close()
         if nesting.home is self._home:
             nesting.home = None
 
     def close_sockets(self) -> None:
         """Send the messages that wait, and close the sockets. The receiver must be closed, or be closing."""
-        self.outbox.close(LINGER_MS)
+        self.outbox.close(self._linger_ms)
         self._authenticator.close()
         self._context.term()

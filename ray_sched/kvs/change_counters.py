@@ -81,6 +81,7 @@ class ChangeCounters:
             self._counters[0] = 0
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self._path)
+        self._counters = _NO_COUNTERS  # the mapping holds a descriptor
 
     def _create(self) -> None:
         # A restarted store uses the file of the one before it, because other processes have it open.

@@ -50,6 +50,8 @@ class Home(NamedTuple):
 
 home: Home | None = None
 """The group of this executor; None if this process is not an executor."""
+local_hosts: Final[list[str]] = []
+"""The addresses of the local groups in this process, the latest last. Their executors do not set `home`."""
 on_variable_read: Callable[[str], None] | None = None
 """On an executor: tells the program of the running function that an environment variable was read."""
 on_warning: Callable[[str], None] | None = None
@@ -96,11 +98,27 @@ caller: ContextVar[Caller | None] = ContextVar("caller", default=None)
 class _ThreadState(threading.local):
     imports: bool = False
     """Whether this thread imports modules for a function."""
+    home: Home | None = None
+    """The group of the local executor to which this thread belongs."""
 
 
 _thread = _ThreadState()
 _running: list[Caller] = []
 """The functions of all threads, the latest last. Threads that a function starts use the last one."""
+
+
+def set_thread_home(of_executor: Home | None) -> None:
+    _thread.home = of_executor
+
+
+def thread_home() -> Home | None:
+    """Return the group of this thread's executor, which may be a local one."""
+    return _thread.home or home
+
+
+def local_host() -> str:
+    """Return the local group that this thread calls by default: its executor's, or the latest; else ""."""
+    return _thread.home.host if _thread.home else "".join(local_hosts[-1:])
 
 
 def run(function: Caller, work: Callable[[], T]) -> T:
@@ -150,6 +168,8 @@ def current() -> Caller | None:
     if (function := caller.get()) is not None or not _running:
         return function
     if threading.current_thread() is threading.main_thread():  # no function started this thread
+        return None
+    if local_hosts:  # the thread may as well be the program's, or an actor's
         return None
     latest = _running[-1:]  # another thread may have removed it
     return latest[0] if latest else None

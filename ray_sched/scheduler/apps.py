@@ -22,7 +22,7 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from ray_sched.cluster import local_mode, names
+from ray_sched.cluster import actor_runtime, names
 from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.messages import ReleaseSupply, WantedRelease
 from ray_sched.config import Config
@@ -123,7 +123,7 @@ class Apps:
 
     def _offer(self, id: str) -> AppReleases:
         """Keep the pieces of a list for a while, and say which of them the store has."""
-        _check_request(id)
+        _check_request(self._config, id)
         with self._lock:
             table = ReleaseTable(self._table.serialized())
             if not table.has_offer(id):
@@ -144,7 +144,7 @@ class Apps:
 
     def _add_release(self, request: AppRequest) -> None:
         releases.check_app(request.name)
-        _check_request(request.id)
+        _check_request(self._config, request.id)
         with self._lock:
             table = ReleaseTable(self._table.serialized())
             if table.has_request(request.id):
@@ -336,9 +336,9 @@ def _executors_of(release: AppRelease, least: int, most: int | None) -> WantedRe
     )
 
 
-def _check_request(id: str) -> None:
+def _check_request(config: Config, id: str) -> None:
     """Raise BadMessageError if a request with this id cannot make a release."""
     if not re.fullmatch("[0-9a-f]{32}", id):
         raise BadMessageError("a request for a release needs an id of 32 hex digits")
-    if local_mode.is_on():
-        raise BadMessageError("apps need separate processes, which Ray's local mode does not support")
+    if not actor_runtime.of(config.group_name).has_processes:
+        raise BadMessageError("apps need separate processes, which a local group lacks: use `ray-sched up`")

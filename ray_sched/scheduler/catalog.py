@@ -28,6 +28,7 @@ from ray_sched.core.pins.events import Pin
 from ray_sched.core.stats.history import Ring
 from ray_sched.errors import (
     NoResourcesError,
+    NotRunningError,
 )
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.logs import entry_logger
@@ -109,7 +110,9 @@ class Catalog:
     def _on_sent(self, sent: Future[Any]) -> None:
         if not sent.done() or sent.exception() is not None:
             self.is_behind = True
-            log.warning("an update could not be sent to the ingress")
+            # An Ingress that does not exist yet asks for a snapshot when it starts.
+            if not sent.done() or not isinstance(sent.exception(), NotRunningError):
+                log.warning("an update could not be sent to the ingress")
 
     # --- look up ---
 

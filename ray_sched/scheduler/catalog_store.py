@@ -79,7 +79,7 @@ class CatalogStore:
         self._group = config.group_name
         self._name = catalog_name(config)
         self._settings_lock = threading.Lock()
-        self._changes = ChangeCounters(config.kvs_host)
+        self.changes = ChangeCounters(config.kvs_host)
         self._counts: dict[str, Count | None] = {}
         """How often each DAG had changed when it was looked at last."""
         self._functions_count: Count | None = None
@@ -236,7 +236,7 @@ class CatalogStore:
 
         The first call returns all names; later ones may, too.
         """
-        count = self._changes.count(FUNCTION_INDEX)
+        count = self.changes.count(FUNCTION_INDEX)
         if count is not None and count == self._functions_count:
             return []
         index = self._kvs.get(FUNCTION_INDEX)
@@ -322,7 +322,7 @@ class CatalogStore:
 
         This reads only what may have changed since the last call.
         """
-        counts = {name: self._changes.count(name) for name in dags}
+        counts = {name: self.changes.count(name) for name in dags}
         names = [name for name, count in counts.items() if count is None or count != self._counts.get(name)]
         stored = self.load_dags(names)
         self._counts = counts

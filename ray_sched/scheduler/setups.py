@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
-from ray_sched.cluster import local_mode, names
+from ray_sched.cluster import actor_runtime, names
 from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.messages import ReleaseSupply, WantedRelease
 from ray_sched.config import Config
@@ -62,7 +62,7 @@ class Setups:
         self._ingress = ActorClient(config.group_name, names.INGRESS)
         self._key = nameless_releases.table_key(config)
         has_executors = bool(config.executors_on_host or config.ray_address or config.executor.kinds)
-        self._is_on = has_executors and not local_mode.is_on()
+        self._is_on = has_executors and actor_runtime.of(config.group_name).has_processes
         self._lock = threading.Lock()
         self._table = NamelessReleases()
         """The table as it is in the store. The object is replaced, and never changed."""

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
-import ray
-
 from ray_sched.cluster import local_mode, names
+from ray_sched.cluster.actor_runtime import load_class
 from ray_sched.cluster.group import PARTS
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer
@@ -20,20 +17,10 @@ from tests.wire.fakes import FakeExecutor, PinFunction, Pusher
 
 
 @contextmanager
-def without_ray() -> Iterator[None]:
-    """Let actors call each other as in Ray's local mode. Put it around groups that end in any order."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(local_mode, "is_on", lambda: True)
-        patch.setattr(ray, "is_initialized", lambda: True)
-        patch.setattr(names, "find", names.find_for_actor)
-        yield
-
-
-@contextmanager
 def group(config: Config) -> Iterator[dict[str, Any]]:
     """The actors by role, without executors."""
     actors: dict[str, Any] = {}
-    with without_ray():
+    with local_mode.ThreadRuntime(config.group_name).installed():
         try:
             for role in (names.KVS, names.STATS, names.POLICY, names.SCHEDULER, names.GOSSIP, names.INGRESS):
                 if role != names.KVS or config.has_own_store:
@@ -61,10 +48,7 @@ def group_with_executor(host: str, folder: Path) -> Iterator[None]:
 
 
 def _start(cls: str, config: Config, role: str) -> Any:
-    module, _, attribute = cls.partition(":")
-    plain = getattr(importlib.import_module(module), attribute)
-    groups = getattr(plain, "CONCURRENCY_GROUPS", {})
-    return local_mode.adapted(plain, names.actor_name(config.group_name, role), groups)(config)
+    return local_mode.adapted(load_class(cls))(names.actor_name(config.group_name, role), config)
 
 
 @contextmanager

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-import ray
 from ray.exceptions import ActorDiedError
 
 from ray_sched.cluster import local_mode, names
@@ -36,12 +35,11 @@ class Busy:
 
 
 @pytest.fixture
-def actor(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    monkeypatch.setattr(local_mode, "is_on", lambda: True)
-    monkeypatch.setattr(ray, "is_initialized", lambda: True)
-    actor = local_mode.adapted(Busy, names.actor_name(GROUP, ROLE), {})()
-    yield actor
-    actor.stop()
+def actor() -> Iterator[Any]:
+    with local_mode.ThreadRuntime(GROUP).installed():
+        actor = local_mode.adapted(Busy)(names.actor_name(GROUP, ROLE))
+        yield actor
+        actor.stop()
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Groups in Ray's local mode."""
+"""Local groups. `make test-local` runs these tests in Ray's own local mode, too."""
 
 from __future__ import annotations
 

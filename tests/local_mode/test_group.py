@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import os
+import urllib.request
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import ray
+from click.testing import CliRunner
 
 import ray_sched
 import ray_sched.local
+from ray_sched.cli.main import main
 from ray_sched.client.client import Client
 from ray_sched.cluster import local_mode, names
 from ray_sched.cluster.group import Group
@@ -18,16 +22,13 @@ from tests.addresses import module_address
 from tests.local_mode.conftest import BASE, STOP_S
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.skipif(not local_mode.exists(), reason="this version of Ray has no local mode"),
-]
-
 NEIGHBOUR = module_address(__name__)
 
 
 @pytest.fixture
 def scheduler(group: Group) -> Any:
+    if not local_mode.exists():
+        pytest.skip("the actor handle needs Ray's own local mode")
     return ray_sched.get_scheduler(group.name)
 
 
@@ -44,6 +45,18 @@ def get(ref: Any) -> Any:
 def test_all_actors_are_in_this_process(group: Group) -> None:
     pids = {answer["pid"] for answer in group.status(timeout_s=WAIT_S).values() if "pid" in answer}
     assert pids == {os.getpid()}
+
+
+def test_the_web_server_and_the_commands_work(group: ray_sched.local.LocalGroup, client: Client) -> None:
+    job = client.function(abs, name="absolute").enqueue(-1)
+    url = group.url.replace("?", "functions/absolute?")
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, b"[-2]", WAIT_S) as reply:
+        assert json.load(reply) == 2
+    assert job.result(WAIT_S) == 1
+    for command in ["status"], ["jobs"], ["why", job.id]:
+        done = CliRunner().invoke(main, [*command, "--host", group.host])
+        assert done.exit_code == 0 and "absolute" in done.output, done.output
+    assert "a local group has no log files" in CliRunner().invoke(main, ["logs", "--host", group.host]).output
 
 
 def test_a_function_with_setup_runs_it_before_its_first_call_on_an_executor(client: Client) -> None:
@@ -106,7 +119,7 @@ def test_a_second_group_learns_dags_and_deletions_from_the_first(group: Group, c
         eventually(lambda: "shared" in dags(), "the second group learns the DAG")
         client.delete_dag("shared")
         eventually(lambda: "shared" not in dags(), "the second group forgets the DAG")
-        gossip = get(names.find(NEIGHBOUR, names.GOSSIP).status.remote())
+        gossip = second.status(WAIT_S)[names.GOSSIP]
         assert gossip["peers"] == [group.name]
     finally:
         ray_sched.local.stop(second, STOP_S)

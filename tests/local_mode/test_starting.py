@@ -1,4 +1,4 @@
-"""The start and the stop of groups in Ray's local mode, and the error of versions that have none."""
+"""The start and the stop of local groups."""
 
 from __future__ import annotations
 
@@ -12,28 +12,45 @@ import pytest
 
 import ray_sched
 import ray_sched.local
-from ray_sched.cluster import local_mode, names
+from ray_sched.cluster import names
 from ray_sched.cluster.group import Group
 from tests.addresses import module_address
 from tests.local_mode.conftest import BASE, STOP_S
-
-pytestmark = pytest.mark.cluster
+from tests.waiting import WAIT_S
 
 HOST = module_address(__name__)
 CONFIG = BASE.replace(host=HOST, **{"executor.count": 1})
 
-has_local_mode = pytest.mark.skipif(not local_mode.exists(), reason="this version of Ray has no local mode")
 
-
-@pytest.mark.skipif(local_mode.exists(), reason="this version of Ray has local mode")
-def test_a_later_ray_says_which_version_has_local_mode() -> None:
-    with pytest.raises(
-        ray_sched.NoLocalModeError, match=r"no local mode; the last version that has it is 2\.53"
+def test_the_actor_handle_needs_rays_own_local_mode() -> None:
+    with (
+        ray_sched.local.start({}, ray_local_mode=False) as started,
+        pytest.raises(ray_sched.NoLocalModeError, match=r"needs Ray's own local mode \(Ray 2\.53\)"),
     ):
-        ray_sched.local.start(CONFIG)
+        ray_sched.get_scheduler(started.name)
 
 
-@has_local_mode
+def test_jobs_survive_a_restart_with_a_store_file(
+    group: Group, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with ray_sched.local.start({"kvs.path": str(tmp_path / "store")}) as first, ray_sched.connect() as client:
+        assert first.config.security.private
+        assert not caplog.records
+        client.pause("*")
+        id = client.function(abs).enqueue(-3).id
+    with ray_sched.local.start(first.config), ray_sched.connect() as client:
+        assert client.resume("*")
+        assert client.future(id).result(WAIT_S) == 3
+
+
+def test_each_kind_has_an_executor_without_its_resources(group: Group) -> None:
+    kinds = {"gpu": {}, "big": {"memory": "900GB", "runtime_env": {"env_vars": {"A": "1"}}}}
+    with pytest.warns(UserWarning, match=r"ignores executor\.kinds\.big\.runtime_env"):
+        started = ray_sched.local.start({"executor.kinds": kinds})
+    with started, ray_sched.connect() as client:
+        assert [client.function(abs, executor=kind)(-1).result(WAIT_S) for kind in kinds] == [1, 1]
+
+
 def test_a_stopped_group_leaves_nothing(group: Group) -> None:
     own = logging.getLogger("ray_sched")
     before = (list(own.handlers), own.level, own.propagate)
@@ -46,13 +63,11 @@ def test_a_stopped_group_leaves_nothing(group: Group) -> None:
     assert not [thread.name for thread in threading.enumerate() if HOST in thread.name]
 
 
-@has_local_mode
 def test_a_second_group_of_the_name_is_refused(group: Group) -> None:
-    with pytest.raises(ray_sched.AlreadyRunningError, match="is already running in this Ray cluster"):
+    with pytest.raises(ray_sched.AlreadyRunningError, match="is already running in this process"):
         ray_sched.local.start(BASE.replace(host=group.name))
 
 
-@has_local_mode
 def test_a_failed_start_raises_the_actors_own_error_and_leaves_other_groups_alone(
     group: Group, tmp_path: Path
 ) -> None:
@@ -66,7 +81,6 @@ def test_a_failed_start_raises_the_actors_own_error_and_leaves_other_groups_alon
     assert group.status(timeout_s=STOP_S)["ingress"]["waiting_calls"] == 0
 
 
-@has_local_mode
 def test_a_function_that_never_loads_ends_its_executor_but_not_this_process(
     group: Group, tmp_path: Path
 ) -> None:

@@ -7,7 +7,6 @@ import pytest
 import ray_sched
 from ray_sched.cluster import names
 from ray_sched.errors import NotRunningError
-from tests.actors.in_process import without_ray
 from tests.addresses import module_addresses
 from tests.members.groups import Member
 from tests.waiting import WAIT_S, eventually
@@ -20,7 +19,7 @@ ON_ANNA = {"kvs.host": ANNA}
 
 @pytest.fixture
 def anna():
-    with without_ray(), closing(Pusher()) as pusher, closing(FakeAnna(ANNA, pusher)) as anna:
+    with closing(Pusher()) as pusher, closing(FakeAnna(ANNA, pusher)) as anna:
         yield anna
 
 

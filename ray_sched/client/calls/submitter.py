@@ -66,7 +66,7 @@ class Submitter:
             call.change_header(traceparent=spans.of_call(future.what, future))
         if self._shows_prints:
             call.context = copy_context()
-        if nesting.home is not None:
+        if nesting.home is not None or nesting.local_hosts:
             self._add_outer_locks(call)
         self.table.unfinished[future] = call  # before the send, because the result may come at once
         if not self._shutdown.is_planned:

@@ -68,14 +68,14 @@ def start(
     # This variable names a group that exists.
     variables = {name: value for name, value in os.environ.items() if name != "RAY_SCHED_HOST"}
     source = config if config is None or isinstance(config, Mapping) else os.fspath(config)
-    free_host = ".".join(map(str, [127, *random.SystemRandom().sample(range(1, 255), 3)]))
-    settings = config_loading.load(source, variables, flags, Config(host=free_host))
-    if settings.host == free_host:
-        private = Config(host=free_host, security=SecurityConfig(private=True))
+    unused_host = free_host()
+    settings = config_loading.load(source, variables, flags, Config(host=unused_host))
+    if settings.host == unused_host:
+        private = Config(host=unused_host, security=SecurityConfig(private=True))
         settings = config_loading.load(source, variables, flags, private)
     if settings.ray_address:
         raise ConfigError("start() does not support ray_address: use ray-sched up and connect()")
-    group = _Group(with_checked_policy(settings), is_last=settings.group_name == free_host)
+    group = _Group(with_checked_policy(settings), is_last=settings.group_name == unused_host)
     try:
         # Only now, while the supervisor imports Ray.
         from ray_sched.client.connecting import connect
@@ -89,6 +89,11 @@ def start(
     client.group = group
     at_exit(group.stop)
     return client
+
+
+def free_host() -> str:
+    """Return a random one of 16 million loopback addresses."""
+    return ".".join(map(str, [127, *random.SystemRandom().sample(range(1, 255), 3)]))
 
 
 class _Group:

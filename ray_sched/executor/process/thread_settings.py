@@ -18,13 +18,16 @@ from functools import partial
 from typing import Any, Final
 
 from ray_sched.code.captured import CONSTANTS
+from ray_sched.runtime import nesting
 
 MAX_DEPTH: Final = 4
 Change = Callable[[], object]
 
 
 class ThreadSettings:
-    def __init__(self) -> None:
+    def __init__(self, local_home: nesting.Home | None = None) -> None:
+        """`local_home` is the group of a local executor. Only its threads belong to it, not the process."""
+        self._local_home = local_home
         self._changes: list[Change] = []
 
     def capture(self) -> None:
@@ -36,6 +39,7 @@ class ThreadSettings:
 
     def apply(self) -> None:
         """Give the present thread these settings."""
+        nesting.set_thread_home(self._local_home)
         for change in self._changes:
             with suppress(Exception):  # a subclass of `threading.local` may refuse an attribute
                 change()

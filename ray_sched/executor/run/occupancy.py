@@ -78,7 +78,7 @@ class Occupancy:
         self._load = load
         self._programs = programs
         self._left_running = left_running
-        self._can_restart = can_restart
+        self.can_restart = can_restart
         self._obstacles: dict[Obstacle, float] = {}
         """The causes of the present refusals, each with the time of the first one."""
         self._last_number = 0
@@ -137,7 +137,7 @@ class Occupancy:
         programs = self._programs
         if is_async and programs is not None and not all(programs.is_in(*e.needs) for e in others if e.needs):
             raise CannotShareError(Obstacle.FUNCTIONS)
-        if not self._can_restart:
+        if not self.can_restart:
             return
         if others and others[0].ends_at < math.inf:
             if request.header.depth <= others[0].depth:  # it is a generator that waits for its reader
@@ -185,10 +185,15 @@ class Occupancy:
             # The bound call comes again, and fails.
         else:
             self._bound_since = math.inf
+        self.accept_calls()
+        return True
+
+    def accept_calls(self) -> None:
+        """Withdraw all refusals."""
+        self.restart_reason = ""
         self._obstacles.clear()
         self._load.occupancy = 0
         self._load.require_depth(self, 0)
-        return True
 
     def _is_present(self, obstacle: Obstacle) -> bool:
         if obstacle is Obstacle.FUNCTIONS:

@@ -119,6 +119,7 @@ class RunThread:
         parts = self._parts
         # Ray blocks it in this thread, and processes that functions start inherit that.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+        parts.thread_settings.apply()
         try:
             with parts.lock:
                 self._answer_previous_calls()

@@ -15,6 +15,8 @@ calls, it takes no further ones, and ends after them. Until then, the function i
    instead, because that call may need the lock.
 3. The other calls may wait for a call that needs this lock, such as the function's own retry. Only the end of
    the process breaks that cycle. So it ends if all of them have waited for calls for `DEADLOCK_S`.
+
+A local executor cannot end its process. It always abandons the function, and takes calls again after its end.
 """
 
 from __future__ import annotations
@@ -100,6 +102,15 @@ class TimeLimits:
             with self._parts.lock:
                 self._check_abandoned(now)
 
+    def on_stop(self) -> None:
+        """Interrupt the functions of a local executor that stops. They would go on in the program."""
+        if self._parts.occupancy.can_restart or not self._stack.all:
+            return
+        with self._parts.lock:
+            for function in [each for each in self._stack.all if not each.has_returned]:
+                self._stack.abandon(function)
+                _raise_in(function.thread)
+
     def _check_async(self, now: float) -> None:
         parts = self._parts
         blocked = parts.async_calls.extend_blocked_deadlines(now)
@@ -134,7 +145,7 @@ class TimeLimits:
             abandoned = _AbandonedFunction(function, requests, now, answer)
             self._abandoned.append(abandoned)
             parts.occupancy.end_after_calls(f"to stop function {function.function}")
-            if len(self._stack.all) == 1 and not parts.async_calls.all:
+            if len(self._stack.all) == 1 and not parts.async_calls.all and parts.occupancy.can_restart:
                 self._exit()
                 return
             self._stack.abandon(function)
@@ -147,7 +158,7 @@ class TimeLimits:
     def _check_abandoned(self, now: float) -> None:
         """Stop the abandoned functions, and end the process when that is due. The caller holds the lock."""
         parts = self._parts
-        if not parts.occupancy.has_calls:
+        if not parts.occupancy.has_calls and parts.occupancy.can_restart:
             self._exit()
             return
         going_on = [each for each in self._abandoned if self._goes_on(each)]
@@ -160,6 +171,10 @@ class TimeLimits:
                 each.end_calls()
                 has_news = True
                 self._freeze_if_waiting(each.running)
+        if not (parts.occupancy.can_restart or going_on or self._stack.abandoned):
+            self._abandoned.clear()
+            parts.occupancy.accept_calls()
+            has_news = True
         if has_news:
             parts.reports.status()
         self._stalled_at = min(self._stalled_at, now) if ruled and self._may_all_wait() else math.inf
