@@ -260,6 +260,10 @@ class RemoteDag(Generic[P, R]):
         """The DAG's name without a hash. Reading it registers nothing."""
         return self._registration.title
 
+    def __dir__(self) -> list[str]:
+        """Leave out `name`, as `RemoteFunction` does."""
+        return [each for each in super().__dir__() if each != "name"]
+
     def options(self, **changes: Unpack[Changes]) -> RemoteDag[P, R]:
         """Return a copy of this DAG with different call options, like `RemoteFunction.options`.
 

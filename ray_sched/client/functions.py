@@ -247,6 +247,10 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         """The kind of executor that this program has chosen for it."""
         return self._options.executor
 
+    def __dir__(self) -> list[str]:
+        """Leave out `name`, which registers: mocks, debuggers and `inspect` read all that is listed here."""
+        return [each for each in super().__dir__() if each != "name"]
+
     def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Future[R]]:
         """Bind the function to an object, as a method. The object is sent as the first argument."""
         call: Callable[..., Future[R]] = self
