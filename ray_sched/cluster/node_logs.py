@@ -15,7 +15,7 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_sched.cluster import actor_runtime, ray_internals
+from ray_sched.cluster import actor_runtime, ray_internals, ray_sessions
 from ray_sched.cluster.ray_nodes import living_nodes
 from ray_sched.errors import BadMessageError
 from ray_sched.observe import log_files
@@ -69,8 +69,11 @@ def read(
 def _read_here(group: str, offsets: Offsets, last: int | None) -> tuple[list[Line], Offsets]:
     if (logs := ray_internals.logs_folder()) is None:
         return [], {}
-    workers = {file.name for file in _workers(logs, group).glob("*")}
-    files = [file for file in logs.glob("worker-*.???") if file.name.split("-")[1] in workers]
+    files = ray_sessions.log_files_of(_workers(logs, group))
+    if last:  # whoever follows the logs has seen the earlier files
+        files += ray_sessions.earlier_log_files(
+            logs.parent, group, {node["NodeID"] for node in living_nodes()}
+        )
     return log_files.read(files, offsets, last)
 
 
@@ -78,5 +81,4 @@ _read_there: Final = ray.remote(num_cpus=0, max_retries=0)(_read_here)
 
 
 def _workers(logs: Path, group: str) -> Path:
-    """Return the folder with the worker ids of this node. The nodes of one machine may share `logs`."""
-    return logs / f"ray_sched-{group}-{ray.get_runtime_context().get_node_id()}"
+    return ray_sessions.worker_list(logs.parent, group, ray.get_runtime_context().get_node_id())
