@@ -176,6 +176,14 @@ class QueueFullError(NoResourcesError):
     """The queue of waiting calls is full. A native client resends the call automatically."""
 
 
+class StoppingError(NoResourcesError):
+    """The scheduler is shutting down. A native client resends the call to another member."""
+
+
+class StoreDownError(TimedOutError):
+    """The key-value store is not running, so the request did not wait for its timeout."""
+
+
 class DagExistsError(RefusedError):
     """A DAG with that name already exists. Delete it first."""
 

@@ -104,7 +104,7 @@ class IngressActor:
     @ray.method(concurrency_group="events")
     def set_members(self, members: tuple[str, ...]) -> None:
         """From Gossip: the addresses of the live members, including this one."""
-        self._loop.members = members
+        self._loop.calls.members = members
 
     # --- questions ---
 
@@ -175,9 +175,13 @@ class IngressActor:
         """Return what is known about a call, a store key, a function, a DAG, an executor or a request."""
         return self._report(lambda now: self._loop.calls.why(name, now))
 
-    def drain(self) -> int:
-        """Begin to drain, if that has not begun. Return how many calls still run."""
-        return self._in_loop(self._loop.calls.drain)
+    def drain_within(self, left_s: float) -> int | None:
+        """Begin or continue the drain: see `CallHandler.drain`."""
+        return self._in_loop(lambda now: self._loop.calls.drain(now, left_s))
+
+    def drain(self) -> int | None:
+        """For the command `down` up to version 0.5."""
+        return self.drain_within(0.0)
 
     def stop(self) -> None:
         self._metrics.stop()

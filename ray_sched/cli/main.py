@@ -170,7 +170,7 @@ def up(file: str | None, detach: bool, **options: Any) -> None:
 def down(host: str | None, address: str | None, now: bool, timeout_s: float | None) -> None:
     """Stop a group, and the Ray cluster that `up` started for it.
 
-    The shutdown is graceful: no new call starts, and running calls have the group's stop_timeout_s to finish.
+    The shutdown is graceful: running calls have the group's stop_timeout_s to finish.
     """
     from ray_sched.cli import stopping
 

@@ -226,15 +226,17 @@ class Group:
         return node_logs.read(node_logs.of_app(self.name, app), offsets, last)
 
     def drain(self, timeout_s: float) -> Iterator[int | None]:
-        """Let no further call start, and yield how many still run; None if that is not known.
+        """Drain the group, and yield how many calls still run; None if that is not known.
 
         This ends when no call runs or the time is over. The caller may leave earlier.
         """
         deadline = time.monotonic() + timeout_s
-        drain = getattr(self.handles.get(names.INGRESS), "drain", None)  # version 0.2 has none
+        ingress: Any = self.handles.get(names.INGRESS)
+        has_phases = hasattr(ingress, "drain_within")  # since version 0.6; version 0.2 does not drain at all
         answer = None
-        while drain is not None and time.monotonic() < deadline:
-            answer, running = answer or drain.remote(), None
+        while hasattr(ingress, "drain") and (left_s := deadline - time.monotonic()) > 0:
+            answer = answer or (ingress.drain_within.remote(left_s) if has_phases else ingress.drain.remote())
+            running = None
             try:
                 running = self._runtime.get(answer, _DRAIN_ANSWER_S)
             except GetTimeoutError:

@@ -411,7 +411,7 @@ def _why_paused(owner: CallOwner, call: Call, until: float, now: float) -> str:
     left_s = max(0.0, until - now)
     if call.failures:
         return f"attempt {call.failures + 1} of {call.header.retries + 1} begins in {left_s:.1f} s"
-    if owner.mode.is_draining:
+    if not owner.mode.may_start(call.header):
         return "the group is stopping"
     due = datetime.fromtimestamp(until + owner.sessions.unix_offset_s, timezone.utc)
     return f"it is due in {left_s:.1f} s, at {due:%Y-%m-%d %H:%M:%S} UTC"

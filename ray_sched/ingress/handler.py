@@ -72,6 +72,8 @@ log = logging.getLogger(__name__)
 
 READING_COST: Final = 5
 """Reading a record of the journal takes about as long as restoring this many calls."""
+LEAVE_S: Final = 1.0
+"""A member drains for at least this time, so that no request of a leaving client is in flight at its end."""
 T = TypeVar("T")
 _port_of: Final = itemgetter(1)
 
@@ -151,6 +153,9 @@ class CallHandler:
         self._events = events
         self._counts = counts
         self.table = ExecutorTable(config, places_calls=True)
+        self.members: tuple[str, ...] = (config.address,)
+        """The addresses of the live members, including this one. Any thread may replace it."""
+        self._clients_left_at = -math.inf
         self._updates = Subscriber()
         self._registered_us = 0
         """When the last function was registered, in microseconds of Unix time."""
@@ -374,19 +379,27 @@ class CallHandler:
             self._report_needed(now, repeats=False)  # calls wait for nodes, or the last ones end
         self._sent_before = self.owner.sender.sent
 
-    def drain(self, now: float) -> int:
-        """Begin to drain, once the table is restored. Return how many calls still run."""
+    def drain(self, now: float, left_s: float = 0.0) -> int | None:
+        """Begin or continue the drain. `left_s` is the rest of the grace period.
+
+        Returns how many calls still run; None if the group only waits for its clients to leave.
+        """
         while self.startup.phase is RESTORING:
             self.work.go_on(now)
-        self.work.start(self.owner.begin_drain(now), now)
-        return self.owner.drain(now)
+        has_others = len(self.members) > 1
+        if has_others and not self.owner.mode.is_draining:
+            self._clients_left_at = now + LEAVE_S
+            self._callers.send_away()
+        self.work.start(self.owner.drain(left_s, now, has_other_members=has_others), now)
+        running = self.owner.running()
+        return None if not running and now < self._clients_left_at else running
 
     def stop(self, now: float) -> None:
         """End the remaining calls, and send their answers: see `CallOwner.stop`."""
         while self.startup.phase is RESTORING or self.owner.mode.queue_sweeps:
             self.work.go_on(now)
         self.jobs.take_back(now)
-        self.owner.stop(now)
+        self.owner.stop(now, has_other_members=len(self.members) > 1)
         self.flush(now)
 
     def _report_needed(self, now: float, *, repeats: bool = True) -> None:
@@ -540,7 +553,10 @@ class CallHandler:
 
     @property
     def takes_calls(self) -> bool:
-        return self.startup.phase is SERVING and not self.owner.mode.is_draining
+        """Whether load balancers should send requests here. A draining member leaves them to the others."""
+        mode = self.owner.mode
+        is_replaced = mode.is_joined and mode.drain.state.has_other_members
+        return self.startup.phase is SERVING and mode.is_serving and not is_replaced
 
     def when_restored(self, report: Callable[[float], Work[T]]) -> Work[T]:
         """Make a report about calls, but not from a table that is half restored."""

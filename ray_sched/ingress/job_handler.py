@@ -225,7 +225,7 @@ class JobHandler:
         file, unix_s = self.file, self.ledger.unix_s(now)
         try:
             self.ledger.tick(now)
-            if not self._owner.mode.is_draining:
+            if self._owner.mode.is_serving:
                 self.schedules.tick(now)
                 self._clock_steps.tick(now)
             self._read_figures()

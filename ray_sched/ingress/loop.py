@@ -97,8 +97,6 @@ class IngressLoop:
         """
         self._config = config
         self.counts = Counts()
-        self.members: tuple[str, ...] = (config.address,)
-        """The addresses of the live members, including this one. Any thread may replace it."""
         self._on_failure = on_failure
         self.mailbox: Mailbox[Callable[[float], None]] = Mailbox()
         self.links = LinkedFiles(config, self.mailbox.put)
@@ -450,7 +448,11 @@ class IngressLoop:
         most = config.executor.max_count if config.ray_address else on_host
         users = config.security.user_ids
         member = Membership(
-            config.address, config.join, self.members, self.executors.store.identity, config.group_of_apps
+            config.address,
+            config.join,
+            self.calls.members,
+            self.executors.store.identity,
+            config.group_of_apps,
         )
         is_true = {
             message_types.OWNS_CALLS: True,
@@ -468,6 +470,7 @@ class IngressLoop:
             f"{message_types.MAX_MESSAGE}{config.scheduler.max_message_bytes}": True,
             message_types.OPTIONS + ",".join(options.NAMES): True,
             str(member): True,
+            message_types.STOPPING: self.calls.owner.mode.is_draining,
             message_types.USERS + ",".join(map(str, sorted(users))): bool(users),
         }
         return " ".join([self._versions, *(word for word in is_true if is_true[word])])
@@ -539,7 +542,7 @@ class IngressLoop:
         threading.Thread(target=check, name="programs", daemon=True).start()
 
     def remove_shared(self, program: str) -> None:
-        if self._config.join or len(self.members) > 1:  # its calls at another member may need them
+        if self._config.join or len(self.calls.members) > 1:  # its calls at another member may need them
             return
 
         def remove() -> None:

@@ -80,7 +80,7 @@ STREAM: Cancel
 NOT_YET: Cancel
 
 class Function(_message.Message):
-    __slots__ = ("name", "body", "expires", "signature", "program", "kind", "batch_size", "batch_wait_s", "replicas", "owner")
+    __slots__ = ("name", "body", "expires", "signature", "program", "kind", "batch_size", "batch_wait_s", "replicas", "owner", "is_resent")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BODY_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_FIELD_NUMBER: _ClassVar[int]
@@ -91,6 +91,7 @@ class Function(_message.Message):
     BATCH_WAIT_S_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
+    IS_RESENT_FIELD_NUMBER: _ClassVar[int]
     name: str
     body: bytes
     expires: bool
@@ -101,10 +102,11 @@ class Function(_message.Message):
     batch_wait_s: float
     replicas: int
     owner: str
-    def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ..., owner: _Optional[str] = ...) -> None: ...
+    is_resent: bool
+    def __init__(self, name: _Optional[str] = ..., body: _Optional[bytes] = ..., expires: bool = ..., signature: _Optional[str] = ..., program: _Optional[str] = ..., kind: _Optional[str] = ..., batch_size: _Optional[int] = ..., batch_wait_s: _Optional[float] = ..., replicas: _Optional[int] = ..., owner: _Optional[str] = ..., is_resent: bool = ...) -> None: ...
 
 class RemoteError(_message.Message):
-    __slots__ = ("cause", "pickled", "traceback", "function", "is_final", "input_id", "input_name", "arguments", "prints", "retry_after_s", "http_status")
+    __slots__ = ("cause", "pickled", "traceback", "function", "is_final", "missing_code", "input_id", "input_name", "arguments", "prints", "retry_after_s", "http_status")
     class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         RAISED: _ClassVar[RemoteError.Cause]
@@ -130,6 +132,7 @@ class RemoteError(_message.Message):
     TRACEBACK_FIELD_NUMBER: _ClassVar[int]
     FUNCTION_FIELD_NUMBER: _ClassVar[int]
     IS_FINAL_FIELD_NUMBER: _ClassVar[int]
+    MISSING_CODE_FIELD_NUMBER: _ClassVar[int]
     INPUT_ID_FIELD_NUMBER: _ClassVar[int]
     INPUT_NAME_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -141,13 +144,14 @@ class RemoteError(_message.Message):
     traceback: str
     function: str
     is_final: bool
+    missing_code: str
     input_id: str
     input_name: str
     arguments: str
     prints: _containers.RepeatedScalarFieldContainer[str]
     retry_after_s: float
     http_status: int
-    def __init__(self, cause: _Optional[_Union[RemoteError.Cause, str]] = ..., pickled: _Optional[bytes] = ..., traceback: _Optional[str] = ..., function: _Optional[str] = ..., is_final: bool = ..., input_id: _Optional[str] = ..., input_name: _Optional[str] = ..., arguments: _Optional[str] = ..., prints: _Optional[_Iterable[str]] = ..., retry_after_s: _Optional[float] = ..., http_status: _Optional[int] = ...) -> None: ...
+    def __init__(self, cause: _Optional[_Union[RemoteError.Cause, str]] = ..., pickled: _Optional[bytes] = ..., traceback: _Optional[str] = ..., function: _Optional[str] = ..., is_final: bool = ..., missing_code: _Optional[str] = ..., input_id: _Optional[str] = ..., input_name: _Optional[str] = ..., arguments: _Optional[str] = ..., prints: _Optional[_Iterable[str]] = ..., retry_after_s: _Optional[float] = ..., http_status: _Optional[int] = ...) -> None: ...
 
 class BlobRef(_message.Message):
     __slots__ = ("name", "size", "machines", "origins", "key", "arguments")
@@ -531,7 +535,7 @@ class Continuation(_message.Message):
     def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., result: _Optional[bytes] = ..., call: _Optional[_Union[DagCall, _Mapping]] = ...) -> None: ...
 
 class GenericResponse(_message.Message):
-    __slots__ = ("success", "response_id", "error", "retry_after_ms", "refused", "reasons", "advice", "joined", "needs_primary")
+    __slots__ = ("success", "response_id", "error", "retry_after_ms", "refused", "reasons", "advice", "joined", "needs_primary", "is_stopping", "is_store_down")
     class JoinedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -548,6 +552,8 @@ class GenericResponse(_message.Message):
     ADVICE_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
     NEEDS_PRIMARY_FIELD_NUMBER: _ClassVar[int]
+    IS_STOPPING_FIELD_NUMBER: _ClassVar[int]
+    IS_STORE_DOWN_FIELD_NUMBER: _ClassVar[int]
     success: bool
     response_id: str
     error: CloudburstError
@@ -557,7 +563,9 @@ class GenericResponse(_message.Message):
     advice: bytes
     joined: _containers.ScalarMap[str, str]
     needs_primary: bool
-    def __init__(self, success: bool = ..., response_id: _Optional[str] = ..., error: _Optional[_Union[CloudburstError, str]] = ..., retry_after_ms: _Optional[int] = ..., refused: _Optional[_Iterable[_Union[GenericResponse, _Mapping]]] = ..., reasons: _Optional[_Iterable[str]] = ..., advice: _Optional[bytes] = ..., joined: _Optional[_Mapping[str, str]] = ..., needs_primary: bool = ...) -> None: ...
+    is_stopping: bool
+    is_store_down: bool
+    def __init__(self, success: bool = ..., response_id: _Optional[str] = ..., error: _Optional[_Union[CloudburstError, str]] = ..., retry_after_ms: _Optional[int] = ..., refused: _Optional[_Iterable[_Union[GenericResponse, _Mapping]]] = ..., reasons: _Optional[_Iterable[str]] = ..., advice: _Optional[bytes] = ..., joined: _Optional[_Mapping[str, str]] = ..., needs_primary: bool = ..., is_stopping: bool = ..., is_store_down: bool = ...) -> None: ...
 
 class DagSchedule(_message.Message):
     __slots__ = ("id", "dag", "target_function", "consistency", "triggers", "locations", "arguments", "response_address", "output_key", "client_id", "start_time", "continuation", "depth")

@@ -211,6 +211,8 @@ def refusal(error: Exception) -> Reply:
     advice = error.advice if isinstance(error, errors.UnknownInputError) else b""
     response = cb.GenericResponse(error=code_of(error), retry_after_ms=retry_after_ms, advice=advice)
     response.needs_primary = isinstance(error, errors.NotPrimaryError)
+    response.is_stopping = isinstance(error, errors.StoppingError)
+    response.is_store_down = isinstance(error, errors.StoreDownError)
     return Reply(response.SerializeToString(), str(error) or type(error).__name__)
 
 

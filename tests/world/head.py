@@ -17,7 +17,7 @@ from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms, jobs_pb2
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.message_types import ANSWERS
+from ray_sched.wire.message_types import ANSWERS, LEAVE
 from tests.core.checks import check_calls
 from tests.world.messages import ADDRESS, DAGS, arguments, header
 from tests.world.node import Node
@@ -112,7 +112,7 @@ class Head(World):
     # --- around the handler ---
 
     def push(self, address: str, *parts: bytes) -> None:
-        assert parts[0] == ANSWERS
+        assert parts[0] in (ANSWERS, LEAVE)
         super().push(address, *parts)
 
     def _answer_writes(self) -> None:

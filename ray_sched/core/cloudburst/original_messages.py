@@ -130,6 +130,7 @@ def continued(
     if before.key:
         header.first_name = header.first_name or header.name
     header.name = call.name
+    header.may_move = False  # its first DAG has run
     _set_destination(header, call)
     return header_of(header.SerializeToString()), cb.DagCall(
         function_args=call.function_args

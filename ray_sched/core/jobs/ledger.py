@@ -454,7 +454,7 @@ class Ledger:
     def _load_due(self, now: float) -> None:
         owner = self.owner
         most = min(LOADED_AT_ONCE, MAX_LOADED - len(self._loaded))
-        if owner.mode.is_draining:
+        if not owner.mode.is_serving:
             self._has_more = False
             return
         if most <= 0 or (

@@ -26,6 +26,7 @@ from ray_sched.core.values.idempotency_keys import CallKeys
 from ray_sched.errors import (
     NoResourcesError,
     RaySchedError,
+    StoppingError,
 )
 
 
@@ -82,6 +83,8 @@ class Acceptance:
                 return []
             if not inputs:
                 return self._submit_batch(header, [id], [arguments], now, turn, may_send=False)
+            if self._mode.is_draining and (refusal := self._refusal_of_drain(header)) is not None:
+                return [(id, refusal)]
             self._validation.check_inputs(header, inputs, now)
             is_held = not all(self._table.calls[name].is_over for name in inputs)
             if not self._limits.fitting(header, [arguments], now, is_held=is_held):
@@ -102,9 +105,8 @@ class Acceptance:
     ) -> Refusals:
         """Accept new calls without inputs. For `may_send` see `Dispatcher.place`."""
         if self._mode.is_draining:
-            # A job can wait for the next start, and a running call waits for a nested one.
-            if not (header.is_job or header.depth):
-                return [(id, NoResourcesError(f"{header.name!r} {STOPS}")) for id in ids]
+            if (refusal := self._refusal_of_drain(header)) is not None:
+                return [(id, refusal) for id in ids]
             may_send = False
         if (fitting := self._limits.fitting(header, arguments, now, is_held=False)) < len(ids):
             refusals: Refusals = [*zip(ids[fitting:], itertools.repeat(self._limits.error(header, fitting)))]
@@ -114,6 +116,14 @@ class Acceptance:
                 )
             return refusals
         return self._add(header, ids, arguments, now, turn, may_send=may_send) if ids else []
+
+    def _refusal_of_drain(self, header: Header) -> NoResourcesError | None:
+        if self._mode.drain.sends_away(header):
+            return StoppingError(f"{header.name!r} {STOPS}")
+        # A job can wait for the next start, and a running call waits for a nested one.
+        if header.is_job or header.depth or self._mode.drain.serves(header):
+            return None
+        return NoResourcesError(f"{header.name!r} {STOPS}")
 
     def _add(
         self,

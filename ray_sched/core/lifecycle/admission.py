@@ -151,9 +151,12 @@ class Admission:
 
         A call that `has_begun` goes on although the group stops.
         """
-        if not has_begun and not self._mode.may_start(call.header):
-            self._cancellations.turn_away(call, now)
-            return
+        if self._mode.is_draining and not has_begun:
+            if self._mode.drain.returns(call) and self._cancellations.return_to_client(call, now):
+                return
+            if not self._mode.may_start(call.header):
+                self._cancellations.turn_away(call, now)
+                return
         if self._rules.paused and not has_begun and self._park(call, now):
             return
         if self._mode.waits_for_store(call.header):

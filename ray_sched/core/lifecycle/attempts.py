@@ -215,7 +215,8 @@ class Attempts:
                 self._pauses.hold(call, RETRY, Paused(now + self._pause_s(call, answer), error), now)
                 return
             kind = Outcome.FAILED
-        if call.failures and header.is_kept:  # after a hand-over, its client may read this from the store
+        # A client repeats a call that has not run, and one whose error it reads from the store.
+        if call.failures and (header.is_kept or kind == Outcome.NOT_RUN):
             answer += IS_FINAL
         if header.is_job and call.notes is not None:
             answer += call.notes.for_error()
@@ -240,6 +241,10 @@ class Attempts:
         else:
             self._notices.append(ToPlace(call, first=True))
 
+    def has_client(self, call: Call) -> bool:
+        """Return whether the client that has made a call still takes answers."""
+        return not self._results.callers.has_departed(call.header.caller)
+
     def is_unwanted(self, call: Call) -> bool:
         """Return whether a call was cancelled, or is a step of a DAG that has failed."""
         return CANCEL in call.marks or (call.header.is_step and self._dag_runs.of_step(call).has_failed)
@@ -247,7 +252,7 @@ class Attempts:
     def on_unsendable(self, call: Call, error: RaySchedError, now: float) -> None:
         """End a call that cannot be sent, unless waiting may help."""
         mode = self._mode
-        may_wait = call.header.options.detached and mode.is_durable and not mode.is_draining
+        may_wait = call.header.options.detached and mode.is_durable and mode.is_serving
         if isinstance(error, SharedArgumentError):
             self.ask_for_arguments(call, now, into_message=True)
         elif type(error) is NoResourcesError and may_wait:

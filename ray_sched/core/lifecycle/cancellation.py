@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import Call, Result
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.calls.states import CANCEL, DONE, HOLD, SENT, HandedOver, Paused, Queued, Sent
+from ray_sched.core.calls.states import CANCEL, DONE, HOLD, SENT, Ended, HandedOver, Paused, Queued, Sent
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.dispatch.blocks import BlockSplitter
 from ray_sched.core.dispatch.dag_runs import DagRun, DagRuns
@@ -83,6 +83,17 @@ class Cancellations:
             self._pauses.pause(call, until, now)
             if self._attempts.is_unwanted(call):
                 self._attempts.end_as_cancelled(call, now)
+
+    def return_to_client(self, call: Call, now: float) -> bool:
+        """End a waiting call, so that its client sends it to another member. False: it has no client."""
+        if not self._attempts.has_client(call):
+            return False
+        run = self._dag_runs.of_call(call)
+        self._waiting.remove(call)
+        answer = failure(STOPS, cb.NO_RESOURCES, cause=cb.RemoteError.NOT_STARTED)
+        self._attempts.end(call, Ended(Outcome.NOT_RUN, STOPS), Result(answer), now)
+        self.stop_steps(run, Cancellation.WAITING, now)
+        return True
 
     def turn_away(self, call: Call, now: float) -> None:
         """Handle a waiting call while the group stops: a job is paused, and any other call ends."""

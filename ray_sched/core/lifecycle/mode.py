@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ray_sched.core.calls.call import Header
+from ray_sched.core.lifecycle.drain import DrainRules
 
 STOPS: Final = "did not start before the group was stopped"
 STORE_PAUSE_S: Final = 5.0
@@ -18,20 +19,28 @@ class GroupMode:
 
     is_durable: bool
     """True if jobs outlive the group."""
+    is_joined: bool
+    """True if the group has joined a primary. Its restart must fail no call that it has accepted."""
+    drain: DrainRules
     is_draining: bool = False
-    """True while the group stops: only calls that running calls need may start."""
+    """True while the group stops. Then `drain` applies."""
     queue_sweeps: int = 0
     """How many stops and pauses are taking their calls out of the queue. No call may be sent meanwhile."""
     is_store_stuck: bool = False
     """The value of `Backlog.is_stuck` at the last heartbeat."""
+
+    @property
+    def is_serving(self) -> bool:
+        """False in the last phase of a drain."""
+        return not self.is_draining or self.drain.state.serves
 
     def waits_for_store(self, header: Header) -> bool:
         """Return whether a call must not start now, because its result would pile up with others."""
         return self.is_store_stuck and (header.is_stored or header.is_kept) and not header.is_step
 
     def may_start(self, header: Header) -> bool:
-        """Return whether a call may start now. A durable job can wait, even if a function has made it."""
-        if not self.is_draining or header.is_step:
+        """Return whether an accepted call may start. A durable job can wait, even if a function made it."""
+        if not self.is_draining or header.is_step or self.is_joined or self.drain.serves(header):
             return True
         return header.depth > 0 and not self.outlives_group(header)
 

@@ -34,6 +34,7 @@ from ray_sched.core.lifecycle.admission import Admission, Refusals
 from ray_sched.core.lifecycle.amendments import Amendments
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
+from ray_sched.core.lifecycle.drain import DrainRules
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.options import with_release
 from ray_sched.core.lifecycle.pause_gate import PauseGate
@@ -91,12 +92,11 @@ class CallOwner:
         self._nonce = nonce
         self._has_more = False
         self._notices = notices = Notices()
-        self.mode = mode = GroupMode(is_durable=bool(config.kvs.path))
         self.deployed_options: Mapping[str, bytes] = {}
         """The serialized `CallOptions` of each deployed function: see `Update.options`."""
         self.effects = effects = Effects()
         self.depths = depths = Depths()
-        self.rules = rules = Rules(depths, is_durable=mode.is_durable)
+        self.rules = rules = Rules(depths, is_durable=bool(config.kvs.path))
         self.table = table = CallTable(
             config.constants.remembered, rules.on_changed, held_by_rules=rules.waiting, has_ledger=has_ledger
         )
@@ -121,6 +121,10 @@ class CallOwner:
         waiting, functions = steps.waiting, steps.functions
         self._splitter = splitter = steps.splitter
         self.known = known = functions.known
+        drain = DrainRules(executors, sessions, plans, known)
+        self.mode = mode = GroupMode(
+            is_durable=bool(config.kvs.path), is_joined=bool(config.join), drain=drain
+        )
         routes = Routes(plans, functions)
         cloudburst = CloudburstExecutors(executors, known.traits, functions.has_settings)
         self.handover = handover = Handover(
@@ -159,7 +163,7 @@ class CallOwner:
             splitter, preferences, steps.meter, router.leave_to_cloudburst,
         )  # fmt: skip
         self._store_failures = StoreFailures(mode, blobs, results, inputs, waiting, pauses, attempts)
-        self._shutdown = Shutdown(mode, table, waiting, sessions, blobs, dag_runs, cancellations)
+        self._shutdown = Shutdown(mode, table, waiting, sessions, blobs, dag_runs, pauses, cancellations)
         self._recovery = Recovery(
             table, sessions, handed_over, results, blobs, given, inputs, pauses, dag_runs, admission
         )
@@ -418,6 +422,7 @@ class CallOwner:
     def tick(self, now: float) -> None:
         """Do what is due at each heartbeat."""
         self.stats.update()
+        self.mode.drain.note_slow_calls(now)
         self._reports.tick(now)
         self._pass_on(now)
         self.dispatcher.tick(now)
@@ -453,16 +458,15 @@ class CallOwner:
         if self.mode.is_durable:
             self.rules.limits.wait_one_window(now)
 
-    def begin_drain(self, now: float) -> Work[None]:
-        """Start no further calls, except for those that running ones need."""
-        return self._passing_on(self._shutdown.begin_drain(now), now)
+    def drain(self, left_s: float, now: float, *, has_other_members: bool = False) -> Work[None]:
+        """Begin or continue the drain. `left_s` is the rest of the grace period."""
+        return self._passing_on(self._shutdown.drain(left_s, now, has_other_members=has_other_members), now)
 
-    def drain(self, now: float) -> int:
-        """Begin to drain, if that has not begun. Return how many calls still run."""
-        finish(self.begin_drain(now))
+    def running(self) -> int:
+        """Return how many calls the drain waits for."""
         return self._shutdown.running()
 
-    def stop(self, now: float) -> None:
+    def stop(self, now: float, *, has_other_members: bool = False) -> None:
         """Drain, and then end the remaining calls. See `Shutdown.end_calls`."""
-        self.drain(now)
+        finish(self.drain(0.0, now, has_other_members=has_other_members))
         finish(self._passing_on(self._shutdown.end_calls(now), now))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ray_sched.core.calls.call import Call, Header, Result
 from ray_sched.core.calls.states import SUCCEEDED, Ended
 from ray_sched.core.dispatch.dag_runs import DagRun, DagRuns, has_blob_for_next
-from ray_sched.core.lifecycle.attempts import Attempts
+from ray_sched.core.lifecycle.attempts import IS_FINAL, Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
 from ray_sched.core.values.blobs import Blobs
 from ray_sched.core.values.results import Results
@@ -36,7 +36,9 @@ class StepEnds:
             self._blobs.add(step, (), now)
         if ended.kind not in (Outcome.DONE, Outcome.INVALID):
             if self._is_current(run):
-                self._attempts.fail(run.call, ended.kind, ended.error, step.answer, now)
+                may_have_run = ended.kind == Outcome.NOT_RUN and len(run.steps) > 1
+                answer = step.answer + IS_FINAL if may_have_run else step.answer
+                self._attempts.fail(run.call, ended.kind, ended.error, answer, now)
             self._cancellations.stop_steps(run, Cancellation.WAITING, now)
         elif not run.has_failed:
             self._go_on(run, step, now)

@@ -20,7 +20,7 @@ from ray_sched.core.values.holds import Holds
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.message_types import ANSWERS
+from ray_sched.wire.message_types import ANSWERS, LEAVE
 
 MESSAGE_BYTES: Final = 1 << 20
 """A message of this size takes no further answers."""
@@ -128,6 +128,10 @@ class Callers:
         if stream.sent.unconfirmed and now - stream.sent_at >= QUIET_S:
             self._send(stream, now)
         return stream.id
+
+    def send_away(self) -> None:
+        """Tell the active clients to use another member. The others learn it from a refusal."""
+        self._effects.to_callers += [(each.recipient[1], (LEAVE, b"")) for each in self._streams.values()]
 
     def depart(self, caller: str, now: float) -> None:
         """Note that a client has ended. It gets no further answers."""

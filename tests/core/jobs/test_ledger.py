@@ -461,14 +461,14 @@ def test_from_the_drain_on_only_running_calls_go_on(head: Head) -> None:
     head.submit("job")
     head.submit("waiting dag", name=DIAMOND)
     head.submit("plain", **PLAIN)
-    assert head.owner.drain(head.now) == 1 and not head.handler.status(head.now)["takes_calls"]
+    assert head.handler.drain(head.now) == 1 and not head.handler.status(head.now)["takes_calls"]
     with pytest.raises(RaySchedError, match="the group was stopped"):
         head.submit("refused", **PLAIN)
     head.submit("nested", depth=1, **PLAIN)
     head.submit("late job", depth=1)
     assert "the group was stopped" in head.error("plain")
     assert sorted(head.finish_all()) == ["dag"] * 4 + ["nested"]
-    assert head.owner.drain(head.now) == 0
+    assert head.handler.drain(head.now) == 0
     head.down_and_up()
     assert {*head.finish_all()} == {"job", "waiting dag", "late job"}
     assert {*head.states().values()} == {("done", 1)}

@@ -145,7 +145,7 @@ def test_a_name_is_replaced_and_removed(head: Head) -> None:
 
 def test_a_time_during_a_stop_runs_after_the_next_start(head: Head) -> None:
     schedule(head)
-    head.owner.drain(head.now)
+    head.handler.drain(head.now)
     head.later(HOUR)
     head.down_and_up()
     head.later(1)

@@ -136,7 +136,7 @@ def test_a_group_that_drains_lets_only_running_calls_and_their_nested_calls_fini
     [a] = group.needs("a")
     group.needs("held", "a")
     group.needs("nested", "a", depth=1)
-    assert group.owner.drain(group.now) == 1
+    assert group.handler.drain(group.now) == 1
     group.needs("late", "a")
     assert ids(group.finish(a)) == ["nested"]
     assert all("stopped" in group.error(id) for id in ("held", "late"))

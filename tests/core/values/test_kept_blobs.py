@@ -116,9 +116,9 @@ def test_a_job_whose_program_does_not_answer_keeps_no_blob() -> None:
 def test_a_stored_result_outlives_its_machine_and_does_not_hold_it() -> None:
     group = Keeping(2)
     tid = group.keep("a", key="k")
-    assert not group.retire(tid) and group.owner.drain(group.now) == 1
+    assert not group.retire(tid) and group.handler.drain(group.now) == 1
     group.kept(tid, "a" + COPY)
-    assert group.retire(tid) and group.owner.drain(group.now) == 0
+    assert group.retire(tid) and group.handler.drain(group.now) == 0
     group.lose(tid)
     assert group.owner.inputs.locate("a", "", group.now) == answer_forms.stored_at(ONCE + "a")
 

@@ -1,0 +1,118 @@
+"""Decides which calls a draining group still serves, and which go to another member.
+
+A drain has two phases:
+
+1. While a long call runs, the group serves short work. That does not delay the stop.
+2. The last phase starts nothing new. It applies while only short calls run, and in the last `LAST_PHASE_S` of
+   the grace period. If one of these calls turns out to be long, the group returns to the first phase.
+
+| a function is | if | in the first phase |
+| --- | --- | --- |
+| short | it has finished a call, and none has taken `SHORT_S` | its calls and jobs start |
+| long | a call has taken `SHORT_S`, and the latest calls were not quick | nothing starts |
+| uncertain | otherwise | its calls start; its jobs start only early, because they can wait |
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final, Literal, NamedTuple
+
+from ray_sched.core.bounded_dict import BoundedDict
+from ray_sched.core.calls.call import Call, Header, Holder
+from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.catalog.known_functions import KnownFunctions
+from ray_sched.core.catalog.plans import Plans
+from ray_sched.core.placement.availability import LONG_US, RUN_TIMES_KEPT, Availability
+
+SHORT_S: Final = 5.0
+LAST_PHASE_S: Final = 20.0
+"""This is also the default grace period, which therefore has only the last phase."""
+EARLY_SHARE: Final = 0.25
+"""Jobs of uncertain functions start only in this first part of the grace period."""
+
+Duration = Literal["short", "long", "uncertain"]
+
+
+class DrainState(NamedTuple):
+    """What the decisions depend on. When it changes, the waiting calls are checked again."""
+
+    serves: bool = False
+    """True in the first phase."""
+    is_early: bool = False
+    has_other_members: bool = False
+    slow_functions: int = 0
+
+
+class DrainRules:
+    def __init__(
+        self, executors: Availability, sessions: Sessions, plans: Plans, known: KnownFunctions
+    ) -> None:
+        self.state = DrainState()
+        self._executors = executors
+        self._sessions = sessions
+        self._plans = plans
+        self._known = known
+        self._slow = BoundedDict[str, None](RUN_TIMES_KEPT)
+        """The functions of which a call has taken `SHORT_S`."""
+        self._began_at = math.inf
+
+    def note_slow_calls(self, now: float) -> bool:
+        """Note the calls that have run for `SHORT_S`, and return whether there is one.
+
+        Call this at each heartbeat. Executors report no run time above a second.
+        """
+        slow = {
+            call.header.target for call in self._sessions.sent_calls() if now - call.changed_at >= SHORT_S
+        }
+        for target in slow:
+            self._slow.update(dict.fromkeys(self._plans.functions_of(target)))
+        return bool(slow)
+
+    def update(self, left_s: float, now: float, *, has_other_members: bool) -> None:
+        """Choose the phase. `left_s` is the rest of the grace period."""
+        self._began_at = min(self._began_at, now)
+        if left_s <= LAST_PHASE_S or not self._may_take_long(now):
+            self.state = DrainState(has_other_members=has_other_members)
+        else:
+            passed_s = now - self._began_at
+            is_early = passed_s <= EARLY_SHARE * (passed_s + left_s)
+            self.state = DrainState(True, is_early, has_other_members, len(self._slow))
+
+    def _may_take_long(self, now: float) -> bool:
+        if self.note_slow_calls(now):
+            return True
+        # Later calls do not count, because a steady stream of them would use up the grace period.
+        earlier = (call for call in self._sessions.sent_calls() if call.changed_at <= self._began_at)
+        return any(self._duration(call.header) != "short" for call in earlier)
+
+    def serves(self, header: Header) -> bool:
+        """Return whether calls with this header may start as short work."""
+        if not self.state.serves:
+            return False
+        duration = self._duration(header)
+        if duration == "uncertain":
+            return self.state.is_early or not header.is_job
+        return duration == "short"
+
+    def _duration(self, header: Header) -> Duration:
+        names = self._plans.functions_of(header.target)
+        if any(name in self._slow and self._executors.usual_us(name) >= LONG_US for name in names):
+            return "long"
+        are_short = all(name in self._executors.run_us and name not in self._slow for name in names)
+        return "short" if are_short else "uncertain"
+
+    def sends_away(self, header: Header) -> bool:
+        """Return whether new calls with this header should go to another member."""
+        if not (self.state.has_other_members and header.fields.may_move) or header.is_kept or header.is_ruled:
+            return False
+        return not any(map(self._known.is_deployed, self._plans.functions_of(header.target)))
+
+    def returns(self, call: Call) -> bool:
+        """Return whether a waiting call should go back to its client, who sends it to another member.
+
+        It must leave nothing here: no attempt, no dependent call, and no error in the store.
+        """
+        header = call.header
+        is_bound = call.failures or Holder.CALL in call.holders or Holder.FUTURE in call.holders
+        return not (is_bound or header.is_step or header.is_stored) and self.sends_away(header)
