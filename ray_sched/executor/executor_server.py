@@ -82,6 +82,8 @@ class ExecutorServer:
         self._labels = labels or {}
         self.history = History(config.constants.remembered)
         self.history.report_to(entry_logger(logger, logging.DEBUG))
+        if is_release(kind):  # another group may have a release with the same name
+            config = config.replace(**{"executor.scheduler_ips": ()})
         self._config = config
         self._on_stuck = on_stuck
         self._on_departed = on_departed
