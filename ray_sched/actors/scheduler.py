@@ -85,6 +85,7 @@ class SchedulerActor:
     CONCURRENCY_GROUPS: Final = {DEFAULT_GROUP: MAX_OPEN, "api": MAX_OPEN}
 
     def __init__(self, config: Config) -> None:
+        from ray_sched.kvs.circuit_breaker import CircuitBreaker
         from ray_sched.kvs.client import KvsClient
         from ray_sched.scheduler.apps import Apps  # see `group.PARTS`
         from ray_sched.scheduler.catalog import Catalog
@@ -94,7 +95,7 @@ class SchedulerActor:
 
         prepare_process(config, "scheduler")
         self._config = config
-        self._kvs = KvsClient.of_group(config)
+        self._kvs = KvsClient.of_group(config, CircuitBreaker.of_group(config) if config.join else None)
         self._catalog = Catalog(config, self._kvs)
         self._functions = FunctionCatalog(config, self._kvs, self._catalog)
         self._dags = DagCatalog(config, self._catalog, self._functions)
@@ -135,6 +136,8 @@ class SchedulerActor:
                 next_sync = time.monotonic() + self._config.constants.sync_period_s
                 self._dags.reconcile()
                 self._worker.run(self._clean_up)
+            elif self._functions.held:
+                self._worker.run(self._functions.store_held)
 
     def _clean_up(self) -> None:
         with _logged_if_failed():
@@ -187,6 +190,9 @@ class SchedulerActor:
         if port == ports.FUNCTION_CREATE:
             function = parse(cb.Function, body)
             check_texts(function, self._config.constants.max_name_bytes)
+            if function.is_resent:
+                self._functions.hold(function)
+                return OK
             if not function.expires:
                 self._sync.catch_up()
                 self._dags.draining.wait_until_replaceable(function.name)
@@ -262,6 +268,10 @@ class SchedulerActor:
     def whole_update(self) -> Update | None:
         """Return all that the Ingress needs after a restart or a lost update; None until that is loaded."""
         return self._catalog.full_update()
+
+    def held_code(self, name: str) -> bytes | None:
+        """From an executor: return code that it cannot read, because the store is down."""
+        return self._functions.held.body_of(name)
 
     def keep_dags(self, names: Sequence[str]) -> None:
         """From the Ingress: jobs or schedules need these functions and DAGs."""

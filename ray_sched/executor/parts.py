@@ -22,6 +22,7 @@ from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.code.script_module import ScriptModule
+from ray_sched.executor.code.stored_code import StoredCode
 from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.program_notices import ProgramNotices
@@ -47,6 +48,7 @@ from ray_sched.journal.journal_file import Journal
 from ray_sched.journal.record_file import PendingRecords
 from ray_sched.journal.runtime_folder import make_again, runtime_file, runtime_folder
 from ray_sched.kvs.change_counters import ChangeCounters
+from ray_sched.kvs.circuit_breaker import CircuitBreaker
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
@@ -155,6 +157,7 @@ class Components:
             routing_ports=config.kvs.routing_ports,
             keys=keys,
             users=config.security.user_ids,
+            breaker=CircuitBreaker.of_group(config),
         )
         self._authenticator = Authenticator(self._context, keys, config.security.user_ids)
         try:
@@ -220,17 +223,16 @@ class Components:
             self.inbox,
             self.receiver.take_messages,
         )
+        self._code = code = StoredCode(config, self.cache.function, self.blobs.open)
         others = {tcp(host, STATUS): host for host in config.scheduler_ips if host != config.address}
         self._home = nesting.Home(
-            config.address, ip, config.kvs.routing_ports, keys, self.objects.read, self.blobs.open, others
+            config.address, ip, config.kvs.routing_ports, keys, self.objects.read, code.open, others
         )
         if not is_local:
             nesting.home = self._home
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
         self.programs = LoadedPrograms(folder, self._stored_program) if owns_process else None
-        self.functions = Functions(
-            self.cache.function, self.library, self.programs, OriginalLibrary(self.library)
-        )
+        self.functions = Functions(code.read, self.library, self.programs, OriginalLibrary(self.library))
         self.notices = ProgramNotices(self.reports, self.programs, self.functions)
         self.prints.source_at = self.functions.source_at
         self.functions.on_stateless = self.reports.set_stateless
@@ -329,7 +331,7 @@ class Components:
         return self._next_entry - 1
 
     def _stored_program(self, name: str) -> bytes:
-        lattice = self.kvs.get(FUNCTIONS + name)
+        lattice = self._code.read(FUNCTIONS + name)
         if lattice is None:
             raise FunctionNotFoundError("the program's source files have expired: run the program again")
         return parse(cb.Value, payload_of(lattice)).body

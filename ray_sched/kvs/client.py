@@ -22,6 +22,7 @@ import zmq
 
 from ray_sched.config import Config
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, PortTakenError, RaySchedError
+from ray_sched.kvs.circuit_breaker import CircuitBreaker
 from ray_sched.kvs.exchange import Effect, Exchange, Operation, Reconnect, Results, SendRequest
 from ray_sched.kvs.lattices import LWW, Lattice, Priority, type_name
 from ray_sched.kvs.tasks import OnDone, Steps, Task, Tasks, read, write, write_large
@@ -103,7 +104,9 @@ class KvsClient:
         keys: Keys | None = None,
         users: Users = ALL_USERS,
         relay: RelayConnection | None = None,
+        breaker: CircuitBreaker | None = None,
     ) -> None:
+        self._breaker = breaker
         self._timeout_s = timeout_s
         self._timestamps = Timestamps()
         self._context = new_context()
@@ -157,7 +160,7 @@ class KvsClient:
         self._thread.start()
 
     @classmethod
-    def of_group(cls, config: Config) -> KvsClient:
+    def of_group(cls, config: Config, breaker: CircuitBreaker | None = None) -> KvsClient:
         """Return a client for an actor on the group's host."""
         return cls(
             config.kvs_host,
@@ -167,6 +170,7 @@ class KvsClient:
             routing_ports=config.kvs.routing_ports,
             keys=Keys.of_group(config.security.curve),
             users=config.security.user_ids,
+            breaker=breaker,
         )
 
     def get(self, key: str) -> Lattice | None:
@@ -285,8 +289,9 @@ class KvsClient:
             self._silent_since = math.inf
         return is_silent
 
-    def move(self, routing_host: str) -> None:
-        """Continue with a store at this address, and with the relay's present addresses for answers."""
+    def move(self, routing_host: str, relay: RelayConnection | None = None) -> None:
+        """Continue with a store at this address, and with this relay's present addresses for answers."""
+        self._relay = relay or self._relay
         addresses = self._relay.receive_from_store(self._on_relayed) if self._relay else self.addresses
         with self._lock:
             if (routing_host, addresses) != (self._routing_host, self.addresses) and not self._closed:
@@ -367,12 +372,14 @@ class KvsClient:
         try:
             while not self._closed:
                 due = self._exchange.next_due()
+                if due is not None and self._breaker is not None:
+                    due = self._check_breaker(self._breaker, due)
                 ready, woken = readiness.wait(None if due is None else max(0.0, due - time.monotonic()))
                 if woken:
                     if self._has_moved:
                         self._follow_move()
                     while self._failures:
-                        self._carry_out(self._exchange.fail_all(self._failures.popleft()))
+                        self._fail_operations(self._failures.popleft())
                     while self._submitted:
                         self._tasks.begin(self._submitted.popleft())
                 while self._relayed:
@@ -393,6 +400,16 @@ class KvsClient:
             self._context.destroy(0)
             self._fail_all()
 
+    def _check_breaker(self, breaker: CircuitBreaker, due: float) -> float:
+        """Fail the operations in flight if the store is down. Return when the next timer is due."""
+        if (now := time.monotonic()) >= breaker.due_at and (error := breaker.check(now)) is not None:
+            self._fail_operations(error)
+        return min(due, breaker.due_at)
+
+    def _fail_operations(self, error: RaySchedError) -> None:
+        self._servers.close()  # or the store would get the queued requests when it is back
+        self._carry_out(self._exchange.fail_all(error))
+
     def _follow_move(self) -> None:
         self._has_moved = False
         self._servers.close()
@@ -410,6 +427,8 @@ class KvsClient:
 
     def _on_answer(self, origin: bytes, answer: bytes) -> None:
         self._silent_since = math.inf
+        if self._breaker is not None:
+            self._breaker.on_answer()
         handle = self._exchange.on_response if origin == FROM_STORE else self._exchange.on_addresses
         try:
             self._carry_out(handle(answer, time.monotonic()))
@@ -426,6 +445,8 @@ class KvsClient:
                 self._on_done.pop(effect.operation)(effect.error)
 
     def _send(self, effect: SendRequest) -> None:
+        if self._breaker is not None:
+            self._breaker.on_request(time.monotonic())
         if self._silent_since == math.inf:
             self._silent_since = time.monotonic()
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import logging
 import threading
@@ -33,10 +34,12 @@ from ray_sched.errors import (
     FunctionNotFoundError,
     InvalidArgumentError,
     RaySchedError,
+    StoreDownError,
 )
 from ray_sched.kvs.client import KvsClient
 from ray_sched.scheduler.catalog import Catalog
 from ray_sched.scheduler.catalog_versions import FUNCTION, Item
+from ray_sched.scheduler.held_code import HeldCode
 from ray_sched.scheduler.setups import Setups
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
@@ -60,6 +63,7 @@ class FunctionCatalog:
         self._max_name_bytes = config.constants.max_name_bytes
         self._kinds = tuple(config.kinds)
         self.setups = Setups(config, kvs, self._set_versions)
+        self.held = HeldCode()
         self._settings_lock = threading.Lock()
         self.deployed: Mapping[str, tuple[str, DeployedFunction]] = {}
         """The kind of executor and the description of each deployed function, from the latest `serve`."""
@@ -80,7 +84,10 @@ class FunctionCatalog:
         check_new_name("a function", function.name)
         self._catalog.wait_until_loaded()  # a deployed function may have this name
         if function.expires:  # its name depends on its content, so no executor has older code
-            self._store.store_expiring(function.name, function.body)
+            try:
+                self._store.store_expiring(function.name, function.body)
+            except StoreDownError:
+                self.held.add(function)
             return
         if function.name.startswith(LASTING_PROGRAM):
             self._store.store_program(function.name, function.body)
@@ -97,7 +104,7 @@ class FunctionCatalog:
         name, traits = function.name, traits_in(function.signature.encode())
         earlier = self._updates.traits.get(name, NO_TRAITS)
         record = FunctionRecord(
-            digest=hashlib.sha256(function.body).hexdigest()[:16],
+            digest=_digest(function.body),
             kind=function.kind,
             batch_size=function.batch_size,
             batch_wait_s=function.batch_wait_s,
@@ -121,8 +128,24 @@ class FunctionCatalog:
             self._catalog.publish()
         self._catalog.note(function.name, "function {} is registered")
 
+    def hold(self, function: cb.Function) -> None:
+        """Hold resent code. Raises StoreDownError unless it is known to be what the store has."""
+        is_named_by_content = is_private(function.name) and function.name not in self._records
+        if not is_named_by_content and self._records.get(function.name, _NO_RECORD).digest != _digest(
+            function.body
+        ):
+            raise StoreDownError("the key-value store is not running, and has other code for this function")
+        self.held.add(function)
+
+    def store_held(self) -> None:
+        """Leave the held code to the store, if that is back."""
+        with contextlib.suppress(RaySchedError):
+            self._store.has_function(GENERATED_MARK)  # any read raises while it is down
+            self.held.empty_into(self._store.store_expiring)
+
     def _set_function(self, name: str, record: FunctionRecord | None, traits: Traits) -> None:
         """Note that a function has new code."""
+        self.held.remove(name)
         with self._lock:
             self._registry.add_function(name)
             self._updates.set_function(name, time.time_ns() // 1000)
@@ -133,6 +156,7 @@ class FunctionCatalog:
                 self._records[name] = record
 
     def _forget_function(self, name: str) -> None:
+        self.held.remove(name)
         with self._lock:
             self._registry.remove_function(name)
             self._updates.set_function(name, time.time_ns() // 1000)  # executors drop the loaded code
@@ -301,6 +325,10 @@ class FunctionCatalog:
         with self._lock:
             for name in found.keys() - known.keys():  # a registration may have come meanwhile
                 self._updates.set_traits(name, found[name])
+
+
+def _digest(body: bytes) -> str:
+    return hashlib.sha256(body).hexdigest()[:16]
 
 
 def _settings_in(record: FunctionRecord) -> FunctionSettings:

@@ -30,7 +30,7 @@ from ray_sched.code.source_lines import lines_at, with_lines
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
 from ray_sched.core.catalog.registry import FUNCTIONS, RUN, is_private
-from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError
+from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedError, StoreDownError
 from ray_sched.executor.cloudburst.stateless import is_stateless
 from ray_sched.executor.code.fresh_functions import fresh
 from ray_sched.executor.code.program_modules import CannotShareError, LoadedProgram, LoadedPrograms, Obstacle
@@ -394,7 +394,7 @@ class Functions:
         body = body or self._stored(name)
         try:
             return self._loaded_from(body)
-        except (CannotShareError, FunctionNotFoundError):  # after the second, the client registers it again
+        except (CannotShareError, FunctionNotFoundError, StoreDownError):  # the call may be sent again
             raise
         except BaseException as error:
             # Imports, constructors and pickles run user code, which may raise anything.

@@ -24,6 +24,7 @@ from ray_sched.core.values.blobs import COPY, blob_name
 from ray_sched.errors import HttpError, RaySchedError, Retry, TimeLimitError
 from ray_sched.executor.cloudburst.original_answers import OriginalAnswers
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
+from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.run.argument_reader import NoInputError, NotSharedError
@@ -291,7 +292,12 @@ class Endings:
     def _failure(self, request: RunRequest, error: BaseException) -> tuple[pb.Outcome, tuple[str, str]]:
         """Return the outcome, and the error's text and traceback for `runs`."""
         traceback, retry_on = "", request.header.options.retry_on
-        if isinstance(error, NotRegisteredError):
+        if isinstance(error, NotRegisteredError) and isinstance(error.__cause__, MissingCodeError):
+            self._history.request(request, "{} failed: StoreDownError")
+            kind, text = pb.Outcome.NOT_RUN, str(error)
+            missing = cb.RemoteError(missing_code=error.__cause__.name, is_final=request.position > 0)
+            value = failure(text) + cb.Value(error=missing).SerializeToString()
+        elif isinstance(error, NotRegisteredError):
             self._history.request(request, "{} failed: FunctionNotFoundError")
             kind, text, value = pb.Outcome.NOT_RUN, str(error), NOT_FOUND
         elif isinstance(error, NotSharedError):

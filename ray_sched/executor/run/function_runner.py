@@ -20,6 +20,7 @@ from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import FunctionNotFoundError
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import CannotShareError
+from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.process.forks import end_if_child
 from ray_sched.executor.run.argument_reader import ArgumentReader, KeysMissingError
@@ -201,7 +202,7 @@ class FunctionRunner:
             self._check_later_functions(request)
         try:
             function = self._functions.get(name, header.codes[request.position], header.body)
-        except FunctionNotFoundError as error:
+        except (FunctionNotFoundError, MissingCodeError) as error:
             raise NotRegisteredError(str(error)) from error
         if is_shared:
             self._occupancy.check_start(request, is_async=_runs_in_loop(request, function))

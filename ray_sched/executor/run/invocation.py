@@ -38,7 +38,7 @@ class StoppedError(Exception):
 
 
 class NotRegisteredError(Exception):
-    """The function does not exist."""
+    """The function does not exist, or cannot be read now. The cause says which."""
 
 
 class Failed:
