@@ -102,7 +102,7 @@ class AppOutput:
     def __init__(self, client: Client, app: str) -> None:
         self._app = app
         self._client = client
-        self._jobs = JobRequests(lambda: client.calls.router.primary().connection, REPLY_S)
+        self._jobs = JobRequests(lambda: client.router.primary().connection, REPLY_S)
         self._offsets: dict[str, Offsets] | None = None
         self._errors: set[tuple[str, int, float]] | None = None
         """The failed attempts in the latest lists: the job's id, its attempts, and its end."""
@@ -118,7 +118,7 @@ class AppOutput:
                 self._show()
 
         # The same version has added pauses and the logs of apps.
-        if not self._client.calls.router.primary().peer.has_pauses:
+        if not self._client.router.primary().peer.has_pauses:
             click.echo(
                 "This group runs version 0.4 or earlier: see its output with `ray-sched logs`.", err=True
             )
@@ -137,7 +137,7 @@ class AppOutput:
                     click.echo(text)
 
     def _new_prints(self) -> list[str]:
-        group = RemoteGroup(self._client.calls.router.primary().connection, REPLY_S)
+        group = RemoteGroup(self._client.router.primary().connection, REPLY_S)
         last = 0 if self._offsets is None else None
         lines, self._offsets, _ = group.app_logs(self._app, self._offsets or {}, last)
         return [line for line in lines if not line.startswith(_OWN_LINES)]

@@ -294,8 +294,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         name, timeout_s = check_name("a call", id), self.timeout_or_default(timeout_s)
         self._wait_for_own_jobs(timeout_s)
         answers = [
-            each.futures.cancel(name, force, timeout_s)
-            for each in self.calls.router.holders_of(name, timeout_s)
+            each.futures.cancel(name, force, timeout_s) for each in self.router.holders_of(name, timeout_s)
         ]
         return any(answers)
 
@@ -320,7 +319,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         """
         name, timeout_s = check_name("a call", id_or_key), self.timeout_or_default(timeout_s)
         self._wait_for_own_jobs(timeout_s)
-        return self.calls.router.holder_of(name, timeout_s).finder.find(name, timeout_s)
+        return self.router.holder_of(name, timeout_s).finder.find(name, timeout_s)
 
     def register(
         self, function: Any, name: str, *, consistency: str = "normal", timeout_s: float | None = None
@@ -344,7 +343,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         message = build_function(function, name, surroundings=self.environment.surroundings())
         self.register_message(message, timeout_s)
         self._store_options(name, b"")
-        self.calls.renewals.by_name[name] = partial(self.register_message, message)
+        self.router.renewals.by_name[name] = partial(self.register_message, message)
         return RemoteFunction(self, name, consistency, function=function)
 
     def _remote(self, function: Any) -> Any:
@@ -443,11 +442,12 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
                 timeout.
             **options: See `RemoteDag.options`.
         """
-        return self.calls.maker.call_dag(
+        chosen = with_handler(self, DEFAULTS.of_dag(options))
+        return self.router.maker(name, chosen).call_dag(
             name,
             by_function(name, args),
             continuation,
-            options=with_handler(self, DEFAULTS.of_dag(options)),
+            options=chosen,
             output_key=output_key or "",
             consistency=consistency,
             client_id=client_id or "",
@@ -461,10 +461,10 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             NoSuchDagError: No DAG with that name exists.
         """
         check_name("a DAG", name)
-        for calls in self.calls.router.opened():
+        for calls in self.router.sessions():
             calls.shutdown.flush_dag(name, timeout_s)  # the request could overtake these calls
         self._request(ports.DAG_DELETE, name.encode(), f"delete DAG {name!r}", timeout_s)
-        self.calls.renewals.by_name.pop(name, None)
+        self.router.renewals.by_name.pop(name, None)
 
     # --- the client as a whole ---
 
@@ -485,7 +485,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
     def count_executors(self) -> ExecutorCounts:
         """Internal: return the group's current and maximum number of executors."""
-        _, *about = self._connection.request(
+        _, *about = self.router.request(
             ports.CONNECT, [WANTS_REASON], "count the executors", self._timeout_s, attempts=READ_ATTEMPTS
         )
         return ExecutorCounts.parse(b"".join(about).decode())
@@ -511,7 +511,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         if cancel_futures:
             for mapped in self._maps:
                 mapped.stop()
-            for future in reversed(self.calls.unfinished()):  # or later ones take the places of earlier ones
+            for future in reversed(self.router.unfinished()):  # or later ones take the places of earlier ones
                 future.cancel()
         self._is_shut_down = not self.is_shared
         if wait:
@@ -521,11 +521,11 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
     def _finish(self) -> None:
         if not self.is_shared:
-            for calls in self.calls.router.opened():
+            for calls in self.router.sessions():
                 calls.shutdown.close_streams()  # they would wait for their readers
         for mapped in self._maps:
             mapped.send_all()
-        concurrent.futures.wait(self.calls.unfinished())
+        concurrent.futures.wait(self.router.unfinished())
         self.close()
 
     def _before_exit(self) -> None:
@@ -533,7 +533,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             mapped.on_exit()
         if self.group is not None:  # it ends with this program
             self.calls.shutdown.close_streams()
-            while unfinished := self.calls.unfinished():  # callbacks may make further calls
+            while unfinished := self.router.unfinished():  # callbacks may make further calls
                 concurrent.futures.wait(unfinished)
 
     def _after_fork(self) -> None:
@@ -551,8 +551,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         for mapped in self._maps:
             mapped.stop(NotRunningError("the client was closed before all calls of the map were submitted"))
         self._shared.close()
-        self.calls.close(ends_group=self.group is not None)
-        self._connection.close()
+        self.router.close(ends_group=self.group is not None)
         self._kvs.close()
         if self.group is not None:
             self.group.stop()
@@ -574,5 +573,5 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         if not self.is_closed:
             for mapped in self._maps:
                 mapped.stop()
-            self.calls.futures.cancel_all(self.calls.unfinished())
+            self.calls.futures.cancel_all(self.router.unfinished())
         self.close()

@@ -156,6 +156,7 @@ def open_contact(
         follower=None if is_at_home else Follower(host, connection, kvs, peer, greeting),
         users=connection.users,
         joined=greeting.membership.primary,
+        member_address=greeting.member_address,
         follows_sender=follows_sender and nesting.home is not None and bool(nesting.home.others),
         open_other=partial(_open_other, kvs_ports, own_keys, timeout_s),
     )
@@ -171,28 +172,35 @@ def contact_of_actor(config: Config, kvs: KvsClient, peer: Peer, *, serves_files
         open_ip=config.host if serves_files and keys is None else "",
         users=config.security.user_ids,
         joined=config.join,
+        member_address=config.address if config.join else "",
         open_other=partial(_open_other, config.kvs.routing_ports, keys, CONNECT_S),
     )
 
 
 def _open_other(
-    kvs_ports: int, own_keys: Keys | None, timeout_s: float, member: Contact, sender: str
+    kvs_ports: int,
+    own_keys: Keys | None,
+    timeout_s: float,
+    member: Contact,
+    address: str,
+    route: GroupRoute | None,
 ) -> Contact:
-    """See `Contact.open_other`. A sender is the primary of its own calls."""
+    """See `Contact.open_other`."""
     own = member.connection
-    primary = sender or member.primary or own.route.host
+    host = address or member.joined or str(route or own.route)
     is_relayed = bool(own.route.relay_port)
-    route = own.route if is_relayed else GroupRoute((resolve([primary]) or [primary])[0])
-    connection = own.other(route, primary)
+    route = route or (own.route if is_relayed else GroupRoute((resolve([host]) or [host])[0]))
+    connection = own.other(route, host, to_primary=not address)
     try:
         greeting = greet(connection, timeout_s)
         peer = peer_of(greeting.about)
     except BaseException as error:
         connection.close()
         if isinstance(error, TimedOutError):
-            raise NotRunningError(primary_is_down(primary)) from None
+            raise NotRunningError(str(error) if address else primary_is_down(host)) from None
         raise
-    hosts = ",".join([primary, *(member.follower.hosts if member.follower else ())])
+    # Another group may get a member's address, so only the primary's counts as given by the user.
+    given = "" if greeting.member_address else host
     return Contact(
         connection,
         member.kvs,
@@ -200,8 +208,11 @@ def _open_other(
         open_ip=member.open_ip,
         users=member.users,
         is_program=member.is_program,
-        again=None if is_relayed else partial(open_contact, primary, own.local_ip, kvs_ports, own_keys),
-        follower=Follower(hosts, connection, None, peer, greeting),
+        again=partial(open_contact, str(route) if is_relayed else host, own.local_ip, kvs_ports, own_keys),
+        follower=Follower(given, connection, None, peer, greeting, beside=member.follower),
+        joined=greeting.membership.primary,
+        member_address=greeting.member_address,
+        open_other=member.open_other,
     )
 
 

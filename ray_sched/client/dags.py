@@ -7,6 +7,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
@@ -28,7 +29,7 @@ from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.code.function_code import build_function
 from ray_sched.code.served import Served
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, arguments_of, is_private
-from ray_sched.errors import DagExistsError, InvalidDagError, NoSuchDagError, RaySchedError
+from ray_sched.errors import DagExistsError, InvalidDagError, NoSuchDagError, RaySchedError, StoreDownError
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -106,11 +107,12 @@ class _Registration:
         if self.function is None:  # see `__getstate__`
             return
         is_current = self._snapshot is None or self._snapshot.is_current()
-        renewals = self._client.calls.renewals
+        renewals = self._client.router.renewals
         number = renewals.number
         if is_current and time.monotonic() < self._renew_at and number == self._renewal:
             return
-        with self._lock:
+        # While the store is down, the members keep the DAG as it is.
+        with self._lock, suppress(StoreDownError) if is_current and self.name else nullcontext():
             snapshot = Snapshot(self._client, self.function)
             calls = tracing.trace(self.function, self.signature)
             traced = sorted({call.function.title for call in calls if call.function is not None})
@@ -293,12 +295,12 @@ class RemoteDag(Generic[P, R]):
             )
         self._client.warn_unless_durable(stacklevel=3)
         values, began = self._values(args, keywords), time.monotonic()
-        with self._client.calls.router.unless_primary_down():
+        with self._client.router.unless_primary_down():
             self._registration.register()
             try:
                 return self._call(values, self._options.of_job, enqueues=True)
             except NoSuchDagError:  # the group was started anew
-                self._client.calls.renewals.begin(began)
+                self._client.router.renewals.begin(began)
             self._registration.register()
             return self._call(values, self._options.of_job, enqueues=True)
 
@@ -341,7 +343,7 @@ class RemoteDag(Generic[P, R]):
             self._check_lasts(options.at.timestamp() - time.time() if options.at else options.delay_s or 0)
         if options.key is not None:
             options = replace(options, fingerprint=registration.fingerprint)
-        return self._client.calls.maker.call_dag(
+        return self._client.router.maker(registration.name, options).call_dag(
             registration.name,
             self._arguments(values),
             options=with_handler(self._client, options),

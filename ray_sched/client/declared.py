@@ -61,6 +61,7 @@ from ray_sched.errors import (
     InvalidDagError,
     NotRunningError,
     RefusedError,
+    StoreDownError,
     TimedOutError,
 )
 from ray_sched.pickling import find_in
@@ -305,7 +306,7 @@ class _Bound(NamedTuple):
 
     def is_current(self) -> bool:
         return (
-            self.renewal == self.client.calls.renewals.number
+            self.renewal == self.client.router.renewals.number
             and time.monotonic() < self.check_at
             and (self.snapshot is None or self.snapshot.is_current())
         )
@@ -344,14 +345,25 @@ class _Declaration:
         """Return the function with a client, and register it if that is due. Raises as `Client.function`."""
         bound = self._bound
         if bound is None or bound.client is not client or not bound.is_current():
-            with _one_at_a_time(), client.calls.router.unless_down():
+            with _one_at_a_time(), client.router.unless_down():
                 is_first = self._bound is None or self._bound.client is not client
-                bound = self._bind(client)
+                bound = self._bind_or_keep(client)
                 if is_first and self.name is not None and nesting.home is None and not _is_for_test(client):
                     self._bind_neighbours(client)
                 if self.name is not None and django_databases.is_test_run():
                     _warn_of_real_database(client, self.name)
         return bound.remote
+
+    def _bind_or_keep(self, client: Client) -> _Bound:
+        """While the store is down, nobody can replace the function, so the periodic check can wait."""
+        try:
+            return self._bind(client)
+        except StoreDownError:
+            kept = self._bound and self._bound._replace(check_at=time.monotonic() + CHECK_S)
+            if kept is None or kept.client is not client or not kept.is_current():
+                raise
+            self._bound = kept
+            return kept
 
     def _bind_neighbours(self, client: Client) -> None:
         """Register the module's other functions, too: their jobs may wait, and this program may call none."""
@@ -362,7 +374,7 @@ class _Declaration:
                     each._declaration._bind(client)
 
     def _bind(self, client: Client) -> _Bound:
-        before, renewal = self._bound, client.calls.renewals.number
+        before, renewal = self._bound, client.router.renewals.number
         if before is not None and before.client is not client:
             before = None
         if before is not None and before.is_current():

@@ -326,13 +326,14 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         client = remote._client
         client.warn_unless_durable(stacklevel=3)
         in_position = remote._in_position(args, keywords) if keywords else ()
-        with client.calls.router.unless_primary_down():
+        with client.router.unless_primary_down():
             name = remote._registered()
-            return client.calls.maker.call_function(
+            options = remote._for_call(remote._options.of_job)
+            return client.router.maker(name, options).call_function(
                 name,
                 args,
                 keywords,
-                options=remote._for_call(remote._options.of_job),
+                options=options,
                 consistency=remote._consistency,
                 timeout_s=client.timeout_or_default(None),
                 in_position=in_position,
@@ -431,7 +432,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             if isinstance(error, ValueError) or items:  # the caller's mistake, or a stream without a future
                 raise
             return client.failed(qualified_name(self.function), error)
-        return client.calls.maker.call_function(
+        return client.router.maker(name, self._options).call_function(
             name,
             args,
             keywords,
@@ -462,7 +463,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
     def call_many(self, items: Sequence[Sequence[Any]]) -> list[Future[R]] | None:
         """Call a `fixed` function once for each item: see `Calls.call_many`."""
-        return self._client.calls.maker.call_many(
+        return self._client.router.maker(self.name, self._options).call_many(
             self.name,
             items,
             options=self._options,
@@ -474,7 +475,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
     def block_maker(self, chunk_size: int) -> BlockMaker | None:
         """Internal: return the `BlockMaker` of a `fixed` function. See `Calls.block_maker`."""
-        return self._client.calls.maker.block_maker(
+        return self._client.router.maker(self.name, self._options).block_maker(
             self.name,
             chunk_size,
             options=self._options,

@@ -122,6 +122,10 @@ class Future(CompactFuture[R], Generic[R]):
         self.key = key
         """The store key to which the result is written; None if it is sent to this client."""
 
+    def sibling(self, id: str) -> Future[Any]:
+        """Internal: return a future for another call of the same function, at the same scheduler."""
+        return Future(self.what, id, None, self.host, self._operations)
+
     def move(self, host: str, operations: Operations) -> None:
         """Internal: let the future belong to another scheduler, which gets its call."""
         self.host, self._operations = host, operations

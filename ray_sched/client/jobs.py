@@ -300,7 +300,7 @@ class Jobs(StoredValues):
         def cancel_at(connection: Connection) -> cb.GenericResponse:
             return JobRequests(lambda: connection, self._timeout_s).cancel([name], is_forced=True)
 
-        holders = self.calls.router.holders_of(check_name("a call", name), self._timeout_s)
+        holders = self.router.holders_of(check_name("a call", name), self._timeout_s)
         replies = [cancel_at(holder.connection) for holder in holders]
         if all(reply.response_id == message_types.NONE_OPEN for reply in replies):
             raise RefusedError(
@@ -321,12 +321,12 @@ class Jobs(StoredValues):
         return sorted(found, key=found.__getitem__)
 
     def _future_of_job(self, id: str) -> Future[Any]:
-        return self.calls.router.primary().finder.future_of_job(f"job {id!r}", id, self._timeout_s)
+        return self.router.primary().finder.future_of_job(f"job {id!r}", id, self._timeout_s)
 
     def job_with_note(self, id: str) -> tuple[Job | None, bytes]:
         """Internal: return a listed job and its `CallHeader.note`."""
         wanted = pb.ListJobs(ids=[id[:MAX_NAME_BYTES].encode(errors="replace").decode()], with_notes=True)
-        with self.calls.router.unless_primary_down():
+        with self.router.unless_primary_down():
             found = self._job_requests().page(wanted).jobs
         return (job_in(found[0]), found[0].note) if found else (None, b"")
 
@@ -377,7 +377,7 @@ class Jobs(StoredValues):
         header, schedule.arguments = self._remote(function).for_schedule(self, args, keywords)
         self.warn_unless_durable(stacklevel=3)
         shared = self._share_large_arguments(header, schedule)
-        primary = self.calls.router.primary()
+        primary = self.router.primary()
         schedule.header, schedule.program = header.SerializeToString(), primary.own_maker.program_of_jobs()
         primary.needs.send(primary.connection, schedule.program, header.name)
         requests.schedule(schedule)
@@ -386,7 +386,7 @@ class Jobs(StoredValues):
     def _share_large_arguments(self, header: CallHeader, schedule: pb.Schedule) -> builtins.list[object]:
         """Move a schedule's large arguments to shared values, which take no memory. Raises KvsError."""
         shared: builtins.list[object] = []
-        peer = self.calls.router.primary().peer
+        peer = self.router.primary().peer
         if len(schedule.arguments) < LARGE_BYTES or not (peer.is_durable and peer.takes_parts):
             return shared
 
@@ -438,7 +438,7 @@ class Jobs(StoredValues):
         """
         message = limit_message(check_name("a limit", name), concurrency, rate)
         self._job_requests().limit(message)
-        self.calls.renewals.limits[name] = message.SerializeToString()
+        self.router.renewals.limits[name] = message.SerializeToString()
 
     def pause(self, name: str) -> None:
         """[Pause](limits.md#pause-and-resume) jobs and calls. When this returns, no further job starts.
@@ -465,7 +465,7 @@ class Jobs(StoredValues):
 
     def _pause_requests(self) -> JobRequests:
         requests = self._job_requests()
-        if not self.calls.router.primary().peer.has_pauses:
+        if not self.router.primary().peer.has_pauses:
             raise BadMessageError(
                 "this group runs version 0.4 or earlier, which does not support pausing: upgrade it"
             )
@@ -479,7 +479,7 @@ class Jobs(StoredValues):
     def _job_requests(self) -> JobRequests:
         self.peer.require(Feature.JOBS)
         self._wait_for_own_jobs(self._timeout_s)
-        return JobRequests(lambda: self.calls.router.primary().connection, self._timeout_s)
+        return JobRequests(lambda: self.router.primary().connection, self._timeout_s)
 
 
 def _parts(ids: Sequence[str]) -> Iterator[Sequence[str]]:

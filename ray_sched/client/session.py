@@ -14,8 +14,9 @@ from functools import partial
 from typing import Any, Final, cast
 
 from ray_sched.blobs import shared_files
+from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.renewal import Renewals
-from ray_sched.client.calls.routing import RoutedCalls
+from ray_sched.client.calls.routing import Router
 from ray_sched.client.future import Future
 from ray_sched.client.options import Options
 from ray_sched.client.peers.contact import Contact
@@ -93,9 +94,8 @@ class OfProcess:
 class Session:
     """Registers functions and DAGs, and calls them. Thread-safe."""
 
-    _connection: Connection = cast(Any, OfProcess())
     _kvs: KvsClient = cast(Any, OfProcess())
-    calls: RoutedCalls = cast(Any, OfProcess())
+    router: Router = cast(Any, OfProcess())
 
     def __init__(self, contact: Contact, *, timeout_s: float, shows_prints: bool) -> None:
         self._timeout_s = timeout_s
@@ -118,12 +118,21 @@ class Session:
     def _open(self, contact: Contact, renewals: Renewals | None) -> None:
         """Make the attributes that belong to this process."""
         self._contact, self.peer = contact, contact.peer
-        self._connection, self._kvs = contact.connection, contact.kvs
-        self.calls = RoutedCalls(
+        self._kvs = contact.kvs
+        self.router = Router(
             contact, shows_prints=self._shows_prints, renewals=renewals, keys_in_use=self._keys_in_use,
             before_exit=self._before_exit, submit=self._submit_with,
         )  # fmt: skip
-        self._renewals = self.calls.renewals
+        self._renewals = self.router.renewals
+
+    @property
+    def calls(self) -> Calls:
+        """Internal: the session of the scheduler that gets plain calls now."""
+        return self.router.member
+
+    @property
+    def _connection(self) -> Connection:
+        return self.router.member.connection
 
     def _before_exit(self) -> None:
         """Run at a normal end of the program. Subclasses may still make calls here."""
@@ -157,7 +166,7 @@ class Session:
     def list(self, prefix: str = "", *, timeout_s: float | None = None) -> _Names:
         """Return the sorted names of the registered functions that start with `prefix`."""
         what, parts = f"list functions {prefix!r}", self.peer.request_parts(prefix.encode())
-        raw, *reason = self._connection.request(
+        raw, *reason = self.router.request(
             ports.LIST, parts, what, self.timeout_or_default(timeout_s), attempts=READ_ATTEMPTS
         )
         # A refusal is a GenericResponse. The two message types have no field in common.
@@ -173,7 +182,7 @@ class Session:
         """
         self.register_program(message, timeout_s)
         name, now = message.name, time.monotonic()
-        known = self.calls.renewals.number, name
+        known = self.router.renewals.number, name
         is_constant = message.expires or name.startswith(LASTING_PROGRAM)
         if is_constant and self._is_registered(name):
             return
@@ -197,6 +206,7 @@ class Session:
                 )  # fmt: skip
             raw = message.SerializeToString()
             self._request(ports.FUNCTION_CREATE, raw, f"register function {name!r}", timeout_s)
+        self.router.renewals.code.add(name, body)
         if is_constant:
             self._on_registered(known, now)
 
@@ -212,7 +222,7 @@ class Session:
         if self._connection.is_in_callback() or self._kvs.is_in_callback():
             self.register_message(cb.Function(name=piece.name, body=piece.content, expires=True))
         else:  # without a message, which would copy it
-            known = self.calls.renewals.number, piece.name
+            known = self.router.renewals.number, piece.name
             # Meanwhile, so that executors on this machine need not read it from the store.
             offer = threading.Thread(
                 target=shared_files.offer if self._connection.is_near else None, args=piece
@@ -220,6 +230,7 @@ class Session:
             offer.start()
             self._kvs.put_expiring(FUNCTIONS + piece.name, piece.content, EXPIRES_S)
             offer.join()
+            self.router.renewals.code.add(piece.name, piece.content)
             self._on_registered(known, time.monotonic())
 
     def _on_registered(self, known: tuple[int, str], now: float) -> None:
@@ -233,7 +244,8 @@ class Session:
 
     def _is_registered(self, name: str) -> bool:
         return (
-            time.monotonic() < self._registered_at.get((self.calls.renewals.number, name), -RENEW_S) + RENEW_S
+            time.monotonic()
+            < self._registered_at.get((self.router.renewals.number, name), -RENEW_S) + RENEW_S
         )
 
     def stored_function(self, name: str) -> Any:
@@ -313,7 +325,8 @@ class Session:
                     self.register_dag_message, dag, wait_s=wait_s, replace=replace, num_replicas=num_replicas
                 )
                 names = [function.name for function in dag.functions]
-                self.calls.renewals.by_name[name] = partial(self._renew_dag, name, names, again)
+                self.router.renewals.code.dags[name] = names
+                self.router.renewals.by_name[name] = partial(self._renew_dag, name, names, again)
                 return
             except QueueFullError:  # executors start for it
                 left_s = CREATE_RETRY_S
@@ -328,7 +341,7 @@ class Session:
         if all(function in self.list(function) for function in functions):
             raise NoSuchDagError(f"no DAG {name!r} exists: it was deleted")
         for function in functions:
-            if renew := self.calls.renewals.by_name.get(function):
+            if renew := self.router.renewals.by_name.get(function):
                 renew()
         with contextlib.suppress(DagExistsError):  # another call was faster
             register()
@@ -338,7 +351,7 @@ class Session:
         self.peer.require(Feature.JOBS)
         if self._has_warned or nesting.home is not None or self._host in nesting.local_hosts:
             return
-        if not self.calls.router.primary().peer.is_durable:
+        if not self.router.primary().peer.is_durable:
             self._has_warned = True
             warnings.warn(
                 "this group loses its jobs and schedules when it stops: start it with --kvs-path FILE (the "
@@ -361,16 +374,16 @@ class Session:
         except AccessDeniedError:
             raise
         except TimedOutError as error:
-            primary = self._contact.primary
+            primary = self.calls.contact.joined
             group = f"store of the primary, {primary}," if primary else f"group on {self._host}"
             raise NotRunningError(
                 f"the {group} is not responding, so no job of {title(name)!r} was enqueued: is it running "
                 "(`ray-sched up`)?"
             ) from error
         if not exists:
-            if (register := register or self.calls.renewals.by_name.get(name)) is None:
+            if (register := register or self.router.renewals.by_name.get(name)) is None:
                 raise not_registered(name)
-            self.calls.renewals.begin(now)
+            self.router.renewals.begin(now)
             try:
                 register()
             except NoSuchDagError:  # the name is that of a DAG
@@ -400,8 +413,8 @@ class Session:
     ) -> None:
         """Send a request once, and raise its refusal. See `response_in`."""
         parts = self.peer.request_parts(body)
-        reply = self._connection.request(port, parts, what, self.timeout_or_default(timeout_s))
-        self.calls.router.on_catalog_changed()
+        reply = self.router.request(port, parts, what, self.timeout_or_default(timeout_s))
+        self.router.on_catalog_changed()
         response_in(reply, what, invalid)
 
 

@@ -33,7 +33,7 @@ class StoredValues(Session):
         super()._open(contact, renewals)
         calls = self.calls
         self._shared = SharedValues(
-            contact.connection, contact.kvs, calls.program, calls.unfinished, calls.needs
+            calls.connection, contact.kvs, calls.program, self.router.unfinished, calls.needs
         )
         if contact.peer.takes_parts:
             calls.large_arguments.reuse_with(self._shared)
@@ -83,7 +83,7 @@ class StoredValues(Session):
         try:
             # A job's result may still be on its way to the store.
             is_job = program_of(key).endswith(DETACHED)
-            calls = self.calls.router.primary() if is_job else self.calls
+            calls = self.router.primary() if is_job else self.calls
             future = calls.finder.find(key, self._timeout_s, ended_only=True)
         except KeyMissingError:
             raise KeyMissingError(f"the key-value store has no key {key!r}") from None

@@ -87,7 +87,7 @@ def check_deployed(client: Client, function: str) -> None:
     """Raise FunctionNotFoundError unless the group has a task, and NotRunningError if the group is down."""
     client.warn_unless_durable(stacklevel=2)
     try:
-        with client.calls.router.unless_primary_down():
+        with client.router.unless_primary_down():
             client.check_function(function, None)
     except FunctionNotFoundError:
         module = os.environ.get("DJANGO_SETTINGS_MODULE", "SETTINGS")
@@ -125,7 +125,7 @@ def send_jobs(jobs: Sequence[TaskJob]) -> dict[str, Exception]:
     with nesting.keeping_executor():
         for client, offer in offers:
             try:
-                with client.calls.router.unless_primary_down():
+                with client.router.unless_primary_down():
                     offer.raw()
             except RaySchedError as error:
                 errors[offer.id] = error
@@ -137,6 +137,6 @@ def _offer(job: TaskJob) -> tuple[Client, Future[Any]]:
     check_deployed(client, job.function)
     check_test_run(client, job.function)
     options, timeout_s = options_of(note, client), client.timeout_or_default(None)
-    return client, client.calls.maker.offer_job(
+    return client, client.router.primary().maker.offer_job(
         job.id, job.function, note.args, note.kwargs, options, timeout_s
     )

@@ -59,7 +59,7 @@ class TaskQueues:
         """Return the options of a queue's jobs. The first time, this sets the queue's limit in the group."""
         options, limit, _ = self.named(name)
         if options.limit and _limits.get((client, options.limit)) != limit:
-            with client.calls.router.unless_primary_down():
+            with client.router.unless_primary_down():
                 client.limit(options.limit, **limit)
             _limits[client, options.limit] = limit
         return options

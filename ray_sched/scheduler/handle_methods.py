@@ -179,7 +179,7 @@ class HandleMethods:
                 self._client.kvs.put_bytes(OF_FUNCTIONS + name, upload.options)
 
         send()
-        self._client.calls.renewals.by_name[name] = send
+        self._client.router.renewals.by_name[name] = send
 
     async def register_dag(
         self,
@@ -225,13 +225,13 @@ class HandleMethods:
     ) -> Wait:
         """Call a DAG with arguments as for `Client.call_dag`, and return its result."""
         timeout_s = options.pop("timeout_s", timeout_s)
-        send = partial(
-            self._client.calls.maker.call_dag,
-            name,
-            by_function(name, args),
-            options=with_handler(self._client, DEFAULTS.of_dag(options)),
-            timeout_s=self._client.timeout_or_default(None),
-        )
+        client, given = self._client, by_function(name, args)
+        chosen = with_handler(client, DEFAULTS.of_dag(options))
+
+        def send() -> Future[Any]:
+            maker = client.router.maker(name, chosen)
+            return maker.call_dag(name, given, options=chosen, timeout_s=client.timeout_or_default(None))
+
         return await self._send(send, timeout_s)
 
     async def enqueue(self, options: dict[str, Any], name: str, /, *args: Any, **keywords: Any) -> str:

@@ -19,7 +19,7 @@ from starlette.responses import Response
 from starlette.types import Receive
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
-from ray_sched.client.calls.routing import RoutedCalls
+from ray_sched.client.calls.routing import Router
 from ray_sched.client.connecting import contact_of_actor
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import JobRequests
@@ -130,7 +130,7 @@ class HttpCalls:
         peer.takes_stored_arguments = config.kvs.host == "embedded"
         contact = contact_of_actor(config, self.kvs, peer, serves_files=True)
         self._connection = contact.connection
-        self._calls = RoutedCalls(contact, is_for_server=True)
+        self._router = Router(contact, is_for_server=True)
         self._declared = WatchedValues(self.kvs, config.kvs_host, Options.of_function)
         self._signatures = WatchedValues(self.kvs, config.kvs_host, signature_in)
         self.apps = AppHealth(lambda: JobRequests(self.to_primary, _HEALTH_S).apps(AppRequest()).releases)
@@ -139,7 +139,7 @@ class HttpCalls:
 
     def to_primary(self) -> Connection:
         """Return the connection for jobs and apps. This may block. Raises NotRunningError, TimedOutError."""
-        return self._calls.router.primary().connection
+        return self._router.primary().connection
 
     async def options_of(self, function: str) -> Options:
         """Return the options that a function was declared with. Raises KvsError, TimedOutError."""
@@ -230,7 +230,7 @@ class HttpCalls:
 
         def find() -> Future[Any] | None:
             with suppress(KeyMissingError):
-                return self._calls.router.holder_of(name, _REQUEST_S).finder.find(name, _REQUEST_S)
+                return self._router.holder_of(name, _REQUEST_S).finder.find(name, _REQUEST_S)
             return None
 
         return await _in_thread(find)
@@ -259,7 +259,7 @@ class HttpCalls:
 
     async def cancel(self, call_id: str) -> None:
         """Cancel a call, also one that runs. Raises ProblemError."""
-        holder = await _in_thread(self._calls.router.holder_of, call_id, _REQUEST_S)
+        holder = await _in_thread(self._router.holder_of, call_id, _REQUEST_S)
         await _in_thread(holder.futures.cancel, call_id, True, _REQUEST_S)
 
     async def delete_dag(self, name: str) -> None:
@@ -268,22 +268,19 @@ class HttpCalls:
         def delete() -> None:
             what, parts = f"delete DAG {name!r}", [name.encode(), WANTS_REASON]
             response_in(self._connection.request(ports.DAG_DELETE, parts, what, _REQUEST_S), what)
-            self._calls.router.on_catalog_changed()
+            self._router.on_catalog_changed()
 
         await _in_thread(delete)
 
     def close(self) -> None:
-        self._calls.close()
-        self._connection.close()
+        self._router.close()
         self.kvs.close()
 
     def _value_of(self, future: Future[Any]) -> cb.Value:
         """Return the result of a call that has ended. This may read the store, or another machine."""
         if future.large is None:
             return parse(cb.Value, future.raw(0))
-        holder = next(
-            each for each in self._calls.router.opened()[::-1] if each.connection.host == future.host
-        )
+        holder = next(each for each in self._router.sessions()[::-1] if each.connection.host == future.host)
         return parse(cb.Value, holder.large_results.take_value(future.id, future.large))
 
     async def _send(
@@ -294,10 +291,10 @@ class HttpCalls:
         token = tokens.current.get()
         if token is not None and options.key is not None:
             options = replace(options, key=token.own_key(options.key))
-        if self._calls.router.would_wait(call.name, options):
-            await _in_thread(self._calls.router.primary)
+        if self._router.would_wait(call.name, options):
+            await _in_thread(self._router.primary)
         send = partial(
-            self._calls.maker.send, call, _REQUEST_S, options=options, items=items,
+            self._router.maker(call.name, options).send, call, _REQUEST_S, options=options, items=items,
             wants_result=wants_result, owner="" if token is None else token.id, bodies=bodies,
         )  # fmt: skip
         is_large = bodies or (options.detached and call.ByteSize() >= LARGE_BYTES)

@@ -21,7 +21,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON
 from tests.addresses import module_addresses
-from tests.commands import Up, run
+from tests.commands import run
+from tests.members.traffic import WITHOUT_STORE, Members, Traffic
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
@@ -41,24 +42,22 @@ def words(number):
 
 
 @pytest.fixture(scope="module")
-def http(tmp_path_factory: pytest.TempPathFactory) -> Iterator[httpx.Client]:
-    """Starts both groups, and returns a client of the member's web server."""
+def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Members]:
     folder = tmp_path_factory.mktemp("members")
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch, closing(Members([PRIMARY, MEMBER], folder)) as members:
         patch.setenv("RAY_SCHED_STATE_DIR", str(folder))
         patch.setenv("RAY_SCHED_WEB_TOKEN", "secret")
-        try:
-            for host, *options in (PRIMARY, "--kvs-path", f"{folder}/store.db"), (MEMBER, "--join", PRIMARY):
-                up = Up("--host", host, "--executors", "2", "--detach", *options)
-                assert up.wait() == 0, up.lines
-            url = re.findall(r"http://[\d.]+:\d+", "".join(up.lines))[0]
-            with httpx.Client(
-                base_url=url, headers={"Authorization": "Bearer secret"}, timeout=WAIT_S
-            ) as http:
-                yield http
-        finally:
-            for host in MEMBER, PRIMARY:
-                run("down", "--now", "--host", host)
+        yield members
+
+
+@pytest.fixture(scope="module")
+def http(members: Members) -> Iterator[httpx.Client]:
+    """Starts both groups, and returns a client of the member's web server."""
+    members.up(PRIMARY)
+    url = re.findall(r"http://[\d.]+:\d+", members.up(MEMBER))[0]
+    members.wait_until_all_are_known()
+    with httpx.Client(base_url=url, headers={"Authorization": "Bearer secret"}, timeout=WAIT_S) as http:
+        yield http
 
 
 @pytest.fixture(params=[MEMBER, f"{MEMBER}:{ports.RELAY}"], ids=["direct", "relay"])
@@ -239,16 +238,34 @@ def test_status_lists_the_members(http: httpx.Client) -> None:
     assert re.search(rf"{MEMBER} +joined +live", run("status", "--host", f"{MEMBER}:{ports.RELAY}").stdout)
 
 
-def test_without_the_primary_its_client_continues_and_errors_name_it(http: httpx.Client) -> None:
+def test_clients_continue_through_a_restart_of_the_member_and_the_end_of_the_primary(
+    members: Members, http: httpx.Client, tmp_path: Path
+) -> None:
     """This comes last."""
-    with closing(ray_sched.connect(MEMBER)) as member, closing(ray_sched.connect(PRIMARY)) as client:
-        one = client.function(lambda: 1, name="one")
-        eventually(lambda: member.function("one")().exception(WAIT_S) is None)
-        for call in [member.function("one")() for _ in range(200)]:  # both executors have its code then
-            call.result(WAIT_S)
-        one.enqueue().result(WAIT_S)
-        assert run("down", "--now", "--host", PRIMARY).returncode == 0
-        eventually(lambda: one().exception(WAIT_S) is None)
+    with (
+        closing(Traffic(MEMBER, tmp_path / "direct", 1)) as direct,
+        closing(Traffic(f"{MEMBER}:{ports.RELAY}", tmp_path / "relayed", 2)) as relayed,
+    ):
+        direct.check_each()
+        unread = relayed.client.submit(bytes, 4 << 20)
+        backlog = [direct.client.submit(count, str(tmp_path / "backlog"), 0.1) for _ in range(100)]
+        with direct, relayed:
+            members.stop(MEMBER)
+            members.up(MEMBER)
+            members.wait_until_all_are_known()
+        assert direct.errors == relayed.errors == []
+        assert {each.result(WAIT_S) for each in backlog} == {MEMBER, PRIMARY}
+        assert (tmp_path / "backlog").read_text().count("begin") == 100
+        assert len(unread.result(WAIT_S)) == 4 << 20
+        for each in direct, relayed:
+            each.check_each()
+
+        one = direct.client.function(lambda: 1, name="one")
+        members.kill(PRIMARY)
+        for each in direct, relayed:  # the member's new executors have none of their code
+            eventually(lambda each=each: each.client.submit(abs, 1).exception(WAIT_S) is None)
+            each.check_each(WITHOUT_STORE)
+            each.check_guarantees()
         with pytest.raises((NotRunningError, TimedOutError), match=f"primary.* {PRIMARY}"):
             one.enqueue()
         assert http.get("/healthz").json()["reason"] == "the key-value store is not responding"

@@ -25,6 +25,7 @@ from ray_sched.errors import (
     FunctionNotFoundError,
     RaySchedError,
     RefusedError,
+    StoppingError,
     TimedOutError,
 )
 from ray_sched.kvs.lattices import Lattice
@@ -217,6 +218,10 @@ class AnswerReader:
             refused = error_in(value)
             if refused is None:
                 return False
+            if value.error.cause == cb.RemoteError.NOT_STARTED and not value.error.input_id:
+                return call.is_own and self._sender.pass_on(call, StoppingError(str(refused)))
+            if value.error.missing_code:
+                return call.is_own and not call.future.key and self._sender.resend_code(call, value.error)
             if isinstance(refused, FunctionNotFoundError) and self._sender.renew(call, is_new=True):
                 return True
             if names_input(value.error, call.future.id) and self._sender.repeat_with_own_inputs(call):

@@ -62,6 +62,8 @@ class AnswerStream:
         """This client's maps, by their ids. Each confirmation reports their progress."""
         self.changes = 0
         """Grows with each message and each new stream, before any call is updated."""
+        self.is_muted = False
+        """If true, this neither confirms answers nor reports the program."""
         self._presence = presence
         self._connection = connection
         self._caller = caller
@@ -81,6 +83,13 @@ class AnswerStream:
 
         The time alone proves nothing, because this process may have been suspended.
         """
+
+    def share_numbers(self, other: AnswerStream) -> None:
+        """Share the numbers of the received messages with another session of this client.
+
+        A scheduler that the client has taken for lost continues its stream in the next session.
+        """
+        self._streams = other._streams
 
     def on_sent(self, now: float) -> None:
         if now >= self._next_check:
@@ -111,6 +120,8 @@ class AnswerStream:
     def confirm(self, wait_s: float = 0.0) -> None:
         """Confirm what has come. The reply comes after those to all earlier calls; `wait_s` waits for it."""
         incoming, self._unconfirmed_bytes = self._streams[self.id], 0
+        if self.is_muted:
+            return
         receipt = pb.Receipt(received=incoming.received, seen=incoming.seen)
         message = pb.Confirmation(
             caller=self._caller, reply_to=self._connection.reply_to, stream=self.id, receipt=receipt
@@ -175,7 +186,7 @@ class AnswerStream:
 
     def check_scheduler(self, now: float) -> None:
         """Check that the scheduler replies, and report this program. This happens once in `CHECK_S`."""
-        if now < self._next_check:
+        if now < self._next_check or self.is_muted:
             return
         self._next_check = now + CHECK_S
         if self._presence is not None:

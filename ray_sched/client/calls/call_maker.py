@@ -168,9 +168,7 @@ class CallMaker:
             if len(items) == 1:
                 call = PendingCall(future, header, items[0], timeout_s, register)
             else:
-                call = PendingBlock(
-                    future, header, items, timeout_s, register, self._submitter.table, new_future
-                )
+                call = PendingBlock(future, header, items, timeout_s, register, self._submitter.table)
             self._submitter.submit_many([call], options, context)
             return call
 

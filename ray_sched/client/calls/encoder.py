@@ -65,6 +65,12 @@ class Encoder:
         else:
             self._keyed.offer_to_compare(call, advice.holder)
 
+    def serve_files(self, call: PendingCall) -> None:
+        """Let executors find the files of a call's large arguments."""
+        self._files.serve()
+        call.dependencies.has_files = True
+        call.change_header(has_files=True, origin=self._files.origin)
+
     def _serialized(self, call: PendingCall, given: Given) -> bytes:
         """Return a call's arguments, and add to its header what the scheduler has to know of them."""
         by_function = arguments_in(given)
@@ -74,9 +80,7 @@ class Encoder:
         if call.options.key is not None:
             self._keyed.prepare(call, given)
         if any(value.shared for arguments in by_function.values() for value in arguments.values):
-            self._files.serve()
-            call.dependencies.has_files = True
-            call.change_header(has_files=True, origin=self._files.origin)
+            self.serve_files(call)
         serialized = given.SerializeToString()
         call.future.argument_bytes = len(serialized) + call.dependencies.weight
         return serialized

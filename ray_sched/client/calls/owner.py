@@ -18,9 +18,9 @@ A call goes out through `maker`, `submitter`, `encoder`, `sender` and `channel`.
 | `table`, `renewals`, `needs` | record the pending calls, what to register again, and what jobs need |
 
 A part gets only parts from lower rows. To reach a higher one, it gets a callback. Other modules use the parts
-directly: `client.calls.maker.call_function(...)`.
+directly.
 
-A `Calls` belongs to one scheduler. `routing.py` chooses between several.
+A `Calls` is a client's session with one scheduler. `routing.py` chooses between several.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ import itertools
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, Final, Protocol
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.answer_reader import AnswerReader
@@ -50,13 +50,24 @@ from ray_sched.client.future import Future
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.in_program import retry
 from ray_sched.client.peers.peer import Feature
+from ray_sched.client.transport.routes import GroupRoute
 from ray_sched.client.values.argument_files import ArgumentFiles
 from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.client.values.large_results import LargeResults
 from ray_sched.client.values.stored_results import StoredResults
 from ray_sched.core.calls.programs import ID_LENGTH
-from ray_sched.errors import InvalidArgumentError, NotRunningError
+from ray_sched.errors import InvalidArgumentError, NotRunningError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
+
+LINGER_S: Final = 2.0
+"""The session of a lost scheduler stays open for this time, because other threads may still be sending."""
+
+
+class Routing(Protocol):
+    """What a session needs of its `Router`."""
+
+    def pass_on(self, session: Calls, call: PendingCall, refusal: RaySchedError | None) -> bool: ...
+    def await_inputs(self, session: Calls, call: PendingCall) -> None: ...
 
 
 def _without_functions(*given: Any) -> Future[Any]:
@@ -64,7 +75,7 @@ def _without_functions(*given: Any) -> Future[Any]:
 
 
 class Calls:
-    """The calls of one client. Thread-safe.
+    """The calls of one client at one scheduler. Thread-safe.
 
     Args:
         shows_prints: Show what functions print.
@@ -74,9 +85,8 @@ class Calls:
         keys_in_use: Returns the store keys of the code and the shared values that a new job may need.
         before_exit: Runs at the program's normal end, and may still make calls.
         submit: Calls a Python function. Only calls that have futures among their arguments need it.
-        beside: The `Calls` of the client's own member, if this one is for the primary.
-        on_not_primary: See `Router.on_not_primary`.
-        await_inputs: See `Router.await_inputs`.
+        beside: Another session of the same client.
+        routing: Takes the calls that belong to another session.
     """
 
     def __init__(
@@ -91,31 +101,38 @@ class Calls:
         before_exit: Callable[[], None] = lambda: None,
         submit: Submit = _without_functions,
         beside: Calls | None = None,
-        on_not_primary: Callable[[PendingCall], None] = lambda call: None,
-        await_inputs: Callable[[PendingCall], None] = lambda call: None,
+        routing: Routing | None = None,
     ) -> None:
-        self.program = program or uuid.uuid4().hex[:ID_LENGTH]
+        self.program: str = beside.program if beside else program or uuid.uuid4().hex[:ID_LENGTH]
         """The program's id, unless a function makes the call: see `core/calls/programs.py`."""
         self._numbers: Iterator[int] = beside._numbers if beside else itertools.count(1)
         """The numbers in the ids of calls. Ids are store keys, too, so all members' calls share them."""
         self.connection = connection = contact.connection
+        self.contact = contact
         self.peer = contact.peer
+        self.takes_all = not (contact.joined or contact.follows_sender)
+        """Whether no call needs another scheduler."""
+        self._routing = routing
+        self._may_move: bool = beside._may_move if beside else bool(routing and contact.follower)
+        self._is_ending = False
+        self._has_requests_of_member = beside is None
+        """Whether requests may wait here that the next member can take."""
         self._is_near = contact.peer.reads_local_files and connection.is_near
         self.table = PendingCalls()
         self.renewals: Renewals = beside.renewals if beside else Renewals(renewals)
         self.needs: JobNeeds = beside.needs if beside else JobNeeds(keys_in_use)
-        self._build_sending(contact, is_for_server, on_not_primary)
+        self._build_sending(contact, is_for_server)
+        if beside is not None:
+            self.channel.answers.share_numbers(beside.channel.answers)
         self._build_receiving(contact)
         self.shutdown = ClientShutdown(
             connection, self.table, self.channel, self.large_arguments, before_exit
         )
-        self._build_maker(contact, shows_prints, submit, await_inputs)
+        self._build_maker(contact, shows_prints, submit)
         # This comes last, because another thread may then deliver messages.
         connection.subscribe(self.reader.on_message, self.table.fail_sent, self.channel.answers.on_moved)
 
-    def _build_sending(
-        self, contact: Contact, is_for_server: bool, on_not_primary: Callable[[PendingCall], None]
-    ) -> None:
+    def _build_sending(self, contact: Contact, is_for_server: bool) -> None:
         # The lambdas reach parts that do not exist yet.
         events = Events(
             on_refused=lambda call, reply: self.sender.on_refused(call, reply),  # noqa: PLW0108
@@ -147,7 +164,7 @@ class Calls:
             self.renewals,
             self.large_arguments,
             lambda call, advice: self.encoder.follow(call, advice),  # noqa: PLW0108
-            on_not_primary,
+            partial(self._routing.pass_on, self) if self._routing else lambda call, refusal: False,
         )
 
     def _build_receiving(self, contact: Contact) -> None:
@@ -159,6 +176,7 @@ class Calls:
             self.channel.answers.confirm,
             contact.reopened,
             bool(contact.open_ip),
+            is_joined=bool(contact.joined),
         )
         self.reader: AnswerReader = AnswerReader(
             self.connection,
@@ -182,19 +200,14 @@ class Calls:
             self.large_results,
         )
 
-    def _build_maker(
-        self,
-        contact: Contact,
-        shows_prints: bool,
-        submit: Submit,
-        await_inputs: Callable[[PendingCall], None],
-    ) -> None:
+    def _build_maker(self, contact: Contact, shows_prints: bool, submit: Submit) -> None:
         in_each_header = pb.CallHeader(
             caller=self.channel.caller,
             caller_reports=contact.is_program,
             stay_bytes=LARGE_BYTES if self._is_near else self.peer.far_stay_bytes,
             takes_kept_blobs=True,
             keeps_files=True,
+            may_move=self._may_move,
         )
         self.encoder: Encoder = Encoder(
             self.table,
@@ -211,10 +224,10 @@ class Calls:
             self.futures,
             self.shutdown,
             self.encoder,
-            await_inputs,
+            partial(self._routing.await_inputs, self) if self._routing else lambda call: None,
             shows_prints=shows_prints,
         )
-        self.maker = self.own_maker = CallMaker(
+        self.maker = CallMaker(
             self.program,
             self._numbers,
             self.futures.links,
@@ -231,12 +244,76 @@ class Calls:
         self.large_arguments.check_held()
         self.sender.offer_again()
 
+    def unfinished(self) -> list[Future[Any]]:
+        """Return the futures of the calls that are not done, without delayed jobs."""
+        return [
+            future for future, call in self.table.unfinished.copy().items() if not call.options.is_delayed
+        ]
+
+    # --- failover ---
+
+    def succeed(self, old: Calls, route: GroupRoute) -> None:
+        """Prepare to get the plain calls in place of another session. Raises RaySchedError."""
+        assert self.contact.follower is not None and old.contact.follower is not None
+        self.contact.follower.succeed(old.contact.follower, route)
+        self.sender.is_left = False
+        self._has_requests_of_member = True
+        answers, earlier = self.channel.answers, old.channel.answers
+        answers.maps, earlier.maps = earlier.maps, answers.maps
+        if self.peer.takes_parts and old.large_arguments.shared is not None:
+            self.large_arguments.reuse_with(old.large_arguments.shared)
+        if not self.shutdown.is_planned:
+            self.shutdown.plan()
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the session is open, or still has waiting calls or large results."""
+        return bool(not self.connection.is_closed or self.table.unfinished or self.large_results.held)
+
+    def mute(self) -> None:
+        """Send no further call, and ask for no answers."""
+        self.sender.is_left = True
+        self.channel.answers.is_muted = True
+
+    def abandon(self, is_lost: Callable[[PendingCall], bool]) -> None:
+        """Give up some calls of a lost scheduler. Those that have never left the program are passed on."""
+
+        def lost() -> list[PendingCall]:
+            return [call for call in [*self.table.sent.values()] if is_lost(call)]
+
+        def fail_accepted() -> None:
+            for call in lost():
+                if call.is_accepted:
+                    self.sender.fail_as_lost(call)
+
+        if self._has_requests_of_member or lost():  # not always, or the requests of jobs would never time out
+            self._has_requests_of_member = False
+            self.channel.batches.send()
+            self.connection.abandon()
+            self.connection.call_later(0.0, fail_accepted)
+
+    def end(self, successor: Calls) -> None:
+        """Give up all calls of a lost scheduler, and close the session without a word to it."""
+
+        def close() -> None:
+            self.abandon(lambda call: True)
+            self.connection.close_for(successor.connection)
+            self.large_arguments.close()
+
+        if not self._is_ending:
+            self._is_ending = True
+            self.mute()
+            self.large_results.expect_in_store()
+            self.abandon(lambda call: True)
+            self.connection.call_later(LINGER_S, close)
+
     def close(self, *, ends_group: bool = False) -> None:
         """Fail all unfinished calls with NotRunningError. They continue in the group, unless `ends_group`."""
         self.shutdown.close_streams()
         self.shutdown.leave(waits_for_room=False)
         self.large_arguments.close()  # only now: `leave` copies from its files
         self.large_results.close(ends_group)
-        self.channel.say_goodbye()
+        if not self._is_ending:
+            self.channel.say_goodbye()
         for call in [*self.table.unfinished.values(), *self.table.sent.values()]:
             self.table.fail(call, NotRunningError("the client was closed before the result arrived"))

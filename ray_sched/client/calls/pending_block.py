@@ -23,14 +23,11 @@ Answer = tuple[str, bytes]
 
 
 class PendingBlock(PendingCall):
-    """A block that was sent. Its future ends when all its items have ended. Thread-safe.
-
-    `new_future` makes the future for an id.
-    """
+    """A block that was sent. Its future ends when all its items have ended. Thread-safe."""
 
     def __init__(
         self, future: Future[Any], header: bytes, items: list[bytes], timeout_s: float,
-        register: Register | None, table: PendingCalls, new_future: Callable[[str], Future[Any]],
+        register: Register | None, table: PendingCalls,
     ) -> None:  # fmt: skip
         super().__init__(future, header, blocks.joined(items), timeout_s, register)
         self.outcomes: list[bytes | Future[Any] | None] = [None] * len(items)
@@ -40,14 +37,17 @@ class PendingBlock(PendingCall):
         """Whether this program has cancelled the items that had not started."""
         self._items = items
         self._table = table
-        self._new_future = new_future
         self._lock = threading.RLock()
         self._awaited: tuple[int, Future[Any]] | None = None
         future.add_done_callback(lambda _: self._wake())
 
+    def on_adopted(self, table: PendingCalls) -> None:
+        super().on_adopted(table)
+        self._table = table
+
     def future_of(self, position: int) -> Future[Any]:
         """Return a new future for an item, without adding it to the table of calls."""
-        return self._new_future(blocks.item_id(self.future.id, position))
+        return self.future.sibling(blocks.item_id(self.future.id, position))
 
     def wait_for(self, position: int, timeout_s: float | None) -> None:
         """Wait until an item has an entry in `outcomes`, or the block has failed. Raises TimedOutError."""

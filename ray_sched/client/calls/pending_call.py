@@ -42,7 +42,7 @@ State = Literal["waiting", "sent", "accepted", "backoff"]
 Event = Literal["send", "accept", "back off", "defer"]
 
 WAITING: Final = "waiting"
-"""The call is new, or waits in the client: for the futures among its arguments, or for the primary."""
+"""The call is new, or waits in the client: for the futures among its arguments, or for another session."""
 SENT: Final = "sent"
 """The call is in a batch or in flight. The scheduler may have it, but has not replied."""
 ACCEPTED: Final = "accepted"
@@ -71,7 +71,7 @@ TRANSITIONS: Final[dict[Event, CallTransition]] = {
     # From SENT: the queue is full, or the scheduler lacks the DAG or an input.
     # From ACCEPTED: the answer was an error after which the client retries (see `Resend`).
     "back off": CallTransition((SENT, ACCEPTED), BACKOFF),
-    # The scheduler cannot get an input, so the client waits for that. Or only the primary takes the call.
+    # The scheduler cannot get an input, so the client waits for that. Or the call changes its session.
     "defer": CallTransition((SENT, ACCEPTED, BACKOFF), WAITING),
 }
 
@@ -81,8 +81,12 @@ class Resend(enum.Enum):
 
     REGISTERED = enum.auto()
     """Its function or DAG was unknown, and was registered again. Once."""
+    CODE_RESENT = enum.auto()
+    """The store was down, and the executor lacked some code. Up to `MAX_CODE_RESENDS` times."""
     LIMIT_CREATED = enum.auto()
     """Its limit was unknown, and was created again. Once."""
+    MOVED = enum.auto()
+    """Its connection moved before the reply. From then on, it may go to no other scheduler."""
     EARLY = enum.auto()
     """It arrived before an input that another client sends. Up to `EARLY_REFUSALS` times."""
     NOT_RUN = enum.auto()
@@ -190,6 +194,18 @@ class PendingCall:
         header = pb.CallHeader.FromString(self.header)
         header.MergeFrom(pb.CallHeader(**fields))
         self.header = header.SerializeToString(deterministic=True)
+
+    def clear_in_header(self, *fields: Any) -> None:
+        """Give the call a header of its own, without these fields."""
+        header = pb.CallHeader.FromString(self.header)
+        for name in fields:
+            header.ClearField(name)
+        self.header = header.SerializeToString(deterministic=True)
+
+    def on_adopted(self, table: PendingCalls) -> None:
+        """Forget what has happened at the previous scheduler. The call is in this table now."""
+        self.large = None
+        self.resends = tuple(each for each in self.resends if each is Resend.FAILED)
 
 
 class SentArguments:

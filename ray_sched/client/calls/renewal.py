@@ -10,6 +10,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from ray_sched.client.calls.registered_code import RegisteredCode
+
 Register = Callable[[], object]
 
 
@@ -23,6 +25,7 @@ class Renewals:
         """How to register the functions and DAGs that have public names."""
         self.limits: dict[str, bytes] = parent.limits if parent else {}
         """The serialized `SetLimit`s of this client, by name."""
+        self.code: RegisteredCode = RegisteredCode(parent.code if parent else None)
         self._at = 0.0
         self._lock = threading.Lock()
 

@@ -19,7 +19,7 @@ from typing import Any, Final
 from ray_sched.client.calls.answer_stream import CONFIRM_S
 from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.pending_block import PendingBlock
-from ray_sched.client.calls.pending_call import PendingCall, PendingCalls, Resend
+from ray_sched.client.calls.pending_call import ACCEPTED, SENT, PendingCall, PendingCalls, Resend
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.future import Future
 from ray_sched.client.transport.connection import Connection, MovedError
@@ -34,11 +34,15 @@ from ray_sched.errors import (
     NotRunningError,
     QueueFullError,
     RaySchedError,
+    StoppingError,
     TimedOutError,
     UnknownInputError,
 )
+from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire.codec import RETRY_AFTER_MS, parse
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import ports
+from ray_sched.wire.codec import RETRY_AFTER_MS, WANTS_REASON, parse
 
 EARLY_S: Final = 0.05
 """The delay before a call is sent again that has reached the scheduler before its input."""
@@ -47,12 +51,14 @@ EARLY_REFUSALS: Final = 4
 
 After that, the call waits in the program, because the input may be in another group.
 """
+MAX_CODE_RESENDS: Final = 10
+"""An executor names one missing part at a time: the function, its source files, or a large variable."""
 
 
 class Sender:
     """Sends calls, and handles their refusals. Thread-safe.
 
-    `on_advice` gets a refused call, and has to send it in another form. `to_primary` has to send it there.
+    `on_advice` gets a refused call, and has to send it in another form. For `pass_on` see `Router.pass_on`.
     """
 
     def __init__(
@@ -63,9 +69,11 @@ class Sender:
         renewals: Renewals,
         large_arguments: LargeArguments,
         on_advice: Callable[[PendingCall, pb.Advice], None],
-        to_primary: Callable[[PendingCall], None],
+        pass_on: Callable[[PendingCall, RaySchedError | None], bool],
     ) -> None:
-        self._to_primary = to_primary
+        self.is_left = False
+        """True if the client has left this session for another one."""
+        self.pass_on = pass_on
         self._on_advice = on_advice
         self._connection = connection
         self._table = table
@@ -75,12 +83,17 @@ class Sender:
         self._offers: dict[PendingCall, object] = {}
         """The calls of `_hand_over` that have no reply, each with a token of its latest request."""
         self._is_watching = threading.Lock()
+        self._awaiting_code: dict[str, list[PendingCall]] = {}
+        """The calls that wait for `_send_code`, by the name of the missing code."""
+        self._code_lock = threading.Lock()
 
     def send(self, call: PendingCall) -> None:
         """Send a call, unless it was cancelled. Raises NotRunningError."""
         future = call.future
         table = self._table
         if future not in table.unfinished:
+            return
+        if self.is_left and call.state not in (SENT, ACCEPTED) and self.pass_on(call, None):
             return
         if call.dependencies.futures:
             if (results := inputs.split(call.dependencies, table, self._connection.host)) is None:
@@ -104,6 +117,11 @@ class Sender:
         """Add new calls with small arguments to the table, and send them. Raises NotRunningError."""
         now = time.monotonic()
         table = self._table
+        if self.is_left:  # a map keeps the session in which it has begun
+            for call in calls:
+                table.unfinished[call.future] = call
+                self.send(call)
+            return
         for call in calls:
             call.sent_at = now
             call.apply("send")
@@ -206,21 +224,31 @@ class Sender:
                 self._table.fail(call, error)
 
     def _on_moved(self, call: PendingCall, moved: MovedError) -> None:
-        if moved.was_sent and not call.options.detached and call.options.key is None:
-            reason = "its scheduler failed before it replied, so the call may have run"
-            self._table.fail(call, NotRunningError(f"call {call.future.what}: {reason}"))
-        else:
-            if self._channel.reply_to:
-                call.change_header(reply_to=self._channel.reply_to)  # another relay has another address
+        is_deduplicated = moved.is_same_scheduler or call.options.detached or call.options.key is not None
+        # An earlier copy of the call may have been sent, or an answer may have shown its acceptance.
+        may_run = moved.was_sent or call.is_accepted or Resend.MOVED in call.resends
+        if may_run and not is_deduplicated:
+            self.fail_as_lost(call)
+            return
+        if self._channel.reply_to:
+            call.change_header(reply_to=self._channel.reply_to)  # another relay has another address
+        if may_run:
+            call.resends += (Resend.MOVED,)
+        if may_run or not (self.is_left and self.pass_on(call, None)):
             self.send_again(call)
+
+    def fail_as_lost(self, call: PendingCall) -> None:
+        """End a call that a lost scheduler may have."""
+        for each in call.all_but({}) if isinstance(call, PendingBlock) else [call]:
+            reason = "its scheduler failed before it sent the result, so the call may have run"
+            self._table.fail(each, NotRunningError(f"call {each.future.what}: {reason}"))
 
     def _mend(self, call: PendingCall, error: RaySchedError) -> bool:
         """Send a refused call again with the limit or the inputs that the scheduler lacks, if possible."""
         if isinstance(error, NoSuchLimitError):
             return self._renew_limit(call)
-        if isinstance(error, NotPrimaryError):
-            self._to_primary(call)
-            return True
+        if isinstance(error, (NotPrimaryError, StoppingError)):
+            return self.pass_on(call, error)
         if not isinstance(error, UnknownInputError):
             return False
         if not error.advice:
@@ -324,6 +352,48 @@ class Sender:
         # The registration blocks, and this thread has to receive its replies.
         threading.Thread(target=renew, name="renew", daemon=True).start()
         return True
+
+    def resend_code(self, call: PendingCall, error: cb.RemoteError) -> bool:
+        """Send the code that an executor lacks, and then the call. Return whether the call is sent.
+
+        A call that may have run in part only helps the next one.
+        """
+        header = header_of(call.header)
+        messages = self._renewals.code.messages(error.missing_code, header.name)
+        has_run = error.is_final or header.is_continued
+        is_repeated = (
+            bool(messages) and not has_run and call.resends.count(Resend.CODE_RESENT) < MAX_CODE_RESENDS
+        )
+        if is_repeated:
+            call.resends += (Resend.CODE_RESENT,)
+            if call.dependencies.futures:  # they may be repeated, too, and get other ids
+                call.dependencies.must_wait = True
+            self._table.withdraw(call, "back off")
+        with self._code_lock:
+            is_first = error.missing_code not in self._awaiting_code
+            self._awaiting_code.setdefault(error.missing_code, []).extend([call] * is_repeated)
+        if is_first:
+            inputs.in_new_thread(
+                partial(self._send_code, error.missing_code, messages, call.timeout_s), "code"
+            )
+        return is_repeated
+
+    def _send_code(self, missing: str, messages: list[cb.Function], timeout_s: float) -> None:
+        failure = None
+        try:
+            for message in messages:
+                what = f"resend function {title(message.name)!r}"
+                parts = [message.SerializeToString(), WANTS_REASON]
+                response_in(self._connection.request(ports.FUNCTION_CREATE, parts, what, timeout_s), what)
+        except RaySchedError as error:
+            failure = error
+        with self._code_lock:
+            calls = self._awaiting_code.pop(missing)
+        for call in calls:
+            if failure is None or self.is_left:
+                self.send_later(call, 0.0, is_new=True)
+            else:
+                self._table.fail(call, failure)
 
     def _renew_limit(self, call: PendingCall) -> bool:
         """Create a limit of this client again for a group that was restarted, and then send the call."""

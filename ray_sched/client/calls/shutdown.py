@@ -93,11 +93,15 @@ class ClientShutdown:
     def _wait_for_unsent(self) -> bool:
         """Send the calls that wait here for their inputs. Return whether some are waiting again."""
         for call in [*self._table.unfinished.values()]:
-            while call.state == WAITING and not call.future.done(PAUSE_S):
+            while self._is_under_way(call) and not call.future.done(PAUSE_S):
                 pass
         self.leave(waits_for_room=True)
         are_all_sent = all(call.state != WAITING for call in [*self._table.unfinished.values()])
         return not self._connection.is_closed and not are_all_sent
+
+    def _is_under_way(self, call: PendingCall) -> bool:
+        has_moved = call.future not in self._table.unfinished  # the other session may have left already
+        return call.state == WAITING or (has_moved and not call.is_accepted)
 
     def leave(self, *, waits_for_room: bool) -> None:
         """Return when the scheduler has accepted all calls, and none of them needs a file of this program."""

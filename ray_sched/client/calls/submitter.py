@@ -123,8 +123,10 @@ class Submitter:
             call.change_header(outer_locks={lock: id for lock, (id, _) in held.items()})
 
     def adopt(self, call: PendingCall) -> None:
-        """Send a call that another member has refused. It is in the table. Raises NotRunningError."""
-        call.future.move(*self._futures.links)
+        """Send a call that another session has passed on. It is in the table. Raises NotRunningError."""
+        call.on_adopted(self.table)
+        if call.dependencies.has_files:
+            self._encoder.serve_files(call)
         call.change_header(caller=self.channel.caller, reply_to=self.channel.reply_to)
         if call.items is not None:
             self._begin_stream(call, call.items)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from ray_sched.client.peers.follower import Follower
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.transport.connection import Connection
+from ray_sched.client.transport.routes import GroupRoute
 from ray_sched.errors import NotRunningError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire.authentication import ALL_USERS, Users
@@ -30,27 +31,16 @@ class Contact:
     users: Users = ALL_USERS
     """The Unix users who may fetch large arguments from `open_ip`."""
     joined: str = ""
-    """Without a follower: the primary, if the group has joined one."""
+    """The primary, if the group has joined one."""
     follows_sender: bool = False
     """True on a shared executor: a function's calls then go to the scheduler that has sent its own call."""
-    open_other: Callable[[Contact, str], Contact] | None = None
-    """Returns a contact with such a scheduler, or with the primary for "". Raises NotRunningError."""
+    member_address: str = ""
+    """See `Greeting.member_address`."""
+    open_other: Callable[[Contact, str, GroupRoute | None], Contact] | None = None
+    """Returns a contact with the scheduler at an address, or with the primary for "".
 
-    @property
-    def is_joined(self) -> bool:
-        """Whether the connection leads to a member that is not the primary."""
-        return bool(self.joined if self.follower is None else self.follower.greeting.membership.primary)
-
-    @property
-    def primary(self) -> str:
-        """The primary's address, if the client needs a second connection for it; else "".
-
-        A program needs one even at the primary, if there are other members: its first connection may move.
-        """
-        if self.follower is None:
-            return self.joined
-        member = self.follower.greeting.membership
-        return member.primary or (member.address if member.others else "")
+    It uses the route if there is one. Raises NotRunningError.
+    """
 
     def reopen(self, timeout_s: float) -> Contact:
         """Return another contact with the same group. Raises NotRunningError."""

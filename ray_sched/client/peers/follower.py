@@ -1,11 +1,10 @@
-"""Keeps a client connected when its group gets a new address, or when its member of the group dies.
-
-Both cases take the same steps:
+"""Follows the scheduler of one connection: notices that it stops, is lost, or has a new address.
 
 1. A request to the scheduler or to the store stays without a reply. That alone proves nothing.
 2. A new TCP connection probes the scheduler. ZeroMQ answers it even while the scheduler is busy.
 3. If the scheduler is gone, the hosts are resolved again. They and the known members are greeted in turn.
-4. The client's connections move to the first one that answers: see `Connection.move`.
+4. If that finds the same scheduler, the connection moves there: see `Connection.move`. A primary is the same
+   at any address. Otherwise the scheduler is *lost*, and the router fails over (`client/calls/routing.py`).
 
 A client also greets its scheduler again after each move and once in `GREET_PERIOD_S`. So it learns of new
 members and of a new address of the store, and an idle client moves before its next call.
@@ -29,10 +28,12 @@ from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.port_probe import Liveness, greeting_address, liveness_of
 from ray_sched.client.transport.refusals import RequestDeniedError
 from ray_sched.client.transport.routes import GroupRoute, hosts_in, resolve
-from ray_sched.errors import AccessDeniedError, RaySchedError
+from ray_sched.core.bounded_dict import BoundedDict
+from ray_sched.errors import AccessDeniedError, RaySchedError, StoreDownError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON
+from ray_sched.wire.message_types import LEAVE
 
 log = logging.getLogger(__name__)
 
@@ -46,6 +47,10 @@ GREET_S: Final = 2.0
 """The time-out of a greeting."""
 CATCH_UP_S: Final = 1.0
 GREET_PERIOD_S: Final = 30.0
+STOPPING_PERIOD_S: Final = 1.0
+"""Replaces `GREET_PERIOD_S` while the scheduler drains, so that its end is noticed."""
+MAX_EARLIER: Final = 16
+_LEAVE: Final = LEAVE.decode()
 
 
 class Follower:
@@ -53,26 +58,40 @@ class Follower:
 
     Args:
         hosts: The hosts as the user has given them, with commas.
-        kvs: None for a connection to the primary: the client's other connection moves the store.
+        kvs: None unless this is the client's member. Only that one moves the client of the store.
         greeting: The one that the scheduler has sent over `connection`.
+        beside: The follower of another connection of the same client.
     """
 
     def __init__(
-        self, hosts: str, connection: Connection, kvs: KvsClient | None, peer: Peer, greeting: Greeting
+        self,
+        hosts: str,
+        connection: Connection,
+        kvs: KvsClient | None,
+        peer: Peer,
+        greeting: Greeting,
+        beside: Follower | None = None,
     ) -> None:
-        self._hosts = hosts_in(hosts)
+        self._hosts: list[str] = [*dict.fromkeys([*hosts_in(hosts), *(beside._hosts if beside else ())])]
+        self._earlier: BoundedDict[str, None] = beside._earlier if beside else BoundedDict(MAX_EARLIER)
+        """The members in earlier greetings. One that was down at the latest greeting may be back."""
         self._connection = connection
         self._kvs = kvs
         self._peer = peer
         self.greeting = greeting
         """The latest greeting of the scheduler to which the connection leads."""
-        self.on_greeting: Callable[[], None] = lambda: None
+        self._on_change: Callable[[], None] | None = None
+        """Is called when the scheduler stops or is lost. Without it, the connection moves to any member."""
+        self.is_lost = False
+        self.is_astray = False
+        """True if the connection may lead to another member by now. The scheduler is then lost for good."""
         self._checked_at = self._greeted_at = time.monotonic()
         self._waiting = self._timeouts = 0
         """The connection's oldest request and its number of time-outs, at the latest check."""
         self._stalled_since = math.inf
         self._is_searching = self._was_refused = False
-        connection.subscribe(lambda kind, body: None, on_moved=self._greet_again)
+        self._note_members()
+        connection.subscribe(self._on_message, on_moved=self._on_moved)
         connection.call_later(CHECK_S, self._check)
 
     @property
@@ -82,20 +101,68 @@ class Follower:
 
     def _members(self) -> list[str]:
         membership = self.greeting.membership
-        return [*membership.members] if membership.others else []
+        return [*filter(None, [membership.primary, *(membership.members if membership.others else ())])]
+
+    def _note_members(self) -> None:
+        self._earlier.update(dict.fromkeys(self._members()))
+        if self._members() and not self.greeting.member_address and self._on_change is not None:
+            self._connection.to_primary = True
+
+    def report_to(self, on_change: Callable[[], None]) -> None:
+        """Stay with this scheduler, and call a function whenever it is found to be stopping or lost."""
+        self._on_change = on_change
+        self._note_members()
+
+    def succeed(self, other: Follower, route: GroupRoute) -> None:
+        """Take over the store's client from the last member. The scheduler has just greeted on `route`.
+
+        Raises RaySchedError.
+        """
+        if route != self._connection.route:
+            self._connection.move(route, is_same_scheduler=bool(route.relay_port))
+        greeting = greet(self._connection, GREET_S)
+        self.is_lost = self.is_astray
+        self._kvs, other._kvs = other._kvs, None
+        self._adopt(greeting)
+
+    def _is_own(self, greeting: Greeting) -> bool:
+        return self._on_change is None or greeting.member_address == self.greeting.member_address
+
+    def _lose(self, *, is_astray: bool = False) -> None:
+        if self._on_change is not None:
+            self.is_lost = True
+            self.is_astray |= is_astray
+            self._on_change()
 
     # --- noticing silence, in the thread that receives ---
 
+    def _on_message(self, kind: str, body: bytes) -> None:
+        if kind == _LEAVE:
+            self._greet_again()
+
+    def _on_moved(self) -> None:
+        if self._connection.route.relay_port and self.greeting.member_address:  # it is another relay
+            self._lose(is_astray=True)
+        self._greet_again()
+
     def _check(self) -> None:
+        if self._connection.is_closed:
+            return
         self._connection.call_later(CHECK_S, self._check)
         now = time.monotonic()
         is_silent = self._take_silence(now)  # also during a search: it begins the next period
-        if is_silent and not self._is_searching:
+        if self.is_astray:
+            self._lose()
+        elif is_silent and not self._is_searching:
             self._is_searching = True
             with contextlib.suppress(RuntimeError):  # the program ends
                 threading.Thread(target=self._search, name="follower", daemon=True).start()
-        elif now >= self._greeted_at + GREET_PERIOD_S:
+        elif now >= self._greeted_at + (STOPPING_PERIOD_S if self._awaits_stop else GREET_PERIOD_S):
             self._greet_again()
+
+    @property
+    def _awaits_stop(self) -> bool:
+        return self.greeting.is_stopping and not self.is_lost
 
     def _take_silence(self, now: float) -> bool:
         """Return whether the scheduler or the store was silent since the last check, and reset that."""
@@ -104,6 +171,7 @@ class Follower:
         self._waiting, self._timeouts, self._checked_at = connection.oldest_request, connection.timeouts, now
         if has_heard:
             self._stalled_since = math.inf
+            self.is_lost = self.is_astray
         is_unanswered = 0 < waiting == self._waiting or timeouts != self._timeouts
         is_store_silent = self._kvs is not None and self._kvs.take_silence(STORE_SILENT_S)
         return (is_unanswered and not has_heard) or is_store_silent
@@ -119,11 +187,17 @@ class Follower:
             self._connection.send_request(ports.CONNECT, [WANTS_REASON], "greet", GREET_PERIOD_S, on_reply)
 
     def _adopt(self, greeting: Greeting) -> None:
+        if not self._is_own(greeting):
+            self._lose(is_astray=True)
+            return
         self._peer.update(peer_of(greeting.about))
         self.greeting = greeting
         if self._kvs is not None:
-            self._kvs.move(greeting.kvs_address)
-        self.on_greeting()
+            relay = self._connection if self._connection.route.relay_port else None
+            self._kvs.move(greeting.kvs_address, relay)
+        self._note_members()
+        if greeting.is_stopping and self._on_change is not None:
+            self._on_change()
 
     # --- searching, in a thread of its own ---
 
@@ -132,7 +206,7 @@ class Follower:
             route, began = self._connection.route, time.monotonic()
             liveness = liveness_of(route)
             if liveness is Liveness.UP:
-                self._follow_replacement(route)
+                self._examine(route)
                 return
             if liveness is Liveness.STALLED:
                 self._stalled_since = min(self._stalled_since, began)
@@ -141,9 +215,13 @@ class Follower:
         finally:
             self._is_searching = False
 
-    def _follow_replacement(self, route: GroupRoute) -> None:
-        """Connect again if another scheduler has this address now, as behind a service of Kubernetes."""
-        with contextlib.suppress(RaySchedError), contextlib.closing(self._connection.other(route)) as trial:
+    def _trial(self, route: GroupRoute, *, to_primary: bool) -> contextlib.closing[Connection]:
+        return contextlib.closing(self._connection.other(route, to_primary=to_primary))
+
+    def _examine(self, route: GroupRoute) -> None:
+        """Find out why requests get no reply, although something listens at the end of the route."""
+        to_primary = self._connection.to_primary
+        with contextlib.suppress(RaySchedError), self._trial(route, to_primary=to_primary) as trial:
             try:
                 greeting = greet(trial, GREET_S)
             except AccessDeniedError as error:
@@ -152,35 +230,78 @@ class Follower:
                 if self._kvs is not None:
                     self._kvs.fail_requests(RequestDeniedError(*error.args))
                 return
-            # ZeroMQ does not connect again after a refusal.
-            if self._was_refused or _identity(greeting) != _identity(self.greeting):
-                self._was_refused = False
-                self._move_if_fit(trial, greeting, is_given=True)
+            except TimedOutError:
+                if to_primary and route.relay_port:
+                    self._ask_member_of_relay(route)
+                return
+            if not self._is_own(greeting):  # as behind a service of Kubernetes
+                self._lose(is_astray=True)
+            elif self._was_refused or _identity(greeting) != _identity(self.greeting):
+                self._was_refused = False  # ZeroMQ does not connect again after a refusal
+                if self._fits(greeting, is_given=True):
+                    self._move(self._prepared(trial, greeting), greeting)
+            elif greeting.member_address and (kvs := self._kvs) is not None:
+                try:
+                    catch_up(trial, GREET_S)
+                except StoreDownError:
+                    kvs.fail_requests(
+                        StoreDownError(f"the key-value store at {greeting.kvs_address} is not running")
+                    )
+
+    def _ask_member_of_relay(self, route: GroupRoute) -> None:
+        """The primary cannot be probed behind a member's relay, but that member knows whether it is live."""
+        with self._trial(route, to_primary=False) as trial:
+            if self.greeting.membership.address not in greet(trial, GREET_S).membership.members:
+                self._lose()
 
     def _leave(self, lost: GroupRoute, since: float) -> None:
-        for address, is_given in self._candidates(lost):
-            route = self._route_to(address)
-            if self._connection.heard_at > since or self._connection.is_closed:
-                return
-            if route is None or route == lost:
-                continue
-            with (
-                contextlib.suppress(RaySchedError),
-                contextlib.closing(self._connection.other(route)) as trial,
-            ):
-                if self._move_if_fit(trial, greet(trial, GREET_S), is_given=is_given):
+        def is_back() -> bool:
+            return self._connection.heard_at > since or self._connection.is_closed
+
+        # A joined member's calls do not survive it, so there is nothing to find at another address.
+        if not (self.greeting.member_address and self._on_change):
+            for trial, greeting in self._greetings(lost, to_primary=self._connection.to_primary):
+                if is_back():
                     return
+                if self._is_own(greeting):
+                    self._move(self._prepared(trial, greeting), greeting)
+                    return
+        if not is_back():
+            self._lose()
 
-    def _candidates(self, lost: GroupRoute) -> Iterator[tuple[str, bool]]:
-        """Yield the addresses to try, and whether each is one of the given hosts.
+    def other_members(self) -> Iterator[tuple[str, GroupRoute]]:
+        """Yield the `member_address` and the route of each other member that takes calls. This blocks."""
+        if not self.is_lost:  # for its present list of members
+            with contextlib.suppress(RaySchedError):
+                self._earlier.update(dict.fromkeys(greet(self._connection, GREET_S).membership.others))
+        for trial, greeting in self._greetings(None, to_primary=False):
+            if (self.is_astray or not self._is_own(greeting)) and not greeting.is_stopping:
+                yield greeting.member_address, self._prepared(trial, greeting)
 
-        The order is random, so that the clients of a dead member spread over the others.
+    def _greetings(
+        self, lost: GroupRoute | None, *, to_primary: bool
+    ) -> Iterator[tuple[Connection, Greeting]]:
+        """Yield a connection to each scheduler of the group that greets, except on the `lost` route."""
+        for address, is_given in self._candidates():
+            named = GroupRoute.parse(address)
+            if lost in (named, named.through_relay) or (route := self._route_to(address)) in (None, lost):
+                continue
+            assert route is not None
+            with contextlib.suppress(RaySchedError), self._trial(route, to_primary=to_primary) as trial:
+                if self._fits(greeting := greet(trial, GREET_S), is_given=is_given):
+                    yield trial, greeting
+
+    def _candidates(self) -> list[tuple[str, bool]]:
+        """Return the addresses to try, and whether each is one of the given hosts.
+
+        The order is random, so that the clients of a dead member spread over the others. Addresses that
+        probably do not answer come last.
         """
-        found = dict.fromkeys(resolve(self._members()), False) | dict.fromkeys(resolve(self._hosts), True)
-        for address in random.SystemRandom().sample([*found], len(found)):
-            route = GroupRoute.parse(address)
-            if lost not in (route, route.through_relay):
-                yield address, found[address]
+        given = resolve(self._hosts)
+        likely = {*given, *resolve(self._members())} - {self.greeting.membership.address}
+        found = [*{*given, *likely, *resolve([*self._earlier])}]
+        random.SystemRandom().shuffle(found)
+        return [(address, address in given) for address in sorted(found, key=lambda each: each not in likely)]
 
     def _route_to(self, address: str) -> GroupRoute | None:
         """Return a route of the connection's kind; None if nothing greets there."""
@@ -191,25 +312,27 @@ class Follower:
             return route.through_relay
         return None if route.relay_port else route
 
-    def _move_if_fit(self, trial: Connection, greeting: Greeting, *, is_given: bool) -> bool:
-        """Move to the scheduler that has greeted, if it belongs to the group. Raises RaySchedError."""
-        membership, store = greeting.membership, self.greeting.membership.store
-        if peer_of(greeting.about).channel_type is not self._peer.channel_type:
-            return False
-        if not is_given and not (store and membership.store == store):  # another group has the address now
-            return False
-        if self._connection.to_primary and membership.primary:
-            return False
+    def _fits(self, greeting: Greeting, *, is_given: bool) -> bool:
+        """Return whether a scheduler belongs to the group. Another group may have a member's address now."""
+        store = self.greeting.membership.store
+        has_same_protocol = peer_of(greeting.about).channel_type is self._peer.channel_type
+        return has_same_protocol and (is_given or bool(store and greeting.membership.store == store))
+
+    def _prepared(self, trial: Connection, greeting: Greeting) -> GroupRoute:
+        """Let a scheduler learn this client's functions and DAGs, and return the route for using it."""
+        membership = greeting.membership
         if membership.primary or membership.others:
             with contextlib.suppress(RaySchedError):  # if the store is down, plain calls still work
                 catch_up(trial, CATCH_UP_S)
-        route = trial.route
-        if membership.others and not route.relay_port:  # a load balancer would part the connections
-            route = GroupRoute(membership.address)
+        if membership.others and not trial.route.relay_port:  # a load balancer would part the connections
+            return GroupRoute(membership.address)
+        return trial.route
+
+    def _move(self, route: GroupRoute, greeting: Greeting) -> None:
         log.info("The client of %s has failed over to %s.", self._connection.host, route)
-        self._connection.move(route)
+        is_same = route != self._connection.route and _identity(greeting) == _identity(self.greeting)
+        self._connection.move(route, is_same_scheduler=is_same and self._connection.to_primary)
         self._adopt(greeting)
-        return True
 
 
 def _identity(greeting: Greeting) -> tuple[str, str]:

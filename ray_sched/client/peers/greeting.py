@@ -13,7 +13,7 @@ from ray_sched.wire import ports
 from ray_sched.wire.authentication import ALL_USERS, Users
 from ray_sched.wire.codec import WANTS_REASON, parse_text
 from ray_sched.wire.membership import Membership
-from ray_sched.wire.message_types import CATCH_UP, USERS
+from ray_sched.wire.message_types import CATCH_UP, STOPPING, USERS
 
 
 class Greeting(NamedTuple):
@@ -30,6 +30,15 @@ class Greeting(NamedTuple):
     @property
     def membership(self) -> Membership:
         return Membership.parse(self.about)
+
+    @property
+    def member_address(self) -> str:
+        """The address of a joined member; "" for a primary, which is the same one at any address."""
+        return self.membership.address if self.membership.primary else ""
+
+    @property
+    def is_stopping(self) -> bool:
+        return STOPPING in self.about.split()
 
     @property
     def users(self) -> Users:

@@ -57,9 +57,7 @@ def send_values_instead(
     given, header = parse_given(call.header, call.arguments), pb.CallHeader.FromString(call.header)
     if isinstance(given, cb.DagCall) and header.HasField("continuation"):
         given.continuation.CopyFrom(header.continuation)
-    for name in _OF_ARGUMENTS:
-        header.ClearField(name)  # type: ignore[arg-type]
-    call.header = header.SerializeToString()
+    call.clear_in_header(*_OF_ARGUMENTS)
     call.check = call.dependencies.inputs = None
     call.dependencies.stand_ins = {}
     call.dependencies.has_files = False

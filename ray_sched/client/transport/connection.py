@@ -5,7 +5,7 @@ saves a switch between threads for each call. While no thread waits, the connect
 
 `sockets.py` has the sockets. This module matches replies to requests, and runs timeouts and callbacks.
 
-A connection can `move` to another scheduler. `peers/follower.py` decides when.
+A connection can `move` to another address of its scheduler. `peers/follower.py` decides when.
 """
 
 from __future__ import annotations
@@ -77,6 +77,12 @@ class MovedError(TimedOutError):
 
     was_sent = True
     """If False, no scheduler has got the request."""
+    is_same_scheduler = False
+    """If True, only the route has changed."""
+
+
+class AbandonedError(MovedError):
+    """The client has given up a lost scheduler before a request had its reply."""
 
 
 class _Request(NamedTuple):
@@ -124,8 +130,9 @@ class Connection:
         """Where the connection leads now."""
         self.host = name or str(self.route)
         """The group's host, as `connect` takes it. It stays the same if the connection moves."""
-        self.to_primary = to_primary
-        """Whether it is a client's second connection, for the primary. A relay passes its requests on."""
+        self._keeps_scheduler = False
+        """Whether the move in progress changes only the route."""
+        self._successor: Connection | None = None
         self.timeouts = 0
         """How many requests have timed out."""
         self.local_ip = local_ip
@@ -174,6 +181,15 @@ class Connection:
     def reply_to(self) -> str:
         """The address to which results are sent. Through a relay, it is known after the first reply."""
         return self._sockets.address if self._link is None else self._link.addresses[0]
+
+    @property
+    def to_primary(self) -> bool:
+        """Whether it leads to the primary of several members. Any member's relay passes its requests on."""
+        return self._sockets.to_primary
+
+    @to_primary.setter
+    def to_primary(self, value: bool) -> None:
+        self._sockets.to_primary = value
 
     def address_of(self, port: int) -> str:
         """Return the address to which requests for a port of the scheduler are sent."""
@@ -243,6 +259,8 @@ class Connection:
         while True:
             try:
                 return self._request(port, parts, what, timeout_s, attempts)
+            except AbandonedError:
+                raise
             except MovedError as error:
                 if error.was_sent and attempts == 1:
                     raise TimedOutError(str(error)) from None
@@ -304,13 +322,16 @@ class Connection:
         return True
 
     def call_later(self, delay_s: float, function: Callable[[], None]) -> None:
-        """Call a function after this time, unless the connection is closed before."""
+        """Call a function after this time, unless the connection is closed before and has no successor."""
         due = time.monotonic() + delay_s
         with self._lock:
             if not self.is_closed:
                 heapq.heappush(self._timers, (due, next(self._numbers), function))
                 self._next_due = min(self._next_due, due)
                 self._wake.wake()
+                return
+        if self._successor is not None:
+            self._successor.call_later(delay_s, function)
 
     # --- receiving ---
 
@@ -573,19 +594,19 @@ class Connection:
 
     # --- moving ---
 
-    def other(self, route: GroupRoute, primary: str = "") -> Connection:
-        """Return a new connection like this one, or one to the `primary`. Raises as the constructor does."""
+    def other(self, route: GroupRoute, name: str = "", *, to_primary: bool = False) -> Connection:
+        """Return a new connection like this one. Raises as the constructor does."""
         return Connection(
             route.host,
             self.local_ip,
             self.keys,
             route.relay_port,
-            name=primary or self.host,
+            name=name or self.host,
             users=self.users,
-            to_primary=self.to_primary or bool(primary),
+            to_primary=to_primary,
         )
 
-    def move(self, route: GroupRoute) -> None:
+    def move(self, route: GroupRoute, *, is_same_scheduler: bool = False) -> None:
         """Send all further requests along another route, which has a relay if the present one has.
 
         The subscribers' `on_moved` is called, and then each request without a reply gets MovedError. No
@@ -595,6 +616,7 @@ class Connection:
             if self.is_closed:
                 return
             self.route = route
+            self._keeps_scheduler = is_same_scheduler
             if self._link is None:
                 self._leave_requests()
             else:
@@ -602,7 +624,16 @@ class Connection:
                 self._readiness.check(self._link.socket)
             self._wake.wake()
 
-    def _leave_requests(self) -> None:
+    def abandon(self) -> None:
+        """End each request without a reply with AbandonedError. None of them is sent afterwards."""
+        with self._lock:
+            if not self.is_closed:
+                if self._link is not None:
+                    self._link.move(*self.route)  # this drops what the relay has not confirmed
+                self._leave_requests(AbandonedError)
+                self._wake.wake()
+
+    def _leave_requests(self, kind: type[MovedError] = MovedError) -> None:
         """Close the ports, and let the thread that receives end their requests. The lock must be held."""
         unsent = {number for port in self._ports.values() for number in port.unsent}
         requests = self._requests.copy()
@@ -610,15 +641,19 @@ class Connection:
         while self._ports:
             self._ports.popitem()[1].close()
 
+        is_same_scheduler, self._keeps_scheduler = self._keeps_scheduler, False
+        hint = f". {primary_is_down(self.host)}" if self.to_primary and kind is AbandonedError else ""
+
         def end_requests() -> None:
-            for subscriber in self._subscribers:
+            for subscriber in self._subscribers if kind is MovedError else ():
                 self._run_callback(subscriber.on_moved)
             for number, request in requests.items():
-                error = MovedError(
+                error = kind(
                     f"{request.what}: the scheduler failed before it replied, and may have executed the "
-                    f"request; the client has failed over to {self.route}"
+                    f"request; the client has failed over{hint}"
                 )
                 error.was_sent = number not in unsent
+                error.is_same_scheduler = is_same_scheduler and kind is MovedError
                 self._run_callback(request.on_reply, error)
 
         self._after_move.append(end_requests)
@@ -640,6 +675,18 @@ class Connection:
                 self._wake.wake()
         if threading.current_thread() is not self._thread:
             self._thread.join(timeout_s)
+
+    def close_for(self, successor: Connection) -> None:
+        """Close the connection. Another one runs its timers, also those that are added later."""
+        with self._lock:
+            if self.is_closed:
+                return
+            self._successor = successor
+            timers, self._timers = self._timers, []
+            self.is_closed = True
+            self._wake.wake()
+        for due, _, function in timers:
+            successor.call_later(due - time.monotonic(), function)
 
     def _end(self) -> None:
         with self._lock:

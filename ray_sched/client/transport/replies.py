@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from ray_sched.errors import NotPrimaryError, QueueFullError, RaySchedError, RefusedError
+from ray_sched.errors import (
+    NotPrimaryError,
+    QueueFullError,
+    RaySchedError,
+    RefusedError,
+    StoppingError,
+    StoreDownError,
+)
 from ray_sched.runtime.remote_errors import without_hashes
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import ERRORS, advised, parse
@@ -37,6 +44,10 @@ def response_in(
         raise QueueFullError(f"{what}: {text}")
     if response.needs_primary:
         raise NotPrimaryError(f"{what}: {text}")
+    if response.is_stopping:
+        raise StoppingError(f"{what}: {text}")
+    if response.is_store_down:
+        raise StoreDownError(f"{what}: {text}")
     if response.advice:
         raise advised(f"{what}: {text}", response.advice)
     raise refusal(response.error, text, what, invalid)

@@ -40,7 +40,7 @@ class Sockets:
         """The sockets for requests, by the scheduler's port. Each is opened at its first request."""
         self._local_ip = local_ip
         self._keys = keys
-        self._to_primary = to_primary
+        self.to_primary = to_primary
         self._context = new_context()
         self._authenticator = Authenticator(self._context, None if route.relay_port else keys, users)
         try:
@@ -79,7 +79,7 @@ class Sockets:
     def connect(self, route: GroupRoute, port: int, *, may_be_local: bool = True) -> PortSocket:
         """Open the socket for a port of the scheduler. Raises NotRunningError."""
         if self.link is not None:
-            self.ports[port] = RelayedPortSocket(self.link, port, self.readiness, to_primary=self._to_primary)
+            self.ports[port] = RelayedPortSocket(self.link, port, self.readiness, to_primary=self.to_primary)
             return self.ports[port]
         if may_be_local and port == FUNCTION_CALL and self._keys is None:
             local = LocalPortSocket(tcp(route.host, port), self.address, self.readiness)

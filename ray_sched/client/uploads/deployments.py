@@ -200,8 +200,8 @@ class Deployments(Jobs):
         request = AppRequest(action=AppRequest.REMOVE, name=check_name("an app or a function", name))
         before = self._ask_for_apps(AppRequest(name=name))
         self._ask_for_apps(request)
-        self.calls.router.on_apps_changed()
-        self.calls.renewals.by_name.pop(name, None)
+        self.router.on_apps_changed()
+        self.router.renewals.by_name.pop(name, None)
         self._warn_of_schedules(_functions_of(name, before) or {name})
 
     def apps(self) -> builtins.list[Release]:
@@ -211,7 +211,7 @@ class Deployments(Jobs):
 
     def release_messages(self) -> builtins.list[AppRelease]:
         """Internal: return the releases as protobuf messages."""
-        with self.calls.router.unless_primary_down():
+        with self.router.unless_primary_down():
             return self._ask_for_apps(AppRequest())
 
     def _deploy_project(self, app: str, settings: ReleaseSettings, project: Project) -> Release:
@@ -267,7 +267,7 @@ class Deployments(Jobs):
             if release.state == releases.FAILED:
                 raise DeployError(f"release {release.number} of {release.app} failed:\n{release.error}")
             if release.state != releases.STARTING:
-                self.calls.router.on_apps_changed()
+                self.router.on_apps_changed()
                 self._warn_of_schedules(before - {function.name for function in release.functions})
                 _report_databases(release)
                 return release_in(release)
@@ -308,7 +308,7 @@ class Deployments(Jobs):
 
     def _reply_to(self, request: AppRequest, timeout_s: float) -> AppReleases:
         self.peer.require(Feature.APPS)
-        return JobRequests(lambda: self.calls.router.primary().connection, timeout_s).apps(request)
+        return JobRequests(lambda: self.router.primary().connection, timeout_s).apps(request)
 
 
 def _report_databases(release: AppRelease) -> None:

@@ -62,6 +62,8 @@ AVOID_S: Final = 30.0
 """After a failed upload, arguments stay in messages for this time. Otherwise each call may wait in vain."""
 STORE_LATER_S: Final = 0.05
 """The delay before the arguments of a job move from its message to the store. A short job ends sooner."""
+_numbers: Final = itertools.count()
+"""For store keys. A call that changes its session needs new ones, because its scheduler removes the old."""
 
 
 class LargeArguments:
@@ -78,17 +80,16 @@ class LargeArguments:
         self._channel = channel
         self._files = files
         self._is_leaving = self._avoids_store = False
-        self._numbers = itertools.count()
         self._moving = threading.RLock()
         self._thread = ThreadPoolExecutor(1, "arguments")
-        self._shared: SharedValues | None = None
+        self.shared: SharedValues | None = None
         self._latest: list[OwnFile] = []
         self._latest_until = 0.0
         self._has_timer = threading.Lock()
 
     def reuse_with(self, shared: SharedValues) -> None:
         """Let calls have parts of their arguments in common."""
-        self._shared = shared
+        self.shared = shared
         self._files.reuses = True
 
     # --- moving ---
@@ -192,8 +193,8 @@ class LargeArguments:
         Raises BadMessageError if neither the store nor a message takes them; other RaySchedErrors; OSError.
         """
         self._files.stop_using()  # later calls would need the same fallback
-        if not to_store and self._shared is not None:
-            self._shared.forget_files()
+        if not to_store and self.shared is not None:
+            self.shared.forget_files()
         with self._moving:
             self._apply(large, "release files" if to_store else "send inline")
             self._channel.batches.replace_arguments(large, on_refused)
@@ -290,13 +291,13 @@ class LargeArguments:
     def _put_file(self, large: SentArguments, name: str) -> str:
         file = own_files.named(name)
         _check_size(file.size)
-        if file.is_reused and self._shared is not None:
-            return self._shared.key_of(file)
+        if file.is_reused and self.shared is not None:
+            return self.shared.key_of(file)
         return self._put(large, bytes(file.content().whole))
 
     def _put(self, large: SentArguments, content: bytes) -> str:
         _check_size(len(content))
-        key = f"{GIVEN}{large.id}-{next(self._numbers)}"
+        key = f"{GIVEN}{large.id}-{next(_numbers)}"
         large.keys.append(key)
         self._kvs.put_expiring(key, content, STORED_S)
         return key

@@ -3,6 +3,8 @@
 A result is read from its file on this machine, else from the machine that has it, else through the store. The
 scheduler keeps it until the future is garbage-collected. After `close`, it keeps the unread ones for as long
 as the program runs, and reading one opens a connection of its own.
+
+A joined member that stops copies these results to the store. The client then reads and removes them there.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from ray_sched.client.transport.presence import at_exit
 from ray_sched.client.transport.replies import body_in
 from ray_sched.client.unused import when_unused
 from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.values.blobs import BLOBS
 from ray_sched.errors import KvsError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime import nesting
@@ -66,7 +69,13 @@ class LargeResults:
         confirm: Callable[[], None],
         reconnect: Reconnect,
         may_connect: bool,
+        *,
+        is_joined: bool = False,
     ) -> None:
+        self._is_joined = is_joined
+        self._keys: dict[str, str] = {}
+        """For the results of a joined member, by id: the store keys that they get when it stops."""
+        self._removes_keys = False
         self._reconnect: Reconnect | None = reconnect
         self._may_connect = may_connect
         self.held = weakref.WeakValueDictionary[str, LargeResult]()
@@ -90,6 +99,8 @@ class LargeResults:
         """Return what stands for a result in its future. Raises BadMessageError."""
         ref = answer_forms.blob_in(answer)
         result = self.held[id] = LargeResult(partial(self._read, id, ref), partial(self._mark_read, id))
+        if self._is_joined:
+            self._keys[id] = BLOBS + ref.name
         when_unused(result, partial(self.release, id))
         with self._lock:
             for ip in ref.machines:
@@ -140,7 +151,25 @@ class LargeResults:
                     "the call was made before a fork: only the parent process gets its result"
                 )
             return content
-        return self._open(ref, self._may_connect) or self._located(id, ref)
+        if (content := self._open(ref, self._may_connect)) is not None:
+            return content
+        if not self._is_joined:
+            return self._located(id, ref)
+        try:
+            return self._from_store(ref) or self._located(id, ref)
+        except (NotRunningError, TimedOutError):  # the member may have stopped meanwhile
+            if (content := self._from_store(ref)) is None:
+                raise
+            return content
+
+    def _from_store(self, ref: cb.BlobRef) -> Content | None:
+        stored = cb.BlobRef(name=ref.name, size=ref.size, key=BLOBS + ref.name)
+        with contextlib.suppress(RaySchedError):
+            if self._unread is None:
+                return self._open(stored, False, self._kvs.get_bytes)
+            with self._connected(REQUEST_S) as (_, kvs):  # the client is closed
+                return self._open(stored, False, kvs.get_bytes)
+        return None
 
     def _open(self, ref: cb.BlobRef, may_connect: bool, store: Store = no_store) -> Content | None:
         """Return the content of a result; None if it cannot be reached.
@@ -186,10 +215,19 @@ class LargeResults:
 
     # --- releasing ---
 
+    def expect_in_store(self) -> None:
+        """Note that the scheduler has stopped, so this client has to remove the results from the store."""
+        self._removes_keys = True
+        if self._keys:
+            at_exit(partial(_remove_all, self._kvs, self._keys))
+
     def release(self, id: str) -> None:
         """Let the scheduler remove a result, unless a future has it."""
         if id in self.held:
             return
+        if (key := self._keys.pop(id, "")) and self._removes_keys:
+            with contextlib.suppress(RaySchedError):
+                self._kvs.remove_future(key)
         with self._lock:
             self._released.append(id)
             if len(self._released) == 1:
@@ -215,10 +253,14 @@ class LargeResults:
             self._reconnect = None
         if self._unread is not None:
             return
-        self._unread = {id for id, result in [*self.held.items()] if not result.is_read}
+        unread = {id for id, result in [*self.held.items()] if not result.is_read}
+        self._unread = {*unread}
         if self._callbacks is not None:
             self._callbacks.shutdown(wait=False)
-        if self._unread:
+        if self._removes_keys:  # there is no scheduler to keep them
+            self._unread.clear()
+            _remove_all(self._kvs, {id: key for id, key in self._keys.copy().items() if id not in unread})
+        elif self._unread:
             self._keep_only(self._unread)
             at_exit(self._let_go)
         else:
@@ -247,6 +289,12 @@ class LargeResults:
         self._fetcher.close()
         while self._folders:
             self._folders.popitem()[1].close()
+
+
+def _remove_all(kvs: KvsClient, keys: dict[str, str]) -> None:
+    with contextlib.suppress(RaySchedError):  # then they expire
+        while keys:
+            kvs.remove(keys.popitem()[1])
 
 
 def stored_or(reply: bytes, id: str, kvs: KvsClient) -> bytes:
