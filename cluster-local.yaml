@@ -21,7 +21,7 @@ file_mounts:
 rsync_exclude: [".git", ".venv*", ".hypothesis", ".*cache", "build", "__pycache__", "node_modules", "*.egg-info",
   "keys/clients/*/"]  # the clients' secret keys
 
-# Put the packages that your functions need into deploy/app-requirements.txt.
+# Installs ray_sched and deploy/app-requirements.txt. Apps bring their own packages: `ray-sched deploy --requirements`.
 head_setup_commands:
   - sh ~/ray_sched/deploy/install.sh
 worker_setup_commands:  # Ray abandons a node after one failed command

@@ -73,13 +73,15 @@ file_mounts:
 rsync_exclude: [".git", ".venv*", ".hypothesis", ".*cache", "build", "__pycache__", "node_modules", "*.egg-info",
   "keys/clients/*/"]  # the clients' secret keys
 
-# Put the packages that your functions need into deploy/app-requirements.txt.
+# Installs ray_sched and deploy/app-requirements.txt. Apps bring their own packages: `ray-sched deploy --requirements`.
 setup_commands:
   # A new instance may still be installing packages.
   - (cloud-init status --wait || true) >/dev/null 2>&1
+  # Automatic updates may hold apt's locks, and `apt-get update` cannot wait for them.
   - >-
-    python3 -c 'import ensurepip' 2>/dev/null ||
-    { sudo apt-get update -q && sudo DEBIAN_FRONTEND=noninteractive apt-get install -qy python3-venv; }
+    until python3 -c 'import ensurepip' 2>/dev/null; do
+    sudo apt-get update -q && sudo DEBIAN_FRONTEND=noninteractive apt-get install -qy python3-venv && break;
+    sleep 10; done
 head_setup_commands:
   - sh ~/ray_sched/deploy/install.sh
   - ~/venv/bin/pip install -q boto3

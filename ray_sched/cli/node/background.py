@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -37,7 +38,7 @@ def start(node: Node) -> None:
         click.echo("This node is already running with the same command and settings.")
         return
     node.save(saved)
-    command = [sys.executable, "-m", "ray_sched.cli.main", "node", "run", "--saved", str(saved)]
+    command = [*_program(), "node", "run", "--saved", str(saved)]
     tail = MessageTail()
     try:
         systemd.install(systemd.unit(command, config))
@@ -63,11 +64,20 @@ def stop() -> None:
     _stop_unsupervised(tail)
 
 
+def _program() -> list[str]:
+    """Return this program's command. It keeps a symlink such as ~/venv, so a restart gets new packages."""
+    if os.path.basename(sys.argv[0]) == "ray-sched":
+        return [os.path.abspath(sys.argv[0])]
+    return [sys.executable, "-m", "ray_sched.cli.main"]
+
+
 def _runs_already(node: Node, saved: Path) -> bool:
     """Return whether a restart would change nothing. After each start of the head, Ray asks for one."""
     try:
-        return Node.load(saved) == node and bool(running_pid())
-    except ConfigError:
+        python = os.fsdecode(Path(f"/proc/{running_pid()}/cmdline").read_bytes()).partition("\0")[0]
+        has_same_packages = os.path.dirname(python) == os.path.dirname(sys.executable)
+        return has_same_packages and Node.load(saved) == node
+    except (ConfigError, OSError):
         return False
 
 

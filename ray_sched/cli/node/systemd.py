@@ -18,6 +18,11 @@ from ray_sched.errors import RaySchedError
 
 SERVICE: Final = "ray-sched-node"
 _UNIT_FILE: Final = Path(f"/etc/systemd/system/{SERVICE}.service")
+_NEEDRESTART_FILE: Final = Path(f"/etc/needrestart/conf.d/{SERVICE}.conf")
+_NEEDRESTART: Final = f"""\
+# Written by `ray-sched node start`: an automatic update of a library must not restart the cluster.
+$nrconf{{override_rc}}{{qr(^{SERVICE})}} = 0;
+"""
 _BOOTED: Final = Path("/run/systemd/system")
 """It exists if systemd is the init system: see sd_booted(3)."""
 _OF_EVERY_SERVICE: Final = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE")
@@ -44,7 +49,8 @@ StartLimitIntervalSec=0
 Type=exec
 User={os.getuid()}
 WorkingDirectory={os.getcwd().replace("%", "%%")}
-ExecStart={" ".join(_quoted(word.replace("$", "$$")) for word in command)}
+# SELinux does not let systemd itself run a program in a home folder.
+ExecStart=/usr/bin/env {" ".join(_quoted(word.replace("$", "$$")) for word in command)}
 Restart=on-failure
 RestartSec=1
 LimitNOFILE={MAX_FILES}
@@ -67,6 +73,9 @@ def install(text: str) -> None:
         raise SystemdError("systemd is not running on this machine")
     _run_as_root("tee", str(_UNIT_FILE), stdin=text)
     _run_as_root("systemctl", "enable", SERVICE)  # this reloads all units
+    if _NEEDRESTART_FILE.parent.is_dir() and not _NEEDRESTART_FILE.exists():
+        with contextlib.suppress(SystemdError):  # sudo may allow only the commands above
+            _run_as_root("tee", str(_NEEDRESTART_FILE), stdin=_NEEDRESTART)
     # Otherwise logind removes the user's shared memory, with its large values, at each logout.
     linger = ["loginctl", "enable-linger", pwd.getpwuid(os.getuid()).pw_name]
     subprocess.run(as_root(*linger), capture_output=True, check=False)  # without logind, nothing is removed

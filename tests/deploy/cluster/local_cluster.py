@@ -1,4 +1,4 @@
-"""A cluster from the real `ray up cluster-local.yaml`, an operator's laptop, and a program on that laptop."""
+"""A cluster from the real `ray up cluster-local.yaml`, an operator's laptop, and programs on that laptop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tests.deploy.cluster.image import HOME, PROJECT
 from tests.deploy.cluster.machines import ONLY_SSHD, SHARED, SYSTEMD, Machine
@@ -18,6 +18,7 @@ from tests.deploy.played.containers import START_S, Network
 from tests.waiting import eventually
 
 MESSAGES: Final = f"{HOME}/.local/state/ray_sched/node/messages"
+TOKEN: Final = f"{HOME}/store/kvs.db-token"
 _NOISE: Final = r"^\S+ \S+\s+V*INFO |^\S*$|^(sent|sending|total size|Shared connection) "
 """Ray's log lines, and what rsync and ssh print."""
 _BUSY_MACHINE: Final = "export RAY_raylet_start_wait_time_s=60"
@@ -36,6 +37,7 @@ class LocalCluster:
         """Do what the manual asks for before the first `ray up`."""
         for machine in (self.head, *self.workers):
             machine.run(f"echo '{_BUSY_MACHINE}' >>~/.profile")
+        self.head.run("mkdir -p /etc/needrestart/conf.d", as_root=True)  # as on Ubuntu
         self.laptop.run(
             "mkdir ~/.ray; umask 077; head -c32 /dev/urandom | sha256sum | cut -c-64 >~/.ray/auth_token"
         )
@@ -51,6 +53,10 @@ class LocalCluster:
         assert old in text
         path.write_text(text.replace(old, new))
 
+    def require(self, lines: str) -> None:
+        """Replace the packages for every node."""
+        self.laptop.path(f"{PROJECT}/deploy/app-requirements.txt").write_text(lines)
+
     def begin(self, command: str) -> subprocess.Popen[bytes]:
         """Start `ray up` or `ray down`."""
         script = f"cd {PROJECT}; RAY_USAGE_STATS_ENABLED=0 ray {command} -y cluster-local.yaml"
@@ -63,6 +69,11 @@ class LocalCluster:
 
     def up(self, *, fails: bool = False) -> str:
         return self.finish(self.begin("up"), fails=fails)
+
+    def await_updated_workers(self) -> None:
+        """Wait until the head's autoscaler has run the setup and start commands on all workers."""
+        count = "cat /tmp/ray/session_latest/logs/monitor.* | grep 'Applied config' | wc -l"
+        eventually(lambda: int(self.head.run(count).split()[-1]) >= len(self.workers), "updates end", START_S)
 
     def output(self) -> str:
         """Return what the latest command of Ray has printed so far, without Ray's own log."""
@@ -100,8 +111,7 @@ class Producer:
         self.process = cluster.laptop.start(f"cd {SHARED}; exec python producer.py head", self._log)
 
     def lines(self, file: str) -> list[list[Any]]:
-        path = self._folder / file
-        return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+        return _json_lines(self._folder / file)
 
     def confirmed(self) -> set[str]:
         return {number for number, _ in self.lines("confirmed")}
@@ -130,3 +140,58 @@ class Producer:
         (self._folder / "stop").touch()
         assert self.process.wait(START_S) == 0, self._log.read_text()
         return dict(self.lines("outcomes"))
+
+
+class Answer(NamedTuple):
+    way: str
+    at: float
+    version: str
+    error: str
+
+
+class Shop:
+    """Deploys `shop.py`, and runs its customers on the laptop within the context. HTTP must be exposed."""
+
+    WAYS: Final = ("http", "call", "job")
+
+    def __init__(self, cluster: LocalCluster) -> None:
+        self._cluster = cluster
+        self._log = cluster.shared / "shop.log"
+
+    def __enter__(self) -> Shop:
+        laptop = self._cluster.laptop
+        laptop.run(f"mkdir -p shop; rm -f shop/stop {SHARED}/answers")
+        shutil.copy(Path(__file__).with_name("shop.py"), laptop.path(f"{HOME}/shop"))
+        self.deploy()
+        token = self._cluster.head.path(TOKEN).read_text()
+        self._customers = laptop.start(f"cd shop; exec python shop.py {token} >{SHARED}/answers", self._log)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._cluster.laptop.run("touch shop/stop")
+        assert self._customers.wait(START_S) == 0, self._log.read_text()
+        self._cluster.laptop.run("ray-sched remove shop --host head")
+
+    def deploy(self, requirement: str = "", *, fails: bool = False) -> str:
+        """Deploy with a wheel from the shared folder, and return the output."""
+        lines = f"--no-index\n--find-links {SHARED}\n{requirement}" if requirement else ""
+        self._cluster.laptop.path(f"{HOME}/shop/requirements.txt").write_text(lines)
+        command = "cd shop; ray-sched deploy shop --requirements requirements.txt --executors 1 --host head"
+        return self._cluster.laptop.run(command, fails=fails)
+
+    def answers(self) -> list[Answer]:
+        return [Answer(*line) for line in _json_lines(self._cluster.shared / "answers")]
+
+    def await_answers(self, version: str) -> None:
+        """Wait for a new answer with this version of the package, in each way."""
+        earlier = len(self.answers())
+
+        def have_come() -> bool:
+            assert self._customers.poll() is None, self._log.read_text()
+            return {each.way for each in self.answers()[earlier:] if each.version == version} == {*self.WAYS}
+
+        eventually(have_come, f"the app answers with {version}", START_S)
+
+
+def _json_lines(path: Path) -> list[list[Any]]:
+    return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []

@@ -12,13 +12,13 @@ import pytest
 
 from ray_sched.cluster.ray_environment import EVERY_NODE
 from tests.deploy.cluster.image import HOME, PROJECT
-from tests.deploy.cluster.local_cluster import MESSAGES, LocalCluster, Producer, local_cluster
-from tests.deploy.cluster.machines import Machine, skip_unless_possible
+from tests.deploy.cluster.local_cluster import MESSAGES, TOKEN, LocalCluster, Producer, Shop, local_cluster
+from tests.deploy.cluster.machines import SHARED, Machine, skip_unless_possible
 from tests.deploy.played.containers import START_S
 from tests.waiting import eventually
+from tests.wheels import write_wheel
 
 USE = "import ray_sched; client = ray_sched.connect('head'); "
-TOKEN = f"{HOME}/store/kvs.db-token"
 
 
 @pytest.fixture(scope="module")
@@ -68,6 +68,16 @@ def test_all_workers_join_with_our_variables(cluster: LocalCluster, producer: Pr
     assert cluster.laptop.run(f'python -c "{program}"').split()[-1] == EVERY_NODE["RAY_ROTATION_MAX_BYTES"]
 
 
+def test_the_dashboard_runs_although_it_starts_last(cluster: LocalCluster) -> None:
+    cluster.head.run("echo >/dev/tcp/127.0.0.1/8265")
+
+
+def test_needrestart_leaves_the_node_alone(cluster: LocalCluster) -> None:
+    rules = "do $_ for </etc/needrestart/conf.d/*.conf>; %rules = %{$nrconf{override_rc}}"
+    verdict = 'print $rules{$_} for grep { "ray-sched-node.service" =~ $_ } keys %rules'
+    assert cluster.head.run(f"perl -e '{rules}; {verdict}'") == "0"
+
+
 def test_a_second_ray_up_waits_for_a_job_and_exposes_http_with_the_same_token(
     cluster: LocalCluster, producer: Producer, before_failures: set[str]
 ) -> None:
@@ -96,6 +106,43 @@ def test_faulty_settings_stop_nothing(cluster: LocalCluster, producer: Producer)
 
 
 @pytest.mark.nightly
+def test_changing_packages_fails_no_request_call_or_job(cluster: LocalCluster) -> None:
+    wheels = [write_wheel(cluster.shared, "flavour", version) for version in ("1", "2")]
+    with Shop(cluster) as shop:
+        shop.await_answers("none")
+        for version in ("1", "2"):
+            shop.deploy(f"flavour=={version}")
+            shop.await_answers(version)
+        for wheel in wheels:  # from now on, an installation would fail
+            wheel.unlink()
+        shop.deploy("flavour==2")
+        assert "pydantic<2" in shop.deploy("pydantic<2", fails=True)
+        shop.await_answers("2")
+
+        for worker in cluster.workers:
+            worker.run(
+                "touch /tmp/old; echo 'd /tmp - - - 0' | sudo systemd-tmpfiles --clean -; [ ! -e /tmp/old ]"
+            )
+        cluster.laptop.run("ray-sched rollback shop --to 2 --host head")
+        shop.await_answers("1")
+
+        # The first would break ray_sched. The second installs only on the head, as if it needed its compiler.
+        write_wheel(cluster.shared, "pydantic", "1")
+        local = write_wheel(cluster.head.path(HOME), "local", "1")
+        for line, machine in (
+            (f"--no-index -f {SHARED}\npydantic<2", "head"),
+            (f"{HOME}/{local.name}", "worker1"),
+        ):
+            cluster.require(line)
+            output = cluster.up(fails=True)
+            assert f"has failed on {machine}" in output and "Stopping" not in output
+        cluster.require("")
+        cluster.head.run("python -c 'import local'", fails=True)
+        shop.await_answers("1")
+    assert [each for each in shop.answers() if each.error] == []
+
+
+@pytest.mark.nightly
 def test_a_worker_finishes_its_job_before_it_reboots(
     cluster: LocalCluster, producer: Producer, before_failures: set[str]
 ) -> None:
@@ -120,9 +167,9 @@ def test_an_upgrade_of_the_package_reaches_all_machines(
 ) -> None:
     cluster.edit("ray_sched/errors.py", "\nclass RaySchedError", "\nUPGRADED = True\n\n\nclass RaySchedError")
     output = cluster.up()
-    assert output.index("Stopping the group") < output.index("Installing the packages")
-    installed = [each.path(f"{HOME}/venv/installed") for each in (cluster.head, *cluster.workers)]
-    eventually(lambda: len({file.exists() and file.read_text() for file in installed}) == 1, "all", START_S)
+    assert output.rindex("Installing the packages") < output.index("Stopping the group")
+    installed = {each.run("cat ~/venv/installed") for each in (cluster.head, *cluster.workers)}
+    assert len(installed) == 1
     program = USE + "print(client.submit(lambda: __import__('ray_sched').errors.UPGRADED).result())"
     assert cluster.laptop.run(f'python -c "{program}"').split()[-1] == "True"
     await_planned(producer, before_failures)

@@ -12,9 +12,12 @@ from tests.deploy.played.containers import START_S
 from tests.waiting import eventually
 
 FAIL_ONCE = """
-mv ~/venv/bin/{0} ~/{0}
-printf '#!/bin/sh\\nmv ~/{0} ~/venv/bin/{0}; exit 1\\n' >~/venv/bin/{0}
-chmod +x ~/venv/bin/{0}
+rm ~/venv/installed
+for file in ~/venv/lib/*/site-packages/pip/__main__.py ~/venv/bin/ray; do
+    flag=~/fail-$(basename $file)
+    touch $flag
+    sed -i "1a import os; os.path.exists('$flag') and (os.remove('$flag'), os._exit(1))" $file
+done
 """
 WHERE = "import ray_sched, socket; print(ray_sched.connect('head').submit(socket.gethostname).result())"
 
@@ -24,11 +27,12 @@ def test_the_cluster_starts_all_the_same(tmp_path: Path) -> None:
     skip_unless_possible()
     with local_cluster(tmp_path, [ONLY_SSHD, SYSTEMD]) as cluster:
         (worker,) = cluster.workers
-        worker.run("rm ~/venv/installed" + FAIL_ONCE.format("pip") + FAIL_ONCE.format("ray"))
+        worker.run(FAIL_ONCE)
         assert "will not restart after a failure or a reboot: systemd is not running" in cluster.up()
         messages = worker.path(MESSAGES)
         eventually(lambda: messages.exists() and "has joined" in messages.read_text(), "it joins", START_S)
         assert "`ray start` failed" in messages.read_text()
+        worker.run("ls ~/fail-*", fails=True)
         assert cluster.laptop.run(f'python -c "{WHERE}"').split()[-1] == worker.name
         assert "Stopping the group" in cluster.finish(cluster.begin("down"))
         cluster.head.run("pidof raylet gcs_server", fails=True)
