@@ -35,6 +35,7 @@ SYSTEM_RESOLVER: Final = {"GRPC_DNS_RESOLVER": "native"}
 
 HASH_SEED: Final = "PYTHONHASHSEED"
 """Python reads it when a process starts. All processes of a group get the same value."""
+_NODE_SEED: Final = "_RAY_SCHED_NODE_SEED"
 
 _STARTS_AT_ONCE: Final = "RAY_worker_maximum_startup_concurrency"
 _IN_ADVANCE: Final = "RAY_enable_worker_prestart"
@@ -120,6 +121,16 @@ def for_own_cluster(inherited: Mapping[str, str], executors: int = 0) -> dict[st
 def new_hash_seed() -> str:
     """Return a random seed. With a known one, HTTP requests could have keys that collide."""
     return str(1 + secrets.randbelow(2**32 - 1))
+
+
+def with_node_seed(inherited: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables with which all processes of a head node get the group's seed."""
+    return dict.fromkeys((HASH_SEED, _NODE_SEED), inherited.get(HASH_SEED) or new_hash_seed())
+
+
+def node_has_seed() -> bool:
+    """Return whether Ray's node gives this process's seed to its workers."""
+    return _NODE_SEED in os.environ and os.environ[_NODE_SEED] == os.environ.get(HASH_SEED)
 
 
 def check_version() -> None:

@@ -70,11 +70,14 @@ def after_shutdown(undo: Callable[[], None]) -> None:
 
 
 @contextlib.contextmanager
-def without_helpers(later: list[Callable[[], None]]) -> Iterator[None]:
+def without_helpers(later: list[Callable[[], None]], *, is_head_node: bool = False) -> Iterator[None]:
     """Let `ray.init` leave out three processes that no call needs. Each takes a second of CPU time to start.
 
     `later` gets functions that start those for logs and for `ray status`. The third one serves the dashboard
     and sends usage statistics, which are both turned off. Fallback: `ray.init` starts them.
+
+    `is_head_node` is for `ray start --head`. Its autoscaler starts at once, and `later` gets the processes
+    for logs, Ray Client and the dashboard.
     """
 
     def put_off(start: Callable[..., None]) -> Callable[..., None]:
@@ -89,10 +92,12 @@ def without_helpers(later: list[Callable[[], None]]) -> Iterator[None]:
         with _guarded("skip its helper processes"):
             from ray._private.node import Node
 
-            for name in ("start_monitor", "start_log_monitor", "start_api_server"):
+            first = "start_ray_client_server" if is_head_node else "start_monitor"
+            for name in (first, "start_log_monitor", "start_api_server"):
                 start = getattr(Node, name)
                 undo.callback(setattr, Node, name, start)
-                setattr(Node, name, (lambda *_, **__: None) if name == "start_api_server" else put_off(start))
+                is_unused = name == "start_api_server" and not is_head_node
+                setattr(Node, name, (lambda *_, **__: None) if is_unused else put_off(start))
         yield
 
 

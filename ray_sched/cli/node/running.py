@@ -19,6 +19,7 @@ from typing import Any, Final
 from ray_sched.cli import starting
 from ray_sched.cli.node import autoscaling, leftovers
 from ray_sched.cli.node.definition import Node, node_file
+from ray_sched.cli.node.head_start import HeadStart
 from ray_sched.cli.node.progress import report
 from ray_sched.cli.node.ray_command import RayCommand, is_loopback_name, ray_program
 from ray_sched.cli.stopping import drain_lines
@@ -28,6 +29,7 @@ from ray_sched.cluster.launch.ray_cluster import write_once
 from ray_sched.cluster.launch.supervisor import INTERRUPTED, exit_code
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, ConfigError, NotRunningError, RaySchedError
+from ray_sched.journal.runtime_folder import keep_from_ageing
 from ray_sched.wire.sockets import refuses
 
 _LOCK: Final = "lock"
@@ -86,17 +88,22 @@ def _only_node() -> Iterator[None]:
         file.truncate(0)
 
 
-def _start_ray(ray: RayCommand, ip: str, cluster_file: Path | None = None) -> None:
+def _start_ray(ray: RayCommand, ip: str, cluster_file: Path | None = None) -> HeadStart | None:
+    words, head = ray.words(ip, cluster_file), None
     # Not a pipe: Ray's processes would keep it open.
     with node_file("ray-start.log").open("w+", errors="replace") as output:
-        done = subprocess.run(
-            ray.words(ip, cluster_file), stdin=subprocess.DEVNULL, stdout=output, stderr=output, check=False
-        )
-        if done.returncode:
+        if ray.is_head:
+            head = HeadStart(words, output)
+            is_up = head.is_up
+        else:
+            is_up = subprocess.call(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output) == 0
+        if not is_up:
             output.seek(0)
             raise NotRunningError("`ray start` failed:\n" + "".join(output.readlines()[-_ERROR_LINES:]))
     for session in leftovers.sessions_of_node(ray.node_port):  # removing many files must not delay the start
         threading.Thread(target=ray_sessions.adopt, args=(Path(session),), name="old-sessions").start()
+        keep_from_ageing(Path(session))  # it has the packages of kinds and releases
+    return head
 
 
 def _run_head(ray: RayCommand, config: Config) -> int:
@@ -119,8 +126,10 @@ def _run_head(ray: RayCommand, config: Config) -> int:
     if ray.cluster_file:
         copy = node_file("cluster.yaml")
         os.environ.update(autoscaling.write_copy(ray.cluster_file, copy, config))
-    _start_ray(ray, config.host, copy)
-    return starting.start(config, detach=False, on_event=_HeadEvents(config, token).show)
+    os.environ.update(ray_environment.with_node_seed(os.environ))
+    head = _start_ray(ray, config.host, copy)
+    assert head is not None
+    return starting.start(config, detach=False, on_event=_HeadEvents(config, token, head).show)
 
 
 def _first_value(file: Path, value: str) -> str:
@@ -136,7 +145,8 @@ def _first_value(file: Path, value: str) -> str:
 class _HeadEvents:
     """Reports the events of the group's supervisor. It omits the HTTP token, because logs are persisted."""
 
-    def __init__(self, config: Config, token: str) -> None:
+    def __init__(self, config: Config, token: str, head: HeadStart) -> None:
+        self._head = head
         self._config = config
         self._token = token
         self._url = ""
@@ -145,6 +155,7 @@ class _HeadEvents:
         if "part" in event:
             self._url = event["facts"].get("url", self._url).partition("?")[0]
         elif "ready" in event:
+            self._head.finish()  # `ray job submit` may follow `ray up` at once
             lines = [f"The scheduler group on {event['ready']} is ready."]
             if self._url:
                 lines.append(f"HTTP and the web page are at {self._url}, with {self._token}.")
