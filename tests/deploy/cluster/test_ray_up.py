@@ -97,6 +97,27 @@ def test_a_second_ray_up_waits_for_a_job_and_exposes_http_with_the_same_token(
 
 
 @pytest.mark.nightly
+def test_a_restart_applies_the_units_variables_and_retains_the_logs(
+    cluster: LocalCluster, producer: Producer
+) -> None:
+    cluster.laptop.run(f'python -c "{USE}client.submit(print, 7 * 11111).result()"')
+    folder = "/etc/systemd/system/ray-sched-node.service.d"
+    override = "[Service]\nEnvironment=RAY_SCHED_WEB_PORT=8267"
+    cluster.head.run(f"sudo mkdir -p {folder}; echo '{override}' | sudo tee {folder}/port.conf")
+    restart = "sudo systemctl daemon-reload; sudo systemctl restart ray-sched-node"
+    cluster.head.run(restart)
+    eventually(lambda: ":8267" in cluster.head.path(MESSAGES).read_text(), "the port applies", START_S)
+    cluster.head.run(f"sudo rm {folder}/port.conf; {restart}")
+    producer.await_new_job()
+
+    as_cron_does = f"env -i HOME={HOME} {HOME}/venv/bin/ray-sched"
+    for command in ("status", "jobs", "backup /tmp/backup.db"):
+        cluster.head.run(f"{as_cron_does} {command}")
+    read = f"{as_cron_does} logs -n 100000"
+    eventually(lambda: "77777" in cluster.head.run(read).splitlines(), "the print is retained", START_S)
+
+
+@pytest.mark.nightly
 def test_faulty_settings_stop_nothing(cluster: LocalCluster, producer: Producer) -> None:
     cluster.edit("deploy/group.yaml", "min_count: 0", "min_count: many")
     output = cluster.up(fails=True)
