@@ -28,7 +28,7 @@ from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
 from ray_sched.cluster.launch.bound_ports import group_ports
 from ray_sched.cluster.launch.running_groups import accepts
-from ray_sched.cluster.ray_environment import HASH_SEED, new_hash_seed
+from ray_sched.cluster.ray_environment import HASH_SEED, new_hash_seed, node_has_seed
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
 from ray_sched.config.cores import idle_core_s, usable_cores
@@ -380,9 +380,12 @@ def _actors(config: Config, parts: Mapping[str, str]) -> Iterator[tuple[str, Cal
     with_token = config.replace(**{"web.token": config.web.token or secrets.token_urlsafe(24)})
     for role, cls in parts.items():
         if not is_left_out.get(role):
+            own = dict(options)
+            if node_has_seed() and role != names.POLICY:  # with a runtime_env, a process imports Ray twice
+                own.pop("runtime_env", None)
             yield (
                 role,
-                partial(_start, config, cls, role, options, (with_token if role == names.WEB else config,)),
+                partial(_start, config, cls, role, own, (with_token if role == names.WEB else config,)),
             )
     count = config.executors_on_host
     for tid in range(count):
