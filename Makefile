@@ -115,7 +115,9 @@ FOR_MACHINES := $(if $(and $(shell command -v debootstrap),$(filter 0,$(shell id
 
 .PHONY: prepare demo test-unit test test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
 
+# Collecting the tests caches their bytecode. Otherwise all JOBS processes would compile them at the same time.
 prepare: $(VENV)/.installed-dev $(LOWEST_VENV)/.installed $(FOR_TESTS) $(FOR_SLOW_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
+	$(BIN)/python -m pytest -qq $(PLUGINS) --collect-only > build/collected || { cat build/collected; exit 1; }
 
 demo: $(VENV)/.installed
 	$(BIN)/python examples/demo.py

@@ -75,7 +75,7 @@ KINDS: Final = sorted(
 
 MEGABYTE: Final = 1 << 20
 NOWHERE: Final = "127.0.17.250"
-"""A loopback address where nobody listens."""
+"""A loopback address where nobody listens. A group receives the address of its fake executor instead."""
 MANY: Final = 10_000
 
 TEXTS: Final = (

@@ -28,7 +28,7 @@ pytestmark = [
 
 WAIT_S = 60.0
 HOST, PEER = module_addresses(__name__, 2)
-"""Nobody is there."""
+"""Nothing listens at `PEER`."""
 CONFIG = Config(host=HOST, start_timeout_s=240.0).replace(
     **{
         "executor.count": 2,

@@ -43,6 +43,8 @@ ALLOWED = {("scheduler/handle_methods.py", "values.loads")}
 
 def unpicklers(source: str) -> set[str]:
     """Return the names in a module that can unpickle."""
+    if not re.search(rf"\b({PICKLERS}|{READERS})\b", source):  # each collection would parse all modules
+        return set()
     names = set()
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.alias):
