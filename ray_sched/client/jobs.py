@@ -161,6 +161,15 @@ class JobRequests:
         if id in retried.refused:
             raise RefusedError(f"cannot retry job {id!r}: {retried.refused[id]}")
 
+    def run_now(self, name: str, *, is_schedule: bool = False) -> str:
+        """Make a job due, or make a job of a schedule. Return the job's id."""
+        message = pb.RunNow(schedules=[name]) if is_schedule else pb.RunNow(ids=[name])
+        what = f"run {'schedule' if is_schedule else 'job'} {name!r} now"
+        reply = self._ask(message_types.RUN_NOW, message, pb.Retried, what)
+        if not reply.ids:
+            raise RefusedError(f"cannot {what}: {reply.refused[name]}")
+        return reply.ids[0]
+
     def schedule(self, schedule: pb.Schedule) -> None:
         self._ask(message_types.SCHEDULE, schedule, pb.Schedule, f"schedule {schedule.name!r}")
 
@@ -281,6 +290,34 @@ class Jobs(StoredValues):
         if not ids:
             raise selection.no_match("has failed")
         return [*map(self._future_of_job, ids)]
+
+    def run_now(self, id: str | None = None, *, schedule: str | None = None) -> Future[Any]:
+        """End a job's delay or backoff, or enqueue an additional job of a schedule. Return the job's future.
+
+        Pauses, limits and locks still apply. A schedule's next run time does not change.
+
+        Args:
+            id: The id of a delayed job, or of one that waits for a retry.
+            schedule: The name of a schedule, instead of an id.
+
+        Raises:
+            RefusedError: There is no such job or schedule, the job is already due, or the schedule's
+                previous job has not finished.
+            BadMessageError: The group's version does not support this.
+
+        Example:
+            ```python
+            job = square.options(delay_s=3600).enqueue(3)
+            assert client.run_now(job.id).result() == 9
+            ```
+        """
+        if (id is None) == (schedule is None):
+            raise InvalidArgumentError("run_now takes either the id of a job, or schedule=NAME")
+        name = check_name("a job", id) if schedule is None else check_name("a schedule", schedule)
+        requests = self._job_requests()
+        if not self.router.primary().peer.runs_now:
+            raise BadMessageError("this group runs version 0.5 or earlier, which lacks run_now: upgrade it")
+        return self._future_of_job(requests.run_now(name, is_schedule=schedule is not None))
 
     def _cancel_jobs(self, selection: Selection, force: bool) -> builtins.list[Job]:
         # A job may begin or end an attempt between the lists, so the short one is read twice.

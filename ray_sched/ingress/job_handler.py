@@ -27,7 +27,7 @@ from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.limits import ALL_JOBS, MAX_LIMITS, LimitSettings
 from ray_sched.core.slices import LongWork
-from ray_sched.errors import BadMessageError, InvalidArgumentError, KvsError, RaySchedError
+from ray_sched.errors import BadMessageError, InvalidArgumentError, KvsError, NoResourcesError, RaySchedError
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer
 from ray_sched.observe.logs import fields
@@ -370,6 +370,24 @@ class JobHandler:
             self.reply_after_commit(peer, retried.SerializeToString())
 
         self.when_settled(self._refusing(peer, remove_errors), now)
+
+    def on_run_now(self, body: bytes, peer: Peer, now: float) -> None:
+        request, reply = parse(pb.RunNow, body), pb.Retried()
+        check_names(self._max_name_bytes, *request.ids, *request.schedules)
+        if self._owner.mode.is_draining:
+            raise NoResourcesError("the group is stopping: try again after its next start")
+        for id in dict.fromkeys(request.ids):
+            if reason := self.ledger.why_not_now(id, now):
+                reply.refused[id] = reason
+            else:
+                self.ledger.run_now(id, now)
+                reply.ids.append(id)
+        for name in dict.fromkeys(request.schedules):
+            if reason := self.schedules.why_not_now(name, now):
+                reply.refused[name] = reason
+            else:
+                reply.ids.append(self.schedules.run_now(name, now))
+        self.reply_after_commit(peer, reply.SerializeToString())
 
     def _refusing(self, peer: Peer, step: Callable[..., None]) -> Callable[..., None]:
         """Wrap a later step of a request, so that an error in the step becomes the reply."""

@@ -12,6 +12,7 @@ from ray_sched.wire import message_types
 OF_PRIMARY: Final = (
     message_types.LIST_JOBS,
     message_types.RETRY,
+    message_types.RUN_NOW,
     message_types.SCHEDULE,
     message_types.UNSCHEDULE,
     message_types.LIST_SCHEDULES,

@@ -91,6 +91,14 @@ class Retried(_message.Message):
     refused: _containers.ScalarMap[str, str]
     def __init__(self, ids: _Optional[_Iterable[str]] = ..., refused: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
+class RunNow(_message.Message):
+    __slots__ = ("ids", "schedules")
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    SCHEDULES_FIELD_NUMBER: _ClassVar[int]
+    ids: _containers.RepeatedScalarFieldContainer[str]
+    schedules: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, ids: _Optional[_Iterable[str]] = ..., schedules: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class Schedule(_message.Message):
     __slots__ = ("name", "cron", "timezone", "header", "arguments", "program", "function", "next_at", "last_job", "last_at", "skipped", "skipped_at")
     NAME_FIELD_NUMBER: _ClassVar[int]

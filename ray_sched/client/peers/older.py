@@ -30,6 +30,7 @@ from ray_sched.wire.message_types import (
     OWNS_CALLS,
     PARTS,
     PAUSES,
+    RUNS_NOW,
 )
 from ray_sched.wire.versions import ONLY_OURS
 
@@ -73,6 +74,7 @@ def peer_of(about: str) -> Peer:
     else:
         peer = MixedPeer(named[0], is_durable=DURABLE in words)
     peer.has_pauses = PAUSES in words
+    peer.runs_now = RUNS_NOW in words
     for word in words:
         if word.startswith(MAX_MESSAGE):
             peer.max_message_bytes = int(word.removeprefix(MAX_MESSAGE))

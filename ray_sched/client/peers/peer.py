@@ -56,6 +56,8 @@ class Peer:
     """Whether the executors read arguments that name the files of other calls."""
     has_pauses = False
     """Whether the scheduler knows `Client.pause`."""
+    runs_now = False
+    """Whether the scheduler knows `Client.run_now`."""
     links_files = False
     """Whether the scheduler keeps the files of a call with an idempotency key, if they are on its machine."""
     takes_body_from_store = True
@@ -82,6 +84,7 @@ class Peer:
         self.is_durable = other.is_durable
         self._options = other._options
         self.has_pauses = other.has_pauses
+        self.runs_now = other.runs_now
 
     # --- refusing what it lacks ---
 

@@ -105,6 +105,8 @@ class Ledger:
         """The calls and steps whose runs wait at the `gates`, each with the number of the commit."""
         self._loaded: set[Call] = set()
         """The pending jobs that count against `MAX_LOADED`."""
+        self._made_due: dict[Call, float] = {}
+        """When `run_now` has ended the pause of each job, until its row has that time or a later one."""
         self._has_more = False
         """True if the disk may have further shelved jobs that are due."""
         self._recalled: deque[tuple[float, Call]] = deque()
@@ -221,6 +223,9 @@ class Ledger:
             call: row_of(call, self.owner, self._inputs, self._config)
             for call in self.durability.begin_commit(is_last=is_last)
         }
+        for call, due_at in self._made_due.items():  # a row without a time keeps its earlier one
+            if (row := self._rows_in_flight.get(call)) is not None and not row.due_at:
+                self._rows_in_flight[call] = row._replace(due_at=due_at)
         commit = self._in_flight = self.changes
         self.changes = Commit()
         commit.rows = [*self._rows_in_flight.values()]
@@ -255,6 +260,7 @@ class Ledger:
         self.durability.apply(call, durability.COMMIT)
         if self._states[call] is not durability.PERSISTED:
             return
+        self._made_due.pop(call, None)
         if row.ended_at:
             self._drop(call, now)
             if row.is_job and row.state == states.FAILED:
@@ -468,6 +474,33 @@ class Ledger:
                 self._loaded.add(self._load(row, now))
             elif owner.pauses.is_far(call):
                 owner.pauses.pause(call, max(row.due_at - owner.sessions.unix_offset_s, now), now)
+
+    # --- jobs that wait for a time ---
+
+    def why_not_now(self, id: str, now: float) -> str:
+        """Return why a job has no delay or backoff to end; "" if it has one. This loads a shelved job."""
+        call = self.recall_id(id, now)
+        if call is None or not call.header.is_job:
+            return "no such job exists"
+        if call.has_ended:
+            return "it has already ended"
+        if self.owner.dag_runs.phase_of(call) == SENT:
+            return "it is already running"
+        if not isinstance(call.state, Paused):
+            return "it is already due: `ray-sched why` shows what it waits for"
+        return ""
+
+    def run_now(self, id: str, now: float) -> None:
+        """End the delay or the backoff of a job that has passed `why_not_now`."""
+        call = self._table.calls[id]
+        if self.owner.pauses.first_attempt_at(call.header, call.came_at) > now:
+            # After a restart, the job's time and its place in its lock are derived from these options.
+            fields = pb.CallHeader.FromString(call.header.raw)
+            fields.options.ClearField("at_unix_s")
+            fields.options.delay_s = now - call.came_at
+            self._table.rewrite(call, header_of(fields.SerializeToString()), call.arguments, now)
+        self._made_due[call] = self.unix_s(now)
+        self.owner.pauses.pause(call, now, now)
 
     # --- failed jobs ---
 

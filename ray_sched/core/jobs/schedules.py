@@ -7,6 +7,7 @@
   have been ahead, and the rules of the time zone may have changed.
 - A job's id follows from its schedule and its time, so neither a restart nor a clock that is set back
   makes it twice. The job and the advance of its schedule are in one commit.
+- `run_now` makes an additional job. It counts as the job before the next time, which does not change.
 """
 
 from __future__ import annotations
@@ -101,13 +102,36 @@ class Schedules:
             self.set(row.name, self._advanced(row, unix_s, now))
 
     def _advanced(self, row: ScheduleRow, unix_s: float, now: float) -> ScheduleRow:
-        ledger, cron = self._ledger, Cron(row.cron, row.timezone)
+        cron = Cron(row.cron, row.timezone)
         at = cron.latest(row.next_at, unix_s)
         id, row = f"{row.program}-{_digest(row.name)}-{at:.0f}", row._replace(next_at=cron.after(unix_s))
-        last_job = row.last_job or ledger.rows.open_job_of(row.name)
-        before = None if last_job == id else ledger.recall_id(last_job, now)
-        if before is not None and (not before.has_ended or before.is_provisional):
+        if self._open_job(row, now) not in ("", id):
             return row._replace(skipped=row.skipped + 1, skipped_at=at)
+        return self._with_job(row, id, at, now)
+
+    def why_not_now(self, name: str, now: float) -> str:
+        """Return why a schedule cannot make a job now; "" if it can."""
+        if name not in self.by_name:
+            return "no such schedule exists"
+        before = self._open_job(self.by_name[name], now)
+        return before and f"its job {before} has not ended yet"
+
+    def run_now(self, name: str, now: float) -> str:
+        """Make an additional job of a schedule that has passed `why_not_now`, and return its id."""
+        row, unix_s = self.by_name[name], self._ledger.unix_s(now)
+        unique = _digest(f"{name} {row.last_job} {unix_s!r}")
+        id = f"{row.program}-{unique}-{unix_s:.0f}"
+        self.set(name, self._with_job(row, id, unix_s, now))
+        return id
+
+    def _open_job(self, row: ScheduleRow, now: float) -> str:
+        """Return the id of a schedule's job that has not ended; "" if there is none."""
+        job = self._ledger.recall_id(row.last_job or self._ledger.rows.open_job_of(row.name), now)
+        return job.id if job is not None and (not job.has_ended or job.is_provisional) else ""
+
+    def _with_job(self, row: ScheduleRow, id: str, at: float, now: float) -> ScheduleRow:
+        """Make a job unless it exists, and return the row that names it."""
+        ledger = self._ledger
         if ledger.recall_id(id, now) is None:
             header = with_release(header_of(row.header), ledger.owner.deployed_options)
             [call] = ledger.owner.table.add(header, [id], [row.arguments], now)
