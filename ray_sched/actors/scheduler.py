@@ -159,6 +159,7 @@ class SchedulerActor:
         self._requests.close()
         if self._handle is not None:
             self._handle.close()
+        self._catalog.store.changes.close()
         self._kvs.close()
 
     # --- requests from clients, forwarded by the Ingress ---
