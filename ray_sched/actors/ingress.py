@@ -177,7 +177,7 @@ class IngressActor:
 
     def drain_within(self, left_s: float) -> int | None:
         """Begin or continue the drain: see `CallHandler.drain`."""
-        return self._in_loop(lambda now: self._loop.calls.drain(now, left_s))
+        return self._in_loop(lambda now: self._loop.drain(now, left_s))
 
     def drain(self) -> int | None:
         """For the command `down` up to version 0.5."""

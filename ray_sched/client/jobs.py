@@ -415,7 +415,7 @@ class Jobs(StoredValues):
         self.warn_unless_durable(stacklevel=3)
         shared = self._share_large_arguments(header, schedule)
         primary = self.router.primary()
-        schedule.header, schedule.program = header.SerializeToString(), primary.own_maker.program_of_jobs()
+        schedule.header, schedule.program = header.SerializeToString(), primary.maker.program_of_jobs()
         primary.needs.send(primary.connection, schedule.program, header.name)
         requests.schedule(schedule)
         del shared  # from now on, the store keeps these values for the schedule

@@ -174,6 +174,11 @@ class IngressLoop:
     def start(self) -> None:
         self._thread.start()
 
+    def drain(self, now: float, left_s: float) -> int | None:
+        """See `CallHandler.drain`. A member also waits for the requests that its Scheduler still has."""
+        running = self.calls.drain(now, left_s)
+        return None if not running and self._forwarding and len(self.calls.members) > 1 else running
+
     def stop(self) -> None:
         """Stop the loop, and return when its ports are free. Any thread may call it."""
 

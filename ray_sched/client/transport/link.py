@@ -85,6 +85,8 @@ class Link:
 
         Raises BadMessageError if it is too large.
         """
+        # A message that cannot leave must not count as sent: then it may go to another member.
+        self.is_open = self.is_open and bool(int(self.socket.get(zmq.EVENTS)) & zmq.POLLOUT)
         if not self.is_open:
             return False
         self._send(self._session.next([destination, *parts]))
