@@ -14,7 +14,7 @@ import io
 import pickle
 import sys
 from collections.abc import Callable, Mapping
-from operator import attrgetter
+from operator import attrgetter, methodcaller
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
@@ -30,6 +30,7 @@ OnBuffer = Callable[[pickle.PickleBuffer], Any]
 References = Mapping[int, tuple[str, str]]
 """By id: the objects that are variables of the program's modules, each with its module and name."""
 _CACHED: Final = type(functools.cache(len))
+_GENERIC: Final[Any] = functools.singledispatch(len)
 _WRAPPED: Final = ("", ".__wrapped__", ".function", ".function.__wrapped__")
 """Where a decorated function is, below its own name."""
 
@@ -139,10 +140,22 @@ def home_of(obj: Any) -> tuple[str, str] | None:
 
 
 def is_detached(obj: Any) -> bool:
-    """Return whether a function has a copy of its module's variables, as those that `%autoreload` adds do."""
-    if type(obj) is not FunctionType or obj.__globals__.get("__name__") != obj.__module__:
+    """Return whether a function of a module runs with other global variables, so no import yields it.
+
+    `%autoreload` makes such functions. Those that it adds have a copy of the module's variables. It also
+    puts a method's code into the wrapper that an installed base class has made.
+    """
+    if type(obj) is not FunctionType:
         return False
+    if (name := obj.__globals__.get("__name__")) != obj.__module__:
+        is_wrapper = obj.__code__.co_name != obj.__name__ or "__wrapped__" in vars(obj)
+        return not is_wrapper and not own_modules.is_own(name or "")
     return getattr(sys.modules.get(obj.__module__), "__dict__", obj.__globals__) is not obj.__globals__
+
+
+def is_generic(value: Any) -> bool:
+    """Return whether `functools.singledispatch` has made a value."""
+    return type(value) is FunctionType and value.__code__ is _GENERIC.__code__
 
 
 class Variable(NamedTuple):
@@ -206,6 +219,8 @@ class _WithCode(Pickler):
             return make, (name, *map(self._imported, variables))
         if not isinstance(obj, (type, FunctionType)):
             return NotImplemented
+        if obj.__module__ == "__main__" and is_generic(obj):
+            return _reduce_generic(obj)
         reduced = super().reducer_override(obj)
         if reduced is NotImplemented or len(reduced) < 3:
             return reduced
@@ -287,7 +302,7 @@ def _named_in_script(function: FunctionType, reduced: Any) -> Any:
     The mark takes the place of the name with which the function is created. Its state has the real name.
     """
     path = function.__qualname__
-    if reduced is NotImplemented or "<" in path or function in made_by:
+    if reduced is NotImplemented or "<" in path or function in made_by or is_generic(function):
         return reduced
     if function not in from_script and find_in(sys.modules["__main__"], path) is not function:
         return reduced
@@ -333,6 +348,13 @@ def _reduce_cached(function: Any) -> Any:
     if not own_modules.is_own(function.__module__):
         return function.__qualname__
     return functools.lru_cache(**function.cache_parameters()), (function.__wrapped__,)
+
+
+def _reduce_generic(function: Any) -> Any:
+    """Pickle a function with `functools.singledispatch` without its cache, which has weak references."""
+    attributes = {name: value for name, value in vars(function).items() if name not in vars(_GENERIC)}
+    calls = [PickledCall(methodcaller("register", *each), function) for each in function.registry.items()]
+    return functools.singledispatch, (function.__wrapped__,), attributes | {"_registered": calls}
 
 
 def _reduce_cached_property(member: functools.cached_property[Any]) -> Any:

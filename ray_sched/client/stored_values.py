@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable
 from typing import Any, TypeVar, cast
 
@@ -16,6 +15,7 @@ from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import InvalidArgumentError, KeyMissingError, OtherPythonError
 from ray_sched.kvs.fallback_error import is_fallback_error
 from ray_sched.kvs.objects import object_in
+from ray_sched.runtime import program_warnings
 from ray_sched.serialization.values import dumps_for_all
 from ray_sched.wire.codec import check_name
 
@@ -109,7 +109,7 @@ class StoredValues(Session):
             KvsError: The store rejected the request.
         """
         if not self.state.delete(check_name("a store key", key)) and self.kvs.existing([FUNCTIONS + key]):
-            warnings.warn(
+            program_warnings.warn(
                 f"{key!r} is a function, and was not deleted: use client.remove({key!r})", stacklevel=2
             )
 

@@ -8,12 +8,15 @@ If code uses a module in another way than `module.name`, all variables of that m
 from __future__ import annotations
 
 import abc
+import builtins
 import importlib.util
+import logging
 import operator
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from functools import cache, partial, singledispatch
+from functools import cache, partial
 from types import (
     BuiltinFunctionType,
     CellType,
@@ -31,15 +34,24 @@ from ray_sched.code.plain_data import CONSTANTS as CONSTANTS
 from ray_sched.code.plain_data import CONTAINERS, PlainData
 from ray_sched.code.served import Served
 from ray_sched.reference import CloudburstReference
-from ray_sched.serialization import own_modules
+from ray_sched.serialization import arrays, own_modules
 from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.pickler import Pickler
 
+log = logging.getLogger(__name__)
+
 MISSING: Final = object()
 CACHED: Final[Any] = type(cache(len))
-_GENERIC: Final[Any] = singledispatch(len)
 LARGE_ITEMS: Final = 100_000
 LARGE_PICKLE_BYTES: Final = 500_000
+BUFFER_SPEEDUP: Final = 40
+"""Comparing an array is about this many times as fast as pickling other objects of its size."""
+CHECKS_BEFORE_HINT: Final = 10
+SLOW_CHECKS: Final = (
+    "A function or its argument refers to %s, which is large, and each submit checks all of it for changes. "
+    "If it does not change in place, call remote = client.function(f) once and then remote(x), or use one "
+    "client.map."
+)
 _WHOLE: Final[Collection[Path]] = ((),)
 _OF_PYTHON: Final = ("_abc_impl", "__annotate_func__")
 """Attributes that Python adds to classes. The second refers to the whole class, even its line number."""
@@ -94,8 +106,12 @@ class Captured:
         """The values of all variables that are used, each with a description of its place."""
         self.variables: dict[Place, Any] = {}
         """The values that executors would otherwise get from importing the program's modules."""
-        self.owners: set[Place] = set()
+        self.owners: dict[Place, Any] = {}
         """The classes and functions that executors import, and whose attributes are in `variables`."""
+        self.definitions: list[tuple[Place, Any]] = []
+        """What executors look up by its path, `Place.owner`. After a reload, a class may be there twice."""
+        self.checksums: Mapping[Place, set[str]] = {}
+        """The checksums of the definitions, if executors have to verify them: see `changed_code.py`."""
         self.imports: set[str] = set()
         """The modules that the functions import when they run."""
         self.is_constant = True
@@ -104,6 +120,8 @@ class Captured:
         """The objects that can change in place; None unless all of them are plain data."""
         self.large: list[Any] = []
         """The objects that can change in place, and take long to pickle."""
+        self.largest_buffer_bytes = 0
+        """The size of the largest array, which may be inside a data frame or any other object."""
         self.may_keep_state = False
         """Whether a call may leave something in a variable, a class or a cache."""
         self._look_ups: list[Callable[[], Any]] = []
@@ -128,6 +146,17 @@ class Captured:
         """Return whether all variables still refer to the same objects. Each call runs this."""
         has_same_sizes = [*map(len, self._namespaces)] == self._sizes
         return has_same_sizes and all(map(operator.is_, map(_call, self._look_ups), self._watched))
+
+    def count_checks(self, counts: Counter[str]) -> None:
+        """Count a check of each large object for changes, and log one hint when its checks add up."""
+        for value in self.large:
+            names = [Place.parse(place).name for place, each in self.values if each is value]
+            what = (
+                f"the variable {names[0].removeprefix('cell ')!r}" if names else f"a {type(value).__name__}"
+            )
+            counts[what] += 1
+            if counts[what] == CHECKS_BEFORE_HINT:
+                log.warning(SLOW_CHECKS, what)
 
     def _follow(self, look_up: Callable[[], Any]) -> None:
         """Let `is_same` notice if this function returns another object than now."""
@@ -156,6 +185,7 @@ class Captured:
         elif kind is CACHED:
             self.may_keep_state = True
             self.cached.append(value)
+            self._define(pickling.home_of(value), value)
             self._left.append(value.__wrapped__)
         elif kind is MethodType:
             self._left += value.__func__, value.__self__
@@ -172,6 +202,7 @@ class Captured:
             self.data = None
             self._walker = self._walker or _Walker(self._left)
             is_large = self._walker.walk(value) >= LARGE_PICKLE_BYTES
+            self.largest_buffer_bytes = max([self.largest_buffer_bytes, *self._walker.buffer_sizes])
         if is_large:
             self.large.append(value)
 
@@ -179,7 +210,7 @@ class Captured:
         self.functions.append(function)
         uses, variables = uses_of(function.__code__), function.__globals__
         self.may_keep_state |= uses.stores
-        home, is_programs = pickling.home_of(function), is_own(variables.get("__name__") or "")
+        home, is_programs = _home_of(function), is_own(variables.get("__name__") or "")
         if is_programs or home is None:  # otherwise an installed decorator has made it
             for name, paths in uses.global_paths.items():
                 self._read(variables, name, paths)
@@ -191,8 +222,9 @@ class Captured:
                     self.imports.add(absolute)
                     if is_own(absolute) and (module := sys.modules.get(absolute)) is not None:
                         self._read_from(module, paths)
-        owner = self._owner(home) if is_programs else None
-        if is_generic(function) and (generic := self._owner(home)):
+        self._define(home, function)
+        owner = self._owner(home, function) if is_programs else None
+        if pickling.is_generic(function) and (generic := self._owner(home, function)):
             self.variables[generic._replace(name="registry")] = vars(function)["registry"]
         title = f"{function.__module__}:{function.__qualname__}"
         self._watch(vars(function), vars(function))
@@ -202,47 +234,52 @@ class Captured:
             self._follow(partial(_content, cell))
         for name, value in parts_of(function).items():
             self._found(f"{title}/{name}", value, uses.local_paths.get(name.removeprefix("cell "), _WHOLE))
-            is_fixed = is_code(value) or (name.startswith("default ") and type(value) in CONSTANTS)
-            if owner and not is_fixed and not _is_special(name):
+            is_fixed = is_code(value) and not name.startswith("default ")
+            if owner and not is_fixed and not is_special(name):
                 self.variables[owner._replace(name=name)] = value
 
     def _visit_class(self, cls: type) -> None:
         self.may_keep_state = True
-        owner, members = self._owner(pickling.home_of(cls)), vars(cls)
+        owner, members = self._owner(pickling.home_of(cls), cls), vars(cls)
+        if issubclass(type(pickling.find_in(sys.modules.get(cls.__module__), cls.__qualname__)), type):
+            self._define((cls.__module__, cls.__qualname__), cls)  # even if a reload has replaced it
         self._left += *cls.__bases__, type(cls)
         if owner and caches_of(cls):
             self.cached.append(cls)
         self._watch(members, members)
-        for name, member in [*members.items()]:
+        for name, member in members_of(cls).items():
             kind = type(member)
             place = Place(cls.__module__, cls.__qualname__, name)
-            if kind in (MemberDescriptorType, GetSetDescriptorType) or name in _OF_PYTHON:
-                continue
             if kind is not FunctionType and hasattr(kind, "__get__") and not issubclass(kind, HasFunction):
-                inner = [_attribute(member, accessor) for accessor in ACCESSORS]
+                inner = [attribute_of(member, accessor) for accessor in ACCESSORS]
                 self._left += [kind, *filter(is_code, inner)]
                 if kind not in (staticmethod, classmethod):
                     continue
-            elif is_code(member) or (not _is_special(name) and _is_setting(cls, name, member)):
+            elif is_code(member) or is_setting(cls, name, member):
                 self._found(str(place), member, _WHOLE)
             else:
                 continue
             # Decorators such as `dataclass` generate special methods, and do so again on executors.
-            if owner and not _is_special(name) and not is_defined_at(place, member):
+            if owner and not is_special(name) and not is_defined_at(place, member):
                 self.variables[owner._replace(name=name)] = member
 
-    def _owner(self, home: tuple[str, str] | None) -> Place | None:
+    def _owner(self, home: tuple[str, str] | None, value: Any) -> Place | None:
         if home is None:
             return None
-        self.owners.add(owner := Place(*home, ""))
+        self.owners[owner := Place(*home, "")] = value
         return owner
+
+    def _define(self, home: tuple[str, str] | None, value: Any) -> None:
+        if home is not None and home[0] != "__main__" and (home, id(value)) not in self._seen:
+            self._seen[home, id(value)] = value
+            self.definitions.append((Place(*home, ""), value))
 
     def _watch(self, variables: Mapping[str, Any], names: Collection[str]) -> None:
         """Let `is_same` notice new values for these names, and new names."""
         self._namespaces.append(variables)
         self._sizes.append(len(variables))
         for name in [*names]:
-            if not _is_special(name):
+            if not is_special(name):
                 self._follow(partial(variables.get, name, MISSING))
 
     def _read_from(self, module: ModuleType, paths: Collection[Path]) -> None:
@@ -265,7 +302,7 @@ class Captured:
 
     def _read(self, variables: dict[str, Any], name: str, paths: Collection[Path]) -> None:
         """Note that code reads a global variable, and these attributes of its value."""
-        if _is_special(name):
+        if is_special(name):
             return
         value = variables.get(name, MISSING)
         place = Place(variables.get("__name__") or "", "", name)
@@ -274,8 +311,11 @@ class Captured:
             self._follow(partial(variables.get, name, MISSING))
             if value is not MISSING:
                 self._found(str(place), value, ())
-                if is_own(place.module) and _is_module(variables):
+            if is_own(place.module) and _is_module(variables):
+                if value is not MISSING:
                     self.variables[place] = value
+                if is_defined_at(place, value) or (value is MISSING and hasattr(builtins, name)):
+                    self._define((place.module, name), value)
         if issubclass(type(value), ModuleType):
             self._read_from(value, paths)
 
@@ -294,15 +334,18 @@ class _Walker(Pickler):
 
     def __init__(self, found: list[Any]) -> None:
         self._file = _Nowhere()
-        super().__init__(self._file, 5, buffer_callback=lambda buffer: False)
+        self.buffer_sizes = sizes = list[int]()
+        """The bytes of each array in the latest walk."""
+        super().__init__(self._file, 5, buffer_callback=lambda buffer: sizes.append(buffer.raw().nbytes))
         self._found = found
 
     def walk(self, value: Any) -> int:
-        """Walk through an object, and return the size of its pickle without arrays."""
+        """Walk through an object, and return the cost of checking it, in bytes of a pickle."""
+        self.buffer_sizes.clear()
         self._file.size = 0
         with suppress(Exception):  # sending the value reports the error
             self.dump(value)
-        return self._file.size
+        return self._file.size + sum(self.buffer_sizes) // BUFFER_SPEEDUP
 
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
@@ -310,6 +353,8 @@ class _Walker(Pickler):
             return NotImplemented
         if is_code(obj):
             self._found.append(obj)
+        elif kind.__module__ == "numpy" and arrays.is_array(obj):  # reducing a view would copy it
+            self.buffer_sizes.append(obj.nbytes)
         elif not kind.__module__.startswith("ray_sched."):  # pickling a DAG would register it
             self._found.append(kind)
             with suppress(Exception):  # the walk continues after a lock or a connection
@@ -326,6 +371,28 @@ class _Nowhere:
 
     def write(self, content: Any) -> None:
         self.size += len(content)
+
+
+def _home_of(function: FunctionType) -> tuple[str, str] | None:
+    """Return what `pickling.home_of` does, also for the functions of properties and class methods."""
+    if (home := pickling.home_of(function)) or "." not in function.__qualname__:
+        return home
+    module = function.__module__
+    if _is_module(function.__globals__) and is_own(module or "builtins") and module != "__main__":
+        member = pickling.find_in(sys.modules.get(module), function.__qualname__)
+        for accessor in ACCESSORS:
+            if attribute_of(member, accessor) is function:
+                return module, f"{function.__qualname__}.{accessor}"
+    return None
+
+
+def members_of(cls: type) -> dict[str, Any]:
+    """Return a class's own attributes, without those that Python uses to implement it."""
+    return {
+        name: member
+        for name, member in [*vars(cls).items()]
+        if type(member) not in (MemberDescriptorType, GetSetDescriptorType) and name not in _OF_PYTHON
+    }
 
 
 def parts_of(function: FunctionType) -> dict[str, Any]:
@@ -349,13 +416,8 @@ def caches_of(value: Any) -> list[Any]:
         each = left.pop()
         if id(each) not in seen and issubclass(type(each), _WRAPPERS):
             seen[id(each)] = each
-            left += [_attribute(each, name) for name in ("__wrapped__", "function", *ACCESSORS)]
+            left += [attribute_of(each, name) for name in ("__wrapped__", "function", *ACCESSORS)]
     return [each for each in seen.values() if type(each) is CACHED]
-
-
-def is_generic(value: Any) -> bool:
-    """Return whether `functools.singledispatch` has made a value."""
-    return type(value) is FunctionType and value.__code__ is _GENERIC.__code__
 
 
 def is_code(value: Any) -> bool:
@@ -369,9 +431,9 @@ def is_imported(value: Any) -> bool:
         return False
     if type(value) is FunctionType and is_own(value.__globals__.get("__name__") or "builtins"):
         return False  # `functools.wraps` may have given it the name of an installed function
-    if not isinstance(_attribute(value, "__self__"), (ModuleType, type, type(None))):
+    if not isinstance(attribute_of(value, "__self__"), (ModuleType, type, type(None))):
         return False  # the method of an object
-    name, module = _attribute(value, "__qualname__"), _attribute(value, "__module__")
+    name, module = attribute_of(value, "__qualname__"), attribute_of(value, "__module__")
     if module is None and type(value) is not FunctionType:  # a method of a built-in type
         return isinstance(name, str) and (
             type(value) is BuiltinFunctionType or hasattr(value, "__objclass__")
@@ -389,12 +451,17 @@ def is_defined_at(place: Place, value: Any) -> bool:
     elif type(value) in (staticmethod, classmethod):
         value = value.__func__
     path = f"{place.owner}.{place.name}" if place.owner else place.name
-    has_name = (_attribute(value, "__module__"), _attribute(value, "__qualname__")) == (place.module, path)
+    has_name = (attribute_of(value, "__module__"), attribute_of(value, "__qualname__")) == (
+        place.module,
+        path,
+    )
     return has_name and not pickling.is_detached(value)
 
 
-def _is_setting(cls: type, name: str, member: Any) -> bool:
-    """Return False for what a framework's metaclass keeps in a class, such as the table of a model."""
+def is_setting(cls: type, name: str, member: Any) -> bool:
+    """Return False for what Python or a framework's metaclass keeps in a class, such as a model's table."""
+    if is_special(name):
+        return False
     is_builtin = type(member) in CONSTANTS or type(member) in CONTAINERS
     metaclass = type(cls)
     return metaclass in (type, abc.ABCMeta) or is_own(metaclass.__module__) or (is_builtin and name[0] != "_")
@@ -406,11 +473,11 @@ def _is_module(variables: dict[str, Any]) -> bool:
     return name != "__main__" and getattr(sys.modules.get(name or ""), "__dict__", None) is variables
 
 
-def _is_special(name: str) -> bool:
+def is_special(name: str) -> bool:
     return name[:2] == "__" == name[-2:]
 
 
-def _attribute(value: Any, name: str) -> Any:
+def attribute_of(value: Any, name: str) -> Any:
     try:
         return getattr(value, name, None)
     except Exception:  # a proxy may raise anything

@@ -18,8 +18,8 @@ from ray_sched import pickling
 from ray_sched.code import process_objects, sources, variables
 from ray_sched.code.annotations import names_in
 from ray_sched.code.captured import CACHED, Captured
-from ray_sched.code.changed_code import collect_if_changed, with_changed_code
-from ray_sched.code.large_variables import Piece, Pieces, is_large_array
+from ray_sched.code.changed_code import with_changed_code
+from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
 from ray_sched.code.source_lines import lines_of
@@ -59,7 +59,6 @@ def build_function(
     body = _checked(function, name)
     captured = captured or Captured(body)
     sources.need(captured.imports)
-    collect_if_changed(captured)
     captured = with_changed_code(captured)
     program = sources.current()
     process_objects.watch()
@@ -99,7 +98,7 @@ def build_function(
 
 def _pickled(body: Any, name: str, captured: Captured, large: list[Piece] | None) -> cb.Value:
     """Return a function with its variables. Raises what pickling them raises."""
-    has_array = any(is_large_array(each) for _, each in captured.values)
+    has_array = captured.largest_buffer_bytes >= LARGE_BYTES  # only protocol 5 does not copy it
     file = None if large is None else Pieces(large)
     on_buffer = file.on_buffer if file and has_array else None
     variables.expire_hashes()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import pickle
 from collections import deque
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from ray_sched.blobs.reader import Kind, NowhereError, Ref
@@ -43,8 +44,7 @@ class Pieces:
         """Return whether an array of protocol 5 stays in the pickle. Executors map the others."""
         if len(view := buffer.raw()) < LARGE_BYTES:
             return True
-        self._large.append(_piece(view))
-        self._buffers.append(self._large[-1].name)
+        self._buffers.append(self._add(view))
         return False
 
     def write(self, content: Any) -> None:
@@ -52,8 +52,22 @@ class Pieces:
         if len(view) < LARGE_BYTES:
             self._pieces.append(bytes(view))
         else:
-            self._large.append(_piece(view))
-            self._pieces.append(self._large[-1].name)
+            self._pieces.append(self._add(view))
+
+    def _add(self, view: memoryview) -> str:
+        for piece in _latest.copy():
+            if len(piece.content) == len(view) and piece.content.startswith(view):
+                self._large.append(piece)
+                return piece.name
+        content = bytes(view)
+        self._large.append(piece := Piece(f"data{GENERATED_MARK}{digest(content)}", content))
+        _latest.appendleft(piece)
+        # All columns of a data frame stay, whatever their size. The next call compares them again.
+        others = [each for each in _latest.copy() if each not in self._large]
+        while others and sum(len(each.content) for each in _latest.copy()) > LATEST_BYTES:
+            with suppress(ValueError, IndexError):  # another thread has changed them
+                _latest.remove(others.pop())
+        return piece.name
 
     def getvalue(self) -> bytes:
         small = [piece for piece in self._pieces if isinstance(piece, bytes)]
@@ -65,23 +79,6 @@ class Pieces:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _assembled, (self._pieces, self._buffers)
-
-
-def is_large_array(value: Any) -> bool:
-    """Return whether pickling a value needs protocol 5, which does not copy arrays."""
-    return type(value).__name__ == "ndarray" and value.nbytes >= LARGE_BYTES
-
-
-def _piece(view: memoryview) -> Piece:
-    for piece in _latest.copy():
-        if len(piece.content) == len(view) and piece.content.startswith(view):
-            return piece
-    content = bytes(view)
-    piece = Piece(f"data{GENERATED_MARK}{digest(content)}", content)
-    _latest.appendleft(piece)
-    while len(_latest) > 1 and sum(len(each.content) for each in _latest.copy()) > LATEST_BYTES:
-        _latest.pop()
-    return piece
 
 
 def _assembled(pieces: list[bytes | str], buffers: list[str]) -> Any:

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import sys
 import threading
-import warnings
 from typing import Any, Final, NoReturn
 
+from ray_sched.runtime import program_warnings
 from ray_sched.runtime.remote_errors import PACKAGE_FOLDER
 from ray_sched.serialization.pickler import Pickler
 
@@ -45,7 +45,7 @@ def warn(function: str) -> None:
     frame, level = sys._getframe(), 1
     while frame.f_code.co_filename.startswith(PACKAGE_FOLDER) and frame.f_back is not None:
         frame, level = frame.f_back, level + 1
-    warnings.warn(
+    program_warnings.warn(
         f"function {function!r} refers to a random number generator ({_sent.generator}), so each executor "
         "draws the same numbers: create the generator in the function, from a seed that is an argument",
         stacklevel=level,

@@ -19,6 +19,7 @@ import time
 import uuid
 import zipfile
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import lru_cache
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -27,6 +28,7 @@ from typing import Any, Final, NamedTuple
 from ray_sched.code.byte_code import UNKNOWN_MODULE
 from ray_sched.core.catalog.registry import GENERATED_MARK, LASTING_PROGRAM, PROGRAM
 from ray_sched.errors import BadMessageError
+from ray_sched.runtime import notebook
 from ray_sched.serialization import own_modules
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.versions import PYTHON
@@ -66,6 +68,18 @@ class Sources(NamedTuple):
     """The data files of the program's packages that the archive lacks."""
     surroundings: bytes = b""
     """On an executor: as in `Value`."""
+    edited: frozenset[str] = frozenset()
+    """The Python files that have changed since the program started. It may have loaded another version."""
+
+
+def _process_began() -> float:
+    """Return when this process started, as `time.time` does; 0 if that is not known."""
+    with suppress(OSError, AttributeError):
+        ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19]) + 1
+        return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
+    with suppress(Exception):  # psutil may be missing
+        return float(importlib.import_module("psutil").Process().create_time())
+    return 0.0
 
 
 _PYTHON: Final = tuple(
@@ -75,11 +89,12 @@ given: Sources | None = None
 """On an executor: the files of the running function's program. Functions that it calls get them too."""
 _RUN: Final = uuid.uuid4().hex[:16]
 RUN_BEGAN: Final = time.time()
+_PROCESS_BEGAN_NS: Final = int(_process_began() * 1e9)
 _lock = threading.Lock()
 _edits = 0
-"""How often `collect_if_edited` has found an edit."""
+"""How often `_collect_if_edited` has found an edit."""
 _collected: dict[Path, tuple[int, int]] = {}
-"""The Python files of the latest archive, each with its time of modification and its size."""
+"""The Python files of the latest archive, each with the time of its last change and its size."""
 _needed: set[str] = set()
 """Top-level modules that are not loaded yet, but that functions import when they run."""
 _latest: tuple[Any, Sources] | None = None
@@ -88,12 +103,14 @@ _archives: dict[str, bytes] = {}
 
 
 def version() -> tuple[Any, ...]:
-    """Return a value that changes with the loaded modules and the command line. Each call runs this."""
-    return (
-        (own_modules.find(), len(_needed), _edits, *sys.argv)
-        if given is None
-        else (given.digest, given.run, given.surroundings)
-    )
+    """Return a value that changes with the folder, the modules and the command line. Each call runs this."""
+    if given is not None:
+        return given.digest, given.run, given.surroundings
+    try:
+        folder = os.getcwd()
+    except FileNotFoundError:  # it was removed
+        folder = ""
+    return folder, own_modules.find(), len(_needed), _edits, *sys.argv
 
 
 def current() -> Sources:
@@ -103,20 +120,17 @@ def current() -> Sources:
         _archives[given.digest] = given.archive
         return given
     with _lock:
-        try:
-            folder = os.getcwd()
-        except FileNotFoundError:  # it was removed
-            folder = ""
-        known = *version(), folder
+        known = version()
         if _latest is None or _latest[0] != known:
-            _latest = known, _collect(folder)
+            notebook.on_autoreload(_collect_if_edited)
+            _latest = known, _collect(folder=known[0])
             _archives[_latest[1].digest] = _latest[1].archive
             if len(_archives) > MAX_ARCHIVES:
                 del _archives[next(iter(_archives))]
         return _latest[1]
 
 
-def collect_if_edited() -> None:
+def _collect_if_edited() -> None:
     """Let `current` collect the source files again if one of them was edited."""
     global _edits
     with _lock:
@@ -130,7 +144,7 @@ def _stamp_of(file: Path) -> tuple[int, int]:
         status = file.stat()
     except OSError:
         return 0, 0
-    return status.st_mtime_ns, status.st_size
+    return max(status.st_mtime_ns, status.st_ctime_ns), status.st_size
 
 
 def message_of(name: str) -> cb.Function:
@@ -195,7 +209,13 @@ def _collect(folder: str) -> Sources:
     _collected.clear()
     _collected.update({file: _stamp_of(file) for file in files.values() if file.suffix == ".py"})
     packed = pack(Manifest(folder, origins, [*own_path()], PYTHON), files)
-    return packed._replace(left_out=tuple(sorted(left_out)))
+    is_release = own_modules.copy_of is not Path  # its files are new, but never change
+    edited = frozenset(
+        name
+        for name, file in files.items()
+        if file in _collected and _collected[file][0] > _PROCESS_BEGAN_NS and not is_release
+    )
+    return packed._replace(left_out=tuple(sorted(left_out)), edited=edited)
 
 
 def _files_of_modules(tops: Iterable[str]) -> tuple[dict[str, Path], dict[str, str], list[str]]:

@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import logging
 import pickle
-import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -19,13 +18,12 @@ from ray_sched import pickling
 from ray_sched.blobs.shared_files import digest
 from ray_sched.code import sources
 from ray_sched.code.captured import CONSTANTS, Captured, Place, is_code, is_defined_at
-from ray_sched.code.changed_code import with_changed_code
+from ray_sched.code.changed_code import UNIT, with_changed_code
 from ray_sched.code.hashes import hash_of
-from ray_sched.code.large_variables import Piece, Pieces, is_large_array
+from ray_sched.code.large_variables import Piece, Pieces
+from ray_sched.code.plain_data import PlainData
 from ray_sched.serialization import arrays, unpickling
 from ray_sched.serialization.values import PROTOCOL
-
-log = logging.getLogger(__name__)
 
 DEFINED: Final = b"."
 """The value is what the source file defines. For code with caches, a hash of its variables follows."""
@@ -35,22 +33,19 @@ MEMBERS: Final = b"#"
 """The names follow of all variables that are sent for a class or function. The others are as imported."""
 NOT_SENT: Final = b"!"
 """The value cannot be sent. The name of its type follows, and its hash if it is only too large."""
+CHECKSUM: Final = "?"
+"""Ends the path of a definition whose checksums follow `MEMBERS`. Executors up to 0.5 ignore that form."""
 
 MAX_BYTES: Final = 100_000_000
 MAX_PIECE_BYTES: Final = 2_000_000_000
 """The limit for the large arrays of a variable. Above it, executors rely on their own import."""
 MAX_ARGUMENT_BYTES: Final = 1 << 16
 """The limit for a variable that travels with an argument, and therefore with each call."""
-HINT_AFTER_S: Final = 1.0
-SLOW_CHECKS: Final = (
-    "The code in an argument refers to %s, which is large, and each submit checks all of it for changes. If "
-    "it does not change in place, call remote = client.function(f) once and then remote(x), or use one "
-    "client.map."
-)
 
 set_on_executor: Callable[[Mapping[str, bytes]], None] | None = None
 """Sets the variables that come with an argument. It is None unless this process is an executor."""
 _generation = 0
+_large_checks: Final = Counter[str]()
 
 
 def expire_hashes() -> None:
@@ -58,7 +53,8 @@ def expire_hashes() -> None:
 
     An argument has only the hashes of these. If a hash is outdated, an executor uses the value from its
     import without a warning, even instead of a newer one from the function. A check for each item of a map
-    would take too long, so this is called for each `submit` and `map`, and when a function is pickled.
+    would take too long, so this is called for each `submit`, `map` and joblib loop, and when a function is
+    pickled.
     """
     global _generation
     _generation += 1
@@ -77,6 +73,7 @@ def _homes(captured: Captured) -> dict[int, Place]:
         for place in places
         if type(value := captured.variables[place]) not in CONSTANTS
         and not is_code(value)
+        and place.name not in UNIT
         and not is_defined_at(place, value)
         and not pickling.installed_variable(value)
     }
@@ -117,6 +114,8 @@ def pickle_variables(
             values = b"".join(each for each in pickles if each[:1] != DEFINED)
             sent[where] = DEFINED + hashlib.sha256(values).digest()[:8]
     sent.update({owner: MEMBERS + ",".join(names).encode() for owner, names in members.items()})
+    for place, checksums in sorted(captured.checksums.items()):
+        sent[place._replace(owner=place.owner + CHECKSUM)] = MEMBERS + ",".join(sorted(checksums)).encode()
     return {str(place): value for place, value in sent.items()}
 
 
@@ -125,9 +124,9 @@ def _pickled(value: Any, large: list[Piece] | None, max_bytes: int) -> bytes:
     not_sent = NOT_SENT + type(value).__name__.encode()
     try:
         file = None if large is None else Pieces(own)
-        on_buffer = file.on_buffer if file and is_large_array(value) else None
+        on_buffer = file.on_buffer if file else None
         sent = pickling.installed_variable(value) or value
-        body, _ = pickling.dumps_by_name(sent, 5 if on_buffer else PROTOCOL, on_buffer, file)
+        body, _ = pickling.dumps_by_name(sent, 5, on_buffer, file)
         if len(body) > max_bytes or sum(len(piece.content) for piece in own) > MAX_PIECE_BYTES:
             return not_sent + b" " + hash_of(value).encode()
     except Exception:  # for example, a lock
@@ -150,24 +149,20 @@ def _checksum(value: Any) -> object:
 class _LargeVariables:
     """Detects changes in the variables of an argument that are too large to be sent."""
 
-    def __init__(self, values: dict[Place, Any]) -> None:
-        self._values = values
+    def __init__(self, values: list[Any], captured: Captured) -> None:
+        self._captured = captured
         self._generation = _generation
-        self._checksums = [*map(_checksum, values.values())]
-        self._total_s = 0.0
+        self._plain = PlainData()
+        self._others = [(value, _checksum(value)) for value in values if not self._plain.add(value)]
 
     def check(self) -> bool:
         """Return whether they are unchanged. They are read once after each `expire_hashes`."""
         generation = _generation  # another thread may raise it during the check
-        if not self._values or self._generation == generation:
+        if self._generation == generation:
             return True
-        began = time.monotonic()
-        if [*map(_checksum, self._values.values())] != self._checksums:
+        if not self._plain.is_same() or any(_checksum(value) != known for value, known in self._others):
             return False
-        check_s = time.monotonic() - began
-        if self._total_s < HINT_AFTER_S <= self._total_s + check_s:
-            log.warning(SLOW_CHECKS, ", ".join(map(str, self._values)))
-        self._total_s += check_s
+        self._captured.count_checks(_large_checks)
         self._generation = generation
         return True
 
@@ -189,12 +184,13 @@ class _ArgumentVariables:
         captured = with_changed_code(captured)
         sent = pickle_variables(captured, max_bytes=MAX_ARGUMENT_BYTES)
         mutable = [
-            (place, value, sent[str(place)])
+            (value, sent[str(place)])
             for place, value in captured.variables.items()
-            if type(value) not in CONSTANTS and not is_code(value)
+            if type(value) not in CONSTANTS and not is_code(value) and place.name not in UNIT
         ]
-        small = [(value, body) for _, value, body in mutable if body[:1] == pickle.PROTO]
-        large = _LargeVariables({place: value for place, value, body in mutable if is_too_large(body)})
+        small = [(value, body) for value, body in mutable if body[:1] == pickle.PROTO]
+        unsent = [value for value, body in mutable if is_too_large(body)]
+        large = _LargeVariables(unsent, captured) if unsent else None
         prefix = pickling.call_before(_set, pickle.dumps(sent, PROTOCOL))
         self._version = sources.version()
         self._latest = captured, small, large, (prefix, references_of(captured, sent))
@@ -202,7 +198,7 @@ class _ArgumentVariables:
     def current(self) -> tuple[bytes, pickling.References]:
         """Return the start of a pickle that sets the variables, and the references to them."""
         captured, small, large, _ = self._latest
-        is_same = captured.is_same() and self._version == sources.version() and large.check()
+        is_same = captured.is_same() and self._version == sources.version() and (not large or large.check())
         if not is_same or any(_pickled(value, None, MAX_BYTES) != sent for value, sent in small):
             self._read()
         return self._latest[-1]

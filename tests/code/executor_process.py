@@ -23,8 +23,11 @@ from ray_sched.code import sources
 from ray_sched.code.surroundings import SentEnvironment
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import LoadedPrograms
+from ray_sched.runtime import nesting, program_warnings
 from ray_sched.serialization.values import dumps, loads
 
+warned: list[str] = []
+"""The warnings that the executor has sent."""
 _bodies: dict[str, bytes] = {}
 _session: Any = SimpleNamespace(
     peer=Peer(),
@@ -43,7 +46,8 @@ def call(function: Any, *args: Any) -> Any:
     arguments = [dumps(argument, by_name=True) for argument in args]
     pickle.dump((name, _bodies[name], sources.current().archive, arguments), requests)
     requests.flush()
-    error, result = pickle.load(replies)
+    error, result, warnings = pickle.load(replies)
+    warned.extend(warnings)
     assert not error, error
     return loads(result)
 
@@ -65,6 +69,8 @@ def start(errors: Any, **options: Any) -> subprocess.Popen[bytes]:
 
 def _serve(folder: Path) -> None:
     archive = b""
+    nesting.on_warning = warned.append
+    program_warnings.can_reach_program = lambda: True
     functions = Functions(lambda key: None, None, LoadedPrograms(folder / "programs", lambda name: archive))
     while sys.stdin.buffer.peek(1):  # type: ignore[attr-defined]
         name, body, archive, arguments = pickle.load(sys.stdin.buffer)
@@ -72,7 +78,9 @@ def _serve(folder: Path) -> None:
             reply = "", dumps(functions.get(name, 0, body)(None, *map(loads, arguments)), by_name=True)
         except Exception:
             reply = traceback.format_exc(), b""
-        pickle.dump(reply, sys.stdout.buffer)
+        sys.stderr.writelines(f"{text}\n" for text in warned)
+        pickle.dump((*reply, warned), sys.stdout.buffer)
+        warned.clear()
         sys.stdout.flush()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -84,6 +85,14 @@ same(settings.dispatched, "a")
 @settings.dispatched.register
 def _(x: str): return x.upper()
 same(settings.dispatched, "a"), same(settings.dispatched, 2)
+""",
+    "singledispatch in the script": """
+@functools.singledispatch
+def size(x): return 1 + size([])
+size.register(list, lambda x: sum(map(size, x)))
+same(size, [1, ["ab"]]), same(apply, size, [1, 2])
+size.register(str, len)
+same(size, [1, ["ab"]])
 """,
     "a subclass after the program has imported another module": """
 class Own(settings.Config): pass
@@ -196,15 +205,20 @@ class Machine:
         (packages / "framework/__init__.py").write_text("")
         (packages / "framework/conf.py").write_text(FRAMEWORK)
         shutil.copy(executor_process.__file__, packages)
+        for script in "random_edits.py", "edited_definitions.py", "decorators.py":
+            shutil.copy(Path(__file__).with_name("scripts") / script, packages)
+        shutil.copytree(Path(__file__).with_name("scripts") / "templates", packages / "templates")
         self.folder.mkdir()
         for name, source in MODULES.items():
             (self.folder / name).write_text(source)
-        self._environment = {"PYTHONPATH": str(packages)}
+        self._environment = {"PYTHONPATH": str(packages), "IPYTHONDIR": str(folder / "ipython")}
         self._errors = folder / "errors.txt"
         with self._errors.open("w") as errors:
-            self.executor = executor_process.start(errors, env=self._environment)
+            self.executor = executor_process.start(
+                errors, env=self._environment | {"PYTHONWARNINGS": "ignore"}
+            )
 
-    def run(self, source: str) -> str:
+    def run(self, source: str, timeout_s: float = 10 * WAIT_S) -> str:
         """Run a program, and return the warnings of the executor."""
         assert self.executor.stdin and self.executor.stdout
         pipes = self.executor.stdin.fileno(), self.executor.stdout.fileno()
@@ -216,9 +230,10 @@ class Machine:
             pass_fds=pipes,
             capture_output=True,
             text=True,
-            timeout=10 * WAIT_S,
+            timeout=timeout_s,
             check=False,
         )
+        print(done.stdout)
         assert done.returncode == 0, done.stderr
         return self._errors.read_text()[before:]
 
@@ -276,12 +291,24 @@ same(lambda function: (settings.table[0], function()), settings.first)
 def test_slow_checks_of_an_arguments_variable_give_one_hint(machine: Machine) -> None:
     source = """
 import logging.handlers
-from ray_sched.code import variables
-variables.HINT_AFTER_S, settings.table = 1e-9, bytearray(100_000)
-variables.log.addHandler(hints := logging.handlers.BufferingHandler(10))
+from ray_sched.code import captured, variables
+captured.CHECKS_BEFORE_HINT, settings.table = 2, bytearray(1_000_000)
+captured.log.addHandler(hints := logging.handlers.BufferingHandler(10))
 for _ in range(4):
     variables.expire_hashes()
-    same(lambda function: (settings.table[0], function()), settings.first)
-assert [hint.args for hint in hints.buffer] == [("settings:table",)]
+    call(apply, settings.first)
+assert [hint.args for hint in hints.buffer] == [("the variable 'table'",)]
 """
-    assert machine.run(START + source) == ""
+    assert machine.run(START + source).count("settings:table is too large") == 1
+
+
+def test_random_edits_give_the_programs_result_or_a_warning(machine: Machine) -> None:
+    """For a longer run: EDIT_STEPS=2000 pytest -s --timeout 0 -k random_edits."""
+    pytest.importorskip("IPython")
+    steps, seed = int(os.environ.get("EDIT_STEPS", "40")), int(os.environ.get("EDIT_SEED", "0"))
+    machine.run(f"import random_edits\nrandom_edits.main({seed}, {steps})", timeout_s=steps * WAIT_S)
+
+
+@pytest.mark.parametrize("case", ["unchanged", "changed"])
+def test_the_definitions_of_frameworks_are_verified(machine: Machine, case: str) -> None:
+    machine.run(f"import edited_definitions\nedited_definitions.{case}()")

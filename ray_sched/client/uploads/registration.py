@@ -26,7 +26,7 @@ from ray_sched.client.peers.peer import Feature
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.client.uploads.fingerprints import fingerprint_of
 from ray_sched.code import sources
-from ray_sched.code.captured import Captured, Place, is_code
+from ray_sched.code.captured import Captured, is_code
 from ray_sched.code.function_code import build_function, check_callable
 from ray_sched.code.large_variables import Piece
 from ray_sched.code.served import Served
@@ -44,11 +44,6 @@ CALLS_WITH_BODY: Final = 10
 MAX_LATEST: Final = 1000
 MAX_LATEST_BYTES: Final = 1 << 28
 """The limit for the data that the kept functions refer to. The latest function is always kept."""
-CHECKS_BEFORE_HINT: Final = 10
-SLOW_CHECKS: Final = (
-    "Function %s refers to %s, which is large, and each submit checks all of it for changes. If it does not "
-    "change in place, call remote = client.function(f) once and then remote(x), or use one client.map."
-)
 
 
 class Snapshot:
@@ -263,11 +258,11 @@ class LatestFunctions:
         if found is not None and found[1].is_same():
             if found[1].is_constant:
                 return found[0]
-            if _has_same_data(found[1]):
-                self._count_large(found[1])
+            if found[1].data is not None and found[1].data.is_same():
+                found[1].count_checks(self._large_checks)
                 return found[0]
         captured = Captured(function)
-        self._count_large(captured)
+        captured.count_checks(self._large_checks)
         remote = self._make(function, captured)
         with self._lock:
             if (outdated := self._latest.pop(function, None)) is not None:
@@ -282,24 +277,6 @@ class LatestFunctions:
             ):
                 self._bytes -= self._latest.popitem(last=False)[1][2]
         return remote
-
-    def _count_large(self, captured: Captured) -> None:
-        """Give one hint for each large object that many calls have had to check."""
-        for value in captured.large:
-            places = [Place.parse(place).name for place, each in captured.values if each is value]
-            what = (
-                f"the variable {places[0].removeprefix('cell ')!r}" if places else f"a {type(value).__name__}"
-            )
-            self._large_checks[what] += 1
-            if self._large_checks[what] == CHECKS_BEFORE_HINT:
-                log.warning(SLOW_CHECKS, qualified_name(captured.roots[0]), what)
-
-
-def _has_same_data(captured: Captured) -> bool:
-    try:
-        return captured.data is not None and captured.data.is_same()
-    except RuntimeError:  # another thread is changing a container
-        return False
 
 
 def qualified_name(function: Callable[..., Any]) -> str:

@@ -1,22 +1,26 @@
 """Gives the variables of a program's modules the values that the program has sent (see `code/variables.py`).
 
 A variable keeps the object that the import has made if the program's value is equal to it. So sentinels keep
-their identity, and so do objects that other objects refer to.
+their identity, and so do objects that other objects refer to. Afterwards, the definitions that have come with
+checksums are verified (see `code/changed_code.py`).
 """
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from operator import attrgetter
 from types import CodeType, FunctionType
 from typing import Any
 
-from ray_sched.code.captured import MISSING, Place, caches_of, is_generic, parts_of
-from ray_sched.code.changed_code import CODE
-from ray_sched.code.hashes import hash_of
-from ray_sched.code.variables import DEFINED, MEMBERS, NOT_SENT, SAME_AS, is_too_large
+from ray_sched.code import sources
+from ray_sched.code.captured import MISSING, Place, caches_of, parts_of
+from ray_sched.code.changed_code import CODE, UNIT
+from ray_sched.code.definitions import behavior_of, checksum_of
+from ray_sched.code.hashes import hash_of, shortened
+from ray_sched.code.variables import CHECKSUM, DEFINED, MEMBERS, NOT_SENT, SAME_AS, is_too_large
+from ray_sched.pickling import is_generic
+from ray_sched.runtime import program_warnings
 from ray_sched.serialization import unpickling
 
 
@@ -29,6 +33,8 @@ class ModuleVariables:
         self._imported: dict[Place, Any] = {}
         """The original values of the variables that are replaced now."""
         self._checked: set[tuple[Place, bytes, int]] = set()
+        self._warnings: list[str] = []
+        """The warnings that wait for a call, through which they reach the program."""
 
     def has(self, variables: Mapping[str, bytes]) -> bool:
         """Return whether `set` would leave the values that were sent before as they are."""
@@ -39,10 +45,49 @@ class ModuleVariables:
 
         `before_change` is called if a value that was sent before is going to be replaced.
         """
-        if variables.items() <= self.sent.items():
+        if variables.items() <= self.sent.items() and not self._warnings:
             return
         if not self.has(variables):
             before_change()
+        checksums = {name: value for name, value in variables.items() if name.endswith(f"{CHECKSUM}/")}
+        try:
+            self._set_all({name: value for name, value in variables.items() if name not in checksums})
+        finally:  # after an error, the function may still run from a copy, with the imported classes
+            for name, value in checksums.items():
+                if self.sent.get(name) != value:
+                    self._verify(Place.parse(name.replace(CHECKSUM, "")), value[1:].decode(), variables)
+                    self.sent[name] = value
+            while self._warnings and program_warnings.can_reach_program():
+                program_warnings.warn(self._warnings.pop(0))
+
+    def _verify(self, place: Place, checksums: str, variables: Mapping[str, bytes]) -> None:
+        """Warn unless a definition is the one that the program has."""
+        try:
+            module = _owner(place._replace(owner=""))
+        except (Exception, SystemExit):  # none of the file's code can run
+            return
+        present = MISSING
+        with suppress(AttributeError):
+            present = _owner(place)
+        if checksum_of(present, place, lambda part, value: str(part) in variables) != checksums:
+            # The client shows each text once, and the next edit needs its own warning.
+            version = shortened(sources.current().digest + checksums)[:6]
+            self._warnings.append(
+                f"{place.owner} in {module.__file__} differs from what the program has loaded (version "
+                f"{version}), so calls may return other results: reload the module and those that import "
+                "from it, and create its objects again, or restart the program"
+            )
+
+    def _warn(self, place: Place, reason: str) -> None:
+        self._warnings.append(
+            f"the program's value of {place} {reason}, and the executor has a different value: pass it as an "
+            "argument, or create it in a function with functools.cache"
+        )
+
+    def _set_all(self, variables: Mapping[str, bytes]) -> None:
+        for name, value in variables.items():
+            if self.sent.get(name) != value and (place := Place.parse(name)).name in ("", *UNIT):
+                self._restore_members(place, variables)
         for name, value in variables.items():
             if is_too_large(value):
                 self._check_large(Place.parse(name), value)
@@ -54,15 +99,31 @@ class ModuleVariables:
                 self._set(Place.parse(name), value)
                 self.sent[name] = value
 
+    def _restore_members(self, owner: Place, variables: Mapping[str, bytes]) -> None:
+        """Restore the members of a class or function that are no longer sent.
+
+        Default values have their positions only for one version of the code. So they are restored with it.
+        """
+        listing = str(owner._replace(name=""))
+        sent = variables.get(listing) or self.sent.get(listing, MEMBERS)
+        names = sent[1:].decode().split(",")
+        has_unit = CODE in names or listing + CODE in self.sent
+
+        def is_outdated(name: str) -> bool:
+            return name not in names or (has_unit and (name in UNIT or name.startswith("default ")))
+
+        for place in reversed([*self._imported]):
+            if place[:2] == owner[:2] and is_outdated(place.name):
+                self._restore(place)
+                self.sent.pop(str(place), None)
+        for name in filter(is_outdated, (*names, *UNIT)):
+            self.sent.pop(listing + name, None)
+
     def _set(self, place: Place, sent: bytes) -> None:
         mark, rest = sent[:1], sent[1:]
         if mark == MEMBERS:
-            names = rest.decode().split(",")
-            for other in [*self._imported]:
-                if other[:2] == place[:2] and other.name not in names:
-                    self._restore(other)
-                    self.sent.pop(str(other), None)
-        elif mark == SAME_AS:
+            return
+        if mark == SAME_AS:
             home = Place.parse(rest.decode())
             if (value := _get(home)) is not MISSING:
                 self._replace(place, value)
@@ -71,7 +132,7 @@ class ModuleVariables:
             for function in caches_of(_get(place)) if str(place) in self.sent else ():
                 function.cache_clear()  # a variable that it reads has changed
             if mark == NOT_SENT and type(_get(place)).__name__ != rest.decode():
-                _warn(place, "cannot be pickled")
+                self._warn(place, "cannot be pickled")
         else:
             if place.name == CODE:
                 _define_if_missing(place, unpickling.load(sent))
@@ -89,7 +150,7 @@ class ModuleVariables:
                 self._restore(place)
                 self.sent.pop(str(place), None)
                 return
-            _warn(place, "is too large to be sent")
+            self._warn(place, "is too large to be sent")
         self._checked.add(known)
 
     def _restore(self, place: Place) -> None:
@@ -106,17 +167,11 @@ class ModuleVariables:
                 del self.sent[name]  # it still has the former object
 
 
-def _warn(place: Place, reason: str) -> None:
-    warnings.warn(
-        f"the program's value of {place} {reason}, and the executor has a different value: pass it as an "
-        "argument, or create it in a function with functools.cache",
-        stacklevel=1,
-    )
-
-
 def _is_equal(present: Any, sent: Any) -> bool:
     if present is MISSING or type(present) is not type(sent):
         return False
+    if type(sent) is CodeType:  # the imported code has the file and the lines for tracebacks
+        return behavior_of(present) == behavior_of(sent)
     return present is sent or (_hash(present) or "unknown") == _hash(sent)
 
 
@@ -145,8 +200,8 @@ def _owner(place: Place) -> Any:
 
 def _get(place: Place) -> Any:
     owner = _owner(place)
-    if place.name == CODE:
-        return owner.__code__
+    if place.name in UNIT:
+        return getattr(owner, place.name)
     return (parts_of(owner) if type(owner) is FunctionType else vars(owner)).get(place.name, MISSING)
 
 

@@ -64,7 +64,14 @@ class ProgramNotices:
             self.on_read(name)
 
     def warn(self, text: str) -> None:
-        """Send a warning to the program of the running function."""
+        """Send a warning to the program of the running function. Print it if that may not show it."""
+        self._send_warning(text)
+        request, program = self._request(), self._programs and self._programs.current
+        is_older_client = program and not program.files.surroundings
+        if request is None or request.header.is_for_job or is_older_client:
+            sys.stderr.write(f"Warning: {text}\n")
+
+    def _send_warning(self, text: str) -> None:
         if (request := self._request()) is not None:
             self._reports.progress(request, cb.Progress(warning=text))
 
@@ -93,7 +100,7 @@ class ProgramNotices:
                 return pdb.Pdb(stdin=reader, stdout=writer, nosigint=True).set_trace(frame)
         text = f"breakpoint() at {file}:{frame.f_lineno} was skipped: {advice}"
         logger.warning("%s", text)
-        return self.warn(text)
+        return self._send_warning(text)
 
 
 def _open_terminal(path: str, flags: int) -> int:

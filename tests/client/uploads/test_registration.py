@@ -10,7 +10,8 @@ import pytest
 
 from ray_sched.client.uploads import registration
 from ray_sched.client.uploads.registration import LatestFunctions
-from ray_sched.code.captured import Captured
+from ray_sched.code.captured import CHECKS_BEFORE_HINT, Captured
+from ray_sched.code.plain_data import VERSIONED_ITEMS
 from ray_sched.config import Config
 from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
@@ -91,10 +92,13 @@ def test_the_client_forgets_functions_with_much_data(monkeypatch: pytest.MonkeyP
         lambda data: data.update(twin=[1]),
     ],
 )
-def test_a_function_with_plain_data_is_sent_again_only_after_a_change(change: Callable[[Any], None]) -> None:
+@pytest.mark.parametrize("padding", [0, VERSIONED_ITEMS])
+def test_a_function_with_plain_data_is_sent_again_only_after_a_change(
+    change: Callable[[Any], None], padding: int
+) -> None:
     inner = [1]
     data: dict[str, Any] = {"a": 1, "nested": (inner, {1}), "twin": inner}
-    data["itself"] = data
+    data.update(dict.fromkeys(map(str, range(padding))), itself=data)
     latest, function = LatestFunctions(lambda *_: object()), lambda: data
     first = latest.of(function)
     assert latest.of(function) is first
@@ -114,7 +118,7 @@ def test_one_hint_names_a_large_variable_of_many_submits(
 ) -> None:
     prices = [extra, *range(200_000)]
     latest, function = LatestFunctions(lambda *_: object()), lambda: prices[0]
-    for count in range(1, 2 * registration.CHECKS_BEFORE_HINT):
+    for count in range(1, 2 * CHECKS_BEFORE_HINT):
         latest.of(function)
-        assert len(caplog.messages) == (count >= registration.CHECKS_BEFORE_HINT)
+        assert len(caplog.messages) == (count >= CHECKS_BEFORE_HINT)
     assert "the variable 'prices'" in caplog.text and "client.function(" in caplog.text
