@@ -4,6 +4,7 @@
 
 The two versions take turns, and each goes first in half of the rounds. Only one group runs during a start.
 For the other rows, both groups run, and each gets a short burst of calls in its turn (`commit_program.py`).
+The joblib rows are compared with loky instead (`joblib_loops.py`).
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from typing import Final
 
 import yaml
 
-from benchmarks import commit_program
+from benchmarks import commit_program, joblib_loops
 from benchmarks.bench import Check, is_chosen
 from benchmarks.starts import SETTLE_S, cpu_s, memory_mb
 
@@ -127,6 +128,8 @@ def main() -> int:
             measure_starts(versions, options.starts), measure_calls(versions, options.bursts, options.only)
         )
         within = [report(what, pairs, earlier) for what, pairs in rows if pairs]
+    if is_chosen("joblib", options.only):
+        within.append(joblib_loops.run_as_script() == 0)
     print(f"load average: {os.getloadavg()[1]:.1f}")
     return 0 if all(within) else 1
 

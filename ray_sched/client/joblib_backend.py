@@ -10,7 +10,8 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from functools import partial
+from functools import lru_cache, partial
+from types import FunctionType
 from typing import Any, Final, Protocol
 
 from joblib.parallel import (
@@ -22,6 +23,7 @@ from joblib.parallel import (
     register_parallel_backend,
 )
 
+from ray_sched import pickling
 from ray_sched.blobs import own_files
 from ray_sched.client.calls.routing import RoutedCalls
 from ray_sched.client.functions import applying
@@ -29,6 +31,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.mapping import LEAST_AHEAD
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.private_arrays import with_private_arrays
+from ray_sched.code.captured import is_imported
 from ray_sched.errors import InvalidArgumentError, RaySchedError
 from ray_sched.runtime import nesting
 from ray_sched.wire.message_types import ExecutorCounts
@@ -43,6 +46,8 @@ MOST_BYTES: Final = 1 << 28
 """While the arguments in flight exceed this size, no batch is sent ahead of the executors."""
 ABORT_S: Final = 1.0
 """Running batches get this long to end after an abort. Stopping one restarts its executor's process."""
+MOST_FUNCTIONS: Final = 16
+"""How many combinations of task functions are cached."""
 
 Callback = Callable[[Future[Any]], None]
 
@@ -53,7 +58,7 @@ class _Client(Protocol):
     calls: RoutedCalls
     peer: Peer
 
-    def submit(self, fn: Callable[..., Any], /, *args: Any) -> Future[Any]: ...
+    def _remote(self, function: Any) -> Any: ...
 
     def failed(self, what: str, error: BaseException) -> Future[Any]: ...
 
@@ -145,6 +150,8 @@ class _Loop:
 
     def __init__(self, client: _Client, n_jobs: int) -> None:
         self._client = client
+        self._remote = lru_cache(MOST_FUNCTIONS)(client._remote)
+        """Returns a remote function. Only the first batch checks its variables for changes."""
         # The group runs all batches that it has. So with more executors than `n_jobs`, none is sent ahead.
         self._most = n_jobs if n_jobs < _most_executors(client) else float("inf")
         self._waiting = deque[tuple[Any, Callback]]()
@@ -188,6 +195,7 @@ class _Loop:
         own_files.expects_reuse.set(True)
         while self._send_next():
             pass
+        self._remote.cache_clear()  # joblib keeps the loop, and the functions may hold large values
 
     def _send_next(self) -> bool:
         """Wait until a batch may be sent, and send it. Return False if the loop has ended."""
@@ -220,8 +228,16 @@ class _Loop:
     def _send(self, batch: Any) -> Future[Any]:
         try:
             functions = {id(item[0]): item[0] for item in batch.items}
+            run = applying(functions.values())
+            if numbered := tuple(filter(_is_sent_once, functions.values())):
+                numbers = {id(function): number for number, function in enumerate(numbered)}
+                batch.items = [
+                    (numbers.get(id(function), function), *rest) for function, *rest in batch.items
+                ]
+                run = _with_functions((run, numbered))
             is_separated = len(batch) > 1 and self._client.peer.takes_parts
-            return self._client.submit(applying(functions.values()), _Batch(batch) if is_separated else batch)
+            future: Future[Any] = self._remote(run)(_Batch(batch) if is_separated else batch)
+            return future
         except BaseException as error:  # joblib would wait for ever
             return self._client.failed("a batch of joblib", error)
 
@@ -237,6 +253,29 @@ class _Loop:
         while (callback := self._callbacks.get()) is not None:
             callback()
             del callback  # it has the result
+
+
+def _is_sent_once(function: Any) -> bool:
+    """Return whether tasks can refer to a function by number. A closure may share objects with arguments."""
+    is_plain = type(function) is FunctionType and not function.__closure__
+    return is_plain and not is_imported(function) and not pickling.executors_python
+
+
+@lru_cache(MOST_FUNCTIONS)
+def _with_functions(parts: tuple[Callable[..., Any], tuple[FunctionType, ...]]) -> Callable[..., Any]:
+    """Return a function that runs a batch whose tasks have numbers in place of these functions.
+
+    Otherwise each batch would contain a script's function with all its global variables.
+    """
+    apply, functions = parts
+
+    def ray_sched_batch(batch: Any) -> Any:
+        tasks = getattr(batch, "_batch", batch)
+        tasks.items = [(functions[each] if type(each) is int else each, *rest) for each, *rest in tasks.items]
+        return apply(batch)
+
+    vars(ray_sched_batch).update(vars(apply))  # its title
+    return pickling.by_value(ray_sched_batch, _with_functions, parts)
 
 
 class _Batch:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import queue
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from types import SimpleNamespace
 
 import joblib
@@ -21,13 +22,18 @@ class PlayedClient:
     """Runs batches at once. With `holds`, the test takes them from `sent`, and runs them."""
 
     peer = SimpleNamespace(takes_parts=False)
+    checks = 0
 
     def __init__(self, present=4, most=4, *, holds=False, argument_bytes=0):
         self.count_executors = lambda: ExecutorCounts(present, most)
         self.sent, self.open, self.most_open = queue.Queue(), 0, 0
         self._holds, self._argument_bytes = holds, argument_bytes
 
-    def submit(self, function, batch):
+    def _remote(self, function):
+        self.checks += 1
+        return lambda batch: self._submit(partial(function, batch))
+
+    def _submit(self, batch):
         future = Future()
         future.argument_bytes = self._argument_bytes
         self.open += 1
@@ -51,6 +57,14 @@ def test_the_thread_that_receives_a_result_does_not_wait_for_joblib() -> None:
     client.run(*client.sent.get(timeout=WAIT_S))
     assert threads.get(timeout=WAIT_S) is not threading.current_thread()
     loop.close()
+
+
+def test_each_loop_checks_its_variables_once() -> None:
+    double = delayed(lambda x: 2 * x)
+    with joblib_backend.config(client := PlayedClient()), Parallel(2, batch_size=1) as parallel:
+        for loops in 1, 2:
+            assert parallel(map(double, range(60))) == [*range(0, 120, 2)]
+            assert client.checks == loops
 
 
 def test_quick_items_share_calls() -> None:
