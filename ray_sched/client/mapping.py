@@ -21,7 +21,6 @@ import reprlib
 import sys
 import threading
 import time
-import warnings
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Final, TypedDict, TypeVar
@@ -29,9 +28,10 @@ from typing import Any, Final, TypedDict, TypeVar
 from ray_sched.client.calls.map_parts import Item, MapParts
 from ray_sched.client.calls.pending_block import BlockMaker, PendingBlock
 from ray_sched.client.future import Future
+from ray_sched.client.progress_bar import progress_bar
 from ray_sched.code.captured import CONSTANTS
 from ray_sched.errors import BadMessageError, InvalidArgumentError, NotRunningError
-from ray_sched.runtime import nesting
+from ray_sched.runtime import nesting, program_warnings
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization.small_values import loads_result
 from ray_sched.wire import calls_pb2 as pb
@@ -181,7 +181,7 @@ class Mapping:
             self.send_all()
             reason = "" if self._error is None else repr(self._error)
         if reason:
-            warnings.warn(
+            program_warnings.warn(
                 f"the remaining items of a map were not submitted: {reason}", RuntimeWarning, stacklevel=1
             )
 
@@ -355,10 +355,8 @@ def _length_of(iterables: Sequence[Any]) -> int | None:
 
 
 def with_progress(results: Iterator[T], iterables: Iterable[Iterable[Any]]) -> Iterator[T]:
-    """Yield the results, and show a bar with their number on the terminal."""
-    import click
-
+    """Yield the results, and show a bar with their number."""
     lengths = [operator.length_hint(each, -1) for each in iterables]
     length = None if -1 in lengths else min(lengths)
-    with click.progressbar(results, length=length, label="calls", show_pos=True, file=sys.stderr) as bar:
+    with progress_bar("calls", length, results) as bar:
         yield from bar

@@ -7,6 +7,8 @@ import logging
 from typing import Final
 
 MAX_TEXT: Final = 20_000
+HAS_OWN_LEVEL: Final = "ray_sched_has_own_level"
+"""An attribute of a record whose logger has its level from the function, and not from the program."""
 _LEFT_OUT: Final = ("args", "exc_info", "message", "asctime")
 _FORMATTER: Final = logging.Formatter()
 

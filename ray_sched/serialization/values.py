@@ -15,6 +15,7 @@ import json
 import pickle
 import pickletools
 from collections.abc import Iterator
+from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Final
 
 from ray_sched import pickling
@@ -435,8 +436,19 @@ def _runs_code(body: bytes) -> bool:
     return not names.isdisjoint(("GLOBAL", "STACK_GLOBAL"))
 
 
+def manager_hint(error: BaseException) -> str:
+    """Return the advice for an error of unpickling if a `multiprocessing.Manager` has caused it, else ""."""
+    modules = {frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__)}
+    if "multiprocessing.managers" not in modules:
+        return ""
+    return (
+        "; the queues and other proxies of a multiprocessing.Manager work only in its program's child "
+        "processes: use client.counter, client.dict or client.set, or yield items and read them with stream()"
+    )
+
+
 def _not_loaded(error: Exception) -> BadMessageError:
-    hint = ""
+    hint = manager_hint(error)
     if isinstance(error, ModuleNotFoundError):
         hint = (
             "; make the module importable here (PYTHONPATH where the executors are started), or have "

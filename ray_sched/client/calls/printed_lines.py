@@ -43,7 +43,8 @@ def _log(sent: cb.LoggedRecord) -> bool:
     is_nested = nesting.on_warning is not None  # the executor passes it on to the function's program
     if not (logger.hasHandlers() or is_nested):
         return sent.is_silent
-    if logger.isEnabledFor(record.levelno):
+    has_own_level = hasattr(record, log_records.HAS_OWN_LEVEL)
+    if logger.isEnabledFor(record.levelno) or (has_own_level and record.levelno > logger.manager.disable):
         with contextlib.suppress(Exception):  # an error of a filter is not the call's
             logger.handle(record)
     return True

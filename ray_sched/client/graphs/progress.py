@@ -6,7 +6,6 @@ Dask's other callbacks are not called. A cache needs each result, and a profiler
 from __future__ import annotations
 
 import contextlib
-import sys
 import time
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
@@ -14,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from ray_sched.client.graphs.locks import is_instance
 from ray_sched.client.graphs.rewriting import Graph, Key
 from ray_sched.client.mapping import COUNT_S
+from ray_sched.client.progress_bar import progress_bar
 from ray_sched.wire import calls_pb2 as pb
 
 TITLE: Final = "Dask graph"
@@ -47,12 +47,7 @@ class GraphProgress:
         """Show the bars within the block."""
         with contextlib.ExitStack() as at_end:
             if has_own_bar:
-                import click
-
-                bar = click.progressbar(
-                    length=len(self._graph), label="tasks", show_pos=True, file=sys.stderr
-                )
-                self._bar = at_end.enter_context(bar)
+                self._bar = at_end.enter_context(progress_bar("tasks", len(self._graph)))
             for callback in _active_bars():
                 at_end.enter_context(self._calling(callback))
             yield

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import ray_sched
-from ray_sched.cluster.launch import config_loading
+from ray_sched.cluster.launch import config_loading, forgotten_groups
 from ray_sched.cluster.launch.policy_check import with_checked_policy
 from ray_sched.config import Config, SecurityConfig
 from ray_sched.errors import ConfigError, NotRunningError
@@ -36,7 +36,8 @@ def start(
 ) -> Client:
     """Start a group on this machine, and return its client.
 
-    The group stops when the client is closed or the program exits.
+    The group stops when the client is closed or the program exits. A further `start` warns if this client is
+    no longer reachable, or if its notebook cell runs again.
 
     `client.group.url` is the URL of its web page, and `client.group.host` is its IP address.
 
@@ -75,6 +76,7 @@ def start(
         settings = config_loading.load(source, variables, flags, private)
     if settings.ray_address:
         raise ConfigError("start() does not support ray_address: use ray-sched up and connect()")
+    forgotten_groups.warn()
     group = _Group(with_checked_policy(settings), is_last=settings.group_name == unused_host)
     try:
         # Only now, while the supervisor imports Ray.
@@ -87,6 +89,7 @@ def start(
         group.stop()
         raise
     client.group = group
+    forgotten_groups.add(client, group.host, group.is_running)
     at_exit(group.stop)
     return client
 
@@ -116,6 +119,9 @@ class _Group:
     def url(self) -> str:
         self.wait_for("ready")
         return str(self._known.get("url", ""))
+
+    def is_running(self) -> bool:
+        return os.getpid() == self._pid and self._supervisor.poll() is None
 
     def wait_for(self, name: str) -> None:
         """Wait for an event of the supervisor, which has a time limit. Raises NotRunningError."""

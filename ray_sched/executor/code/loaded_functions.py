@@ -41,7 +41,7 @@ from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import describe, kind_of
 from ray_sched.serialization import unpickling
-from ray_sched.serialization.values import from_value, stored_value
+from ray_sched.serialization.values import from_value, manager_hint, stored_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
 UNPINNED_LIMIT: Final = 100
@@ -53,6 +53,8 @@ MAX_UNPINNED: Final = 10_000
 """The limit grows by one whenever a removed function is needed again, up to this number."""
 UNPINNED_BYTES: Final = 1 << 28
 """The limit for the size of the functions without a pin. The latest one is always kept."""
+COLLECTED_BYTES: Final = 1 << 24
+"""Removing a function with this much data is worth a garbage collection."""
 IDLE_RUN_S: Final = 10.0
 """When a program runs again, the functions of earlier runs are removed if they were idle for this time."""
 LAST_CODE: Final = 2**64
@@ -260,12 +262,37 @@ class Functions:
         if name in self._removed:
             del self._removed[name]
             self._unpinned_limit = min(self._unpinned_limit + 1, MAX_UNPINNED)
+        has_garbage = self._remove_old_versions(new)
         self._others[name] = new
         size = sum(len(loaded.body) + loaded.data_bytes for loaded in self._others.values())
         while len(self._others) > self._unpinned_limit or (size > UNPINNED_BYTES and len(self._others) > 1):
             removed, oldest = self._others.popitem(last=False)
             size -= len(oldest.body) + oldest.data_bytes
             self._removed[removed] = None
+            has_garbage |= oldest.data_bytes >= COLLECTED_BYTES
+            del oldest
+        if has_garbage:
+            gc.collect()  # functions and their global variables refer to each other
+
+    def _remove_old_versions(self, new: _Loaded) -> bool:
+        """Remove the functions of earlier versions of a program's modules. Return whether there were any.
+
+        The most recently used version stays, because its calls may still alternate with the new ones.
+        """
+        if new.program is None or not new.program.tops:
+            return False
+        versions = {
+            name: loaded.program.imports
+            for name, loaded in self._others.items()
+            if loaded.program
+            and loaded.program.imports is not new.program.imports
+            and loaded.program.lineage == new.program.lineage
+        }
+        latest = next(reversed(versions.values()), None)
+        names = [name for name, imports in versions.items() if imports is not latest]
+        for name in names:
+            del self._others[name]
+        return bool(names)
 
     def _remove_earlier_runs(self, new: _Loaded) -> None:
         """Free what earlier runs from the same folder have loaded, such as a model in a cache."""
@@ -516,7 +543,8 @@ def _keeps_no_state(function: Any) -> bool:
 
 
 def _load_error(name: str, body: bytes, cause: BaseException) -> LoadError:
-    is_original, hint = False, ""
+    is_original = False
+    hint = manager_hint(cause)
     with suppress(BadMessageError):
         is_original = _is_original(stored_value(body))
     if isinstance(cause, ModuleNotFoundError):

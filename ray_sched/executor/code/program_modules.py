@@ -18,7 +18,7 @@ import re
 import sys
 import tempfile
 import zipfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import cached_property
@@ -61,6 +61,25 @@ class CannotShareError(BaseException):
         self.obstacle = obstacle
 
 
+class _Imports:
+    """The imported modules of a program. Its versions share them as long as no module's files differ."""
+
+    def __init__(self, contents: Mapping[str, object]) -> None:
+        self.contents = {**contents}
+        """For each top-level module: its origin, and the hashes of its files."""
+        self.unsent: set[str] = set()
+        """The program's top-level modules that its archive lacks, and that it has imported from this disk."""
+        self.modules: dict[str, ModuleType] = {}
+        """The program's modules, while another program has `sys.modules`."""
+        self.variables = ModuleVariables()
+        self.settings: ProgramSettings | None = None
+        """The settings of the version that has had the process last."""
+
+    def agrees_with(self, other: _Imports) -> bool:
+        is_equal = all(self.contents.get(top, each) == each for top, each in other.contents.items())
+        return is_equal and self.unsent.isdisjoint(other.contents)
+
+
 class LoadedProgram:
     """One version of a program, with its surroundings. If it has modules, each run has its own."""
 
@@ -75,11 +94,11 @@ class LoadedProgram:
         self.manifest = Manifest(**json.loads((folder / MANIFEST).read_text()))
         self.tops = frozenset(self.manifest.origins)
         self.files = files._replace(has_modules=bool(self.tops))
-        self.unsent: set[str] = set()
-        """The program's top-level modules that its archive lacks, and that it has imported from this disk."""
-        self.modules: dict[str, ModuleType] = {}
-        """The program's modules, while another program has `sys.modules`."""
-        self.variables = ModuleVariables()
+        has_versions = self.tops and files.run
+        self.lineage = (files.run, files.surroundings, self.manifest.folder) if has_versions else object()
+        """Equal for the versions of a running program, which differ only in their files."""
+        self.imports = _Imports(self._contents())
+        self.variables = self.imports.variables
         self.copies = self._copies_by_original()
         """The copy of each file and folder in the top-level modules that this machine has."""
         self.originals = {copy: original for original, copy in self.copies.items()}
@@ -89,6 +108,24 @@ class LoadedProgram:
         """Whether a module of the program may read the command line."""
         with zipfile.ZipFile(io.BytesIO(self.files.archive)) as archive:
             return any(_names_argv(archive.read(name)) for name in archive.namelist() if name.endswith(".py"))
+
+    def _contents(self) -> dict[str, list[object]]:
+        contents: dict[str, list[object]] = {top: [origin] for top, origin in self.manifest.origins.items()}
+        with zipfile.ZipFile(io.BytesIO(self.files.archive)) as archive:
+            for name in archive.namelist():
+                if name != MANIFEST and (top := re.split("[./]", name)[0]) in contents:
+                    contents[top] += name, hashlib.sha256(archive.read(name)).digest()
+        return contents
+
+    def share_imports(self, others: Iterable[LoadedProgram]) -> None:
+        """Use the modules that another version has imported, if there is one with the same files for them."""
+        for other in others:
+            imports = other.imports
+            if other.lineage == self.lineage and imports.settings and imports.agrees_with(self.imports):
+                imports.contents.update(self.imports.contents)
+                self.imports = imports
+                self.variables = imports.variables
+                return
 
     def _copies_by_original(self) -> dict[str, str]:
         with zipfile.ZipFile(io.BytesIO(self.files.archive)) as archive:
@@ -281,11 +318,17 @@ class LoadedPrograms:
         own_modules.set_has_program(program is not None)
         if program is None:
             return
-        self._hidden = _take(program)
-        sys.modules.update(program.modules)
-        for name in program.tops & program.modules.keys():
-            own_modules.add(program.modules[name])
-        unpickling.program_modules = program.tops
+        if program.imports.settings is None:
+            program.share_imports(reversed([*self._known.values()]))
+        imports = program.imports
+        if imports.settings is not None and imports.settings is not program.settings:
+            program.settings.inherit(imports.settings)
+        imports.settings = program.settings
+        self._hidden = _take(imports)
+        sys.modules.update(imports.modules)
+        for name in imports.contents.keys() & imports.modules.keys():
+            own_modules.add(imports.modules[name])
+        unpickling.program_modules = frozenset(imports.contents)
         sources.given = program.files
         sys.path[:] = [str(program.folder), *self._with_packages(program.manifest)]
         if reference.PACKAGE in program.tops:
@@ -293,8 +336,8 @@ class LoadedPrograms:
 
     def _leave(self, program: LoadedProgram) -> None:
         searched, self._searched = self._searched, set()
-        program.unsent.update(filter(_is_own, [*searched]))
-        program.modules = _take(program)
+        program.imports.unsent.update(filter(_is_own, [*searched]))
+        program.imports.modules = _take(program.imports)
         sys.modules.update(self._hidden)
         for entry in sys.path:
             if not str(entry).startswith("/"):  # Python remembers which folder that was
@@ -390,12 +433,12 @@ class _Loader(SourceFileLoader):
         super().exec_module(module)
 
 
-def _take(program: LoadedProgram) -> dict[str, ModuleType]:
+def _take(imports: _Imports) -> dict[str, ModuleType]:
     """Remove from `sys.modules` whatever has the name of a module of the program, and return it."""
-    if not (tops := program.tops | program.unsent):
+    if not (tops := imports.contents.keys() | imports.unsent):
         return {}
     taken = {name: module for name, module in sys.modules.copy().items() if name.partition(".")[0] in tops}
     for name in taken:
         del sys.modules[name]
-    own_modules.forget(program.tops)
+    own_modules.forget(imports.contents)
     return taken

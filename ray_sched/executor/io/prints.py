@@ -26,7 +26,11 @@ from ray_sched.code.surroundings import is_group_logger
 from ray_sched.core.catalog.registry import GENERATED_MARK, is_private
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.executor.io.reports import Reports
-from ray_sched.executor.process.process_settings import set_callers_log_level
+from ray_sched.executor.process.process_settings import (
+    has_own_log_level,
+    keep_log_levels_in_imports,
+    set_callers_log_level,
+)
 from ray_sched.observe import log_records
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -133,11 +137,14 @@ class Prints:
         if logging.lastResort is not None:  # it writes to `sys.stderr` unless functions add handlers
             logging.lastResort.setLevel(logging.NOTSET)
             logging.lastResort.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
+        keep_log_levels_in_imports()
         # A handler of our own at the root would make `logging.basicConfig` do nothing.
         call_handlers = logging.Logger.callHandlers
 
         def handle(logger: logging.Logger, record: logging.LogRecord) -> None:
             if self._is_for_program(logger):
+                if has_own_log_level(logger):
+                    setattr(record, log_records.HAS_OWN_LEVEL, True)
                 self._send_record(record, partial(call_handlers, logger, record))
             else:
                 call_handlers(logger, record)

@@ -18,6 +18,7 @@ import socket
 import sys
 import tempfile
 import threading
+import traceback
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -29,6 +30,7 @@ from ray_sched.executor.process import environment
 
 _replaced_levels: Final[dict[str, int]] = {}
 """The levels that named loggers had before they got those of the present program."""
+_programs_log_levels: Mapping[str, int] = {}
 _callers_log_level = logging.WARNING
 
 
@@ -51,6 +53,11 @@ class ProgramSettings:
         """Give the named loggers the levels that they have in the program. It must have the process."""
         self._log_levels = dict(levels)
         _set_log_levels(self._log_levels)
+
+    def inherit(self, other: ProgramSettings) -> None:
+        """Take over the settings of a program whose modules this one uses. Imports may have changed them."""
+        self._of_process = {name: value for name, value in other._of_process.items() if name != "sys.path"}
+        self._of_context = _get_all(_OF_CONTEXT) if _context_owner.get() is other else other._of_context
 
     def save(self) -> None:
         """Save the settings of the process, before another program gets it."""
@@ -105,7 +112,31 @@ def set_callers_log_level(level: int) -> None:
     logging.root.setLevel(level)
 
 
+def has_own_log_level(logger: logging.Logger) -> bool:
+    """Return whether a function has set the level that applies to a logger."""
+    while not logger.level and logger.parent is not None:
+        logger = logger.parent
+    return logger.level != (_programs_log_levels.get(logger.name) if logger.parent else _callers_log_level)
+
+
+def keep_log_levels_in_imports() -> None:
+    """Let no import replace one of the program's log levels. The program has set it after that import."""
+    set_level = logging.Logger.setLevel
+
+    def set_unless_importing(logger: logging.Logger, level: int | str) -> None:
+        set_level(logger, level)
+        if programs_level := _programs_log_levels.get(logger.name):
+            files = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(sys._getframe()))
+            if any(file.startswith("<frozen importlib") for file in files):
+                _replaced_levels[logger.name] = logger.level
+                set_level(logger, programs_level)
+
+    logging.Logger.setLevel = set_unless_importing  # type: ignore[method-assign, assignment]
+
+
 def _set_log_levels(levels: Mapping[str, int]) -> None:
+    global _programs_log_levels
+    _programs_log_levels = levels
     for name in _replaced_levels.keys() - levels.keys():
         logging.getLogger(name).setLevel(_replaced_levels.pop(name))
     for name, level in levels.items():
