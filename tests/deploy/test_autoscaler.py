@@ -59,6 +59,7 @@ class AutoscaledHead:
         shipped = yaml.safe_load((Path(__file__).parents[2] / "cluster.yaml").read_text())
         self.cluster = prepare_config(shipped | {"file_mounts": {}})
         self.cluster["provider"] |= {
+            "type": "fake",  # nothing may reach AWS
             "foreground_node_launch": True,
             "disable_node_updaters": True,
             "worker_liveness_check": False,
@@ -75,7 +76,11 @@ class AutoscaledHead:
         """Run the head up to `ray start`, and return the autoscaler that this command would start."""
         self.upload()
         command = RayCommand(["ray", "start", "--head", f"--autoscaling-config={self._file}"])
-        with mock.patch("subprocess.run", side_effect=SystemExit) as run, contextlib.suppress(SystemExit):
+        with (
+            mock.patch("subprocess.Popen", side_effect=AssertionError("this test must start no process")),
+            mock.patch.object(running, "HeadStart", side_effect=SystemExit) as run,
+            contextlib.suppress(SystemExit),
+        ):
             running._run_head(command, CONFIG)
         file = RayCommand(run.call_args.args[0]).cluster_file
         with mock.patch.object(autoscaler, "_get_node_provider", return_value=self.cloud):
