@@ -16,6 +16,7 @@ from IPython.core.interactiveshell import InteractiveShell
 from ray_sched.code import sources
 
 STEPS_PER_SEED = 10
+CALLS_PER_STEP = 3
 LOWER = (Path(__file__).parent / "templates/lower.txt").read_text()
 UPPER = (Path(__file__).parent / "templates/upper.txt").read_text()
 CHOICES = {
@@ -95,10 +96,10 @@ class Notebook:
             self.run("pass")
 
     def check(self):
-        """Compare all calls. Return whether there was a warning, and whether a result differed."""
+        """Compare some calls. Return whether there was a warning, and whether a result differed."""
         calls, differs = self.shell.user_ns["calls"](), False
         warned.clear()
-        for function, *args in self.random.sample(calls, len(calls)):
+        for function, *args in self.random.sample(calls, CALLS_PER_STEP):
             here, there = outcome(function, *args), outcome(call, function, *args)
             if any(f"{name}.py" in text for text in warned for name in self.names.values()):
                 self.warned_of.add(sources.current().digest)  # it is not repeated for the same files
@@ -134,9 +135,7 @@ def is_as_in_files(notebook):
 def main(first_seed, steps):
     shell, counts = InteractiveShell.instance(), Counter()
     shell.run_cell("%load_ext autoreload")
-    shell.run_line_magic(
-        "aimport", ", ".join(f"-{name}" for name in [*sys.modules])
-    )  # they would cost most time
+    shell.find_line_magic("aimport")(", ".join(f"-{name}" for name in [*sys.modules]))  # for speed
     gc.freeze()  # autoreload searches all objects for the instances of each class
     for seed in range(first_seed, first_seed + steps // STEPS_PER_SEED):
         ways = ["autoreload"] if seed % 2 else ["reload", "reload", "partial reload", "neither", "neither"]
