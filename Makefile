@@ -5,7 +5,7 @@
 #   make test-unit     run the tests that need no group, in about a minute
 #   make test          run the tests that are not marked `slow`, and test-local (ARGS="-k name" selects tests, slow or not)
 #   make test-slow     run the tests that are marked `slow`, and test-metrics
-#   make test-local    run the tests of Ray's local mode, with the last Ray that has it
+#   make test-local    run the black-box tests on a local group, and the tests of Ray's own local mode with Ray 2.53
 #   make test-metrics  run the tests of metrics and `ray list`, with ray[default]
 #   make test-deploy   run the commands of the deployment files in simulated containers
 #   make test-cluster  run `ray up` on simulated machines, and reboot them (QUICK=1 for a subset)
@@ -54,6 +54,7 @@ JOBS ?= 3
 
 LOCAL_VENV := .venv-local-mode
 LOCAL_TESTS := tests/local_mode tests/core/dispatch/test_dispatch.py tests/core/pins/test_pinning.py tests/core/catalog/test_updates.py
+IN_BOTH_MODES := $(addprefix tests/system/test_,$(addsuffix .py,api work generators batches shared_values cloudburst_api))
 
 METRICS_VENV := .venv-metrics
 METRICS_TESTS := tests/metrics/test_endpoint.py tests/nodes/test_tour.py
@@ -85,7 +86,7 @@ WHEEL := build/wheel-to-test
 # Django, Dask and joblib. The tests in `programs` share one real group.
 VERSION_TESTS := tests/serialization tests/code tests/wire_format tests/executor/run tests/executor/code tests/web \
 	tests/client/test_versions.py tests/core/jobs tests/kvs/test_client.py tests/cli/test_arguments.py \
-	$(addprefix tests/programs/test_,$(addsuffix .py,kinds_of_code modules dask joblib frameworks))
+	$(addprefix tests/programs/test_,$(addsuffix .py,kinds_of_code modules dask joblib frameworks pytest_plugin))
 
 # They run alone, because timers add to each call on an overloaded machine.
 BUDGET_TESTS := tests/actors/test_call_budget.py
@@ -141,8 +142,9 @@ test-slow: $(VENV)/.installed-dev $(FOR_SLOW_TESTS)
 	$(MAKE) --no-print-directory test-metrics
 
 # That version of Ray leaves files open.
-test-local: $(LOCAL_VENV)/.installed
+test-local: $(LOCAL_VENV)/.installed $(VENV)/.installed-dev
 	$(LOCAL_VENV)/bin/python -m pytest -q -W ignore::ResourceWarning $(LOCAL_TESTS)
+	LOCAL_GROUP=1 $(BIN)/python -m pytest -q $(PLUGINS) -m "not slow and not nightly" $(IN_BOTH_MODES)
 
 test-metrics: $(METRICS_VENV)/.installed
 	$(METRICS_VENV)/bin/python -m pytest -q $(METRICS_TESTS)
@@ -171,7 +173,7 @@ NAMES := sed -n 's/==.*//p'
 # No lock file: this environment is what a user gets today.
 test-latest: export RAY_SCHED_ANY_RAY := $(UNBOUNDED)
 test-latest: $(WHEEL)/.built | $(LATEST_VENV)/bin/python
-	$(call upgrade,$(LATEST_VENV),"$$(echo $(WHEEL)/*.whl)[version-tests]")
+	$(call upgrade,$(LATEST_VENV),"$$(echo $(WHEEL)/*.whl)[version-tests]" "fastapi<1" "sqlalchemy<3")
 ifdef UNBOUNDED
 	$(call upgrade,$(LATEST_VENV),$$($(LATEST_VENV)/bin/python -m pip freeze | $(NAMES)))
 endif

@@ -51,7 +51,7 @@ class LocalGroup(Group):
     """A group in this process. As a context manager, it stops at the end of the block."""
 
     def __init__(self, config: Config, started: Group, clean_up: contextlib.ExitStack) -> None:
-        super().__init__(started.name, started.handles, started._addresses)
+        super().__init__(started.name, started.handles, started.addresses)
         self.config = config
         """The group's settings. After a stop, `start(group.config)` starts the same group again."""
         self.host = config.host

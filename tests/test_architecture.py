@@ -19,7 +19,7 @@ from ray_sched.moved import MOVED
 
 ROOT = Path(ray_sched.__file__).parent
 LAYERS = (
-    {"cli", "cloudburst", "django", "local"},
+    {"cli", "cloudburst", "django", "local", "pytest_plugin", "testing"},
     {"actors"},
     {"web"},
     {"scheduler", "executor"},

@@ -91,7 +91,7 @@ class Group:
         self.name = name
         self.handles = handles
         self._runtime = actor_runtime.of(name)
-        self._addresses = addresses
+        self.addresses = addresses
         """The `HOST:PORT`s that have to be free after the stop."""
 
     @classmethod
@@ -359,7 +359,7 @@ class Group:
     def _await_end(self, deadline: float, timeout_s: float) -> None:
         while True:
             left = sorted(set(self.handles) & set(names.roles_by_group().get(self.name, [])))
-            left = left or [address for address in self._addresses if accepts(address, _POLL_S)]
+            left = left or [address for address in self.addresses if accepts(address, _POLL_S)]
             if not left:
                 return
             if time.monotonic() > deadline:

@@ -28,11 +28,15 @@ def locked():
 """
 
 
-def test_all_kinds_of_functions_are_called_and_enqueued(program: Program) -> None:
+IN_LOCAL_GROUP = "from ray_sched.testing import local_group\nwith local_group(): exec(open('main.py').read())"
+
+
+@pytest.mark.parametrize("arguments", [(), ("-c", IN_LOCAL_GROUP)], ids=["real", "local"])
+def test_all_kinds_of_functions_are_called_and_enqueued(program: Program, arguments: tuple[str, ...]) -> None:
     late = "import ray_sched\n@ray_sched.function\ndef late():\n    return 'late'\n"
     program.copy(SCRIPTS / "jobs")
     program.write({"kinds_late.py": late, "site-packages/installed_tasks.py": INSTALLED})
-    program.run(PYTHONPATH=str(program.folder / "site-packages"))
+    program.run(*arguments, PYTHONPATH=str(program.folder / "site-packages"))
 
 
 VERSION = """

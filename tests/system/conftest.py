@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import ray_sched
+from ray_sched import local
 from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from ray_sched.config import Config
@@ -30,6 +31,23 @@ CONFIG = Config(host=GROUP_IP, start_timeout_s=240.0).replace(
 
 HOST = os.environ.get("ONE_PORT", CONFIG.host)
 """What clients connect to. `test_one_port.py` runs tests where only one port can be reached."""
+IS_LOCAL = bool(os.environ.get("LOCAL_GROUP"))
+"""`make test-local` runs the tests of calls, DAGs and jobs on a local group, too."""
+NEED_PROCESSES = {
+    "test_as_many_calls_as_executors_run_side_by_side": "it counts process ids",
+    "test_a_time_limit_stops_even_a_function_that_catches_everything": "its thread keeps an executor",
+    "test_map_with_retries_is_complete_even_if_executors_die": "a function ends its process",
+    "test_a_crash_fails_only_the_call_that_ran": "a function ends its process",
+    "test_an_executor_dies_while_it_streams": "a function ends its process",
+    "test_a_call_that_ends_its_executor_costs_itself_alone": "a function ends its process",
+}
+"""The exceptions, with their reasons."""
+
+
+@pytest.fixture(autouse=IS_LOCAL)
+def unless_it_needs_processes(request: pytest.FixtureRequest) -> None:
+    if reason := NEED_PROCESSES.get(request.node.originalname):
+        pytest.skip(reason)
 
 
 @pytest.fixture(scope="package")
@@ -47,6 +65,10 @@ def group(request: pytest.FixtureRequest) -> Iterator[Group]:
         manager: Any = BaseManager(os.environ["ONE_PORT_GROUP"], os.environ["ONE_PORT_KEY"].encode())
         manager.connect()
         yield manager.group()
+        return
+    if IS_LOCAL:
+        with local.start(CONFIG) as in_process:
+            yield in_process
         return
     request.getfixturevalue("cluster")
     started = Group.start(CONFIG)

@@ -22,7 +22,8 @@ from ray_sched.cluster.group import Group
 from tests.commands import PATIENCE_S, Foreground
 from tests.system.conftest import CONFIG
 
-GUIDES = sorted((Path(__file__).parents[2] / "docs/guides").glob("*.md"))
+GUIDES = sorted(each for each in Path(__file__).parents[2].glob("docs/guides/*.md") if each.stem != "testing")
+"""`tests/programs/test_pytest_plugin.py` runs that guide, also from the wheel."""
 BLOCK = re.compile(r"^```(python|console)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 SLOW = ("jobs", "many-calls", "model-service", "pipelines", "text-model")

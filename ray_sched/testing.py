@@ -1,0 +1,261 @@
+"""A private local group for one test, which can hold, list and run jobs. See `docs/testing.md`."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import warnings
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from typing import Any, Final
+
+from ray_sched import local
+from ray_sched.blobs import own_files, shared_files
+from ray_sched.client import declared
+from ray_sched.client.client import Client
+from ray_sched.client.functions import RemoteFunction
+from ray_sched.client.jobs import Job
+from ray_sched.client.values.arguments import parse_given
+from ray_sched.cluster import names, ray_environment
+from ray_sched.cluster.actor_client import ActorClient
+from ray_sched.core.calls.call import header_of
+from ray_sched.core.catalog.registry import arguments_of
+from ray_sched.core.placement.limits import ALL_JOBS
+from ray_sched.errors import InvalidArgumentError, RefusedError, TimedOutError
+from ray_sched.runtime import placeholders
+from ray_sched.runtime.remote_errors import title
+from ray_sched.serialization.values import from_value, loads
+from ray_sched.wire import answer_forms
+from ray_sched.wire import cloudburst_pb2 as cb
+
+__all__ = ["EnqueuedJob", "TestGroup", "local_group"]
+
+POLL_S: Final = 0.005
+SETTLE_S: Final = 5.0
+"""How long running calls may go on after the end of their test."""
+_OPEN: Final = ("waiting", "running")
+
+
+@dataclass(frozen=True)
+class EnqueuedJob:
+    """A waiting job with its arguments, as returned by `TestGroup.enqueued`."""
+
+    id: str
+    """The job's id, for `Client.future` and `Client.cancel`."""
+    function: str
+    """The name of its function or DAG."""
+    args: tuple[Any, ...]
+    """Copies of its positional arguments."""
+    kwargs: dict[str, Any]
+    """Copies of its keyword arguments."""
+    due_at: datetime | None
+    """The earliest start time, if the job is delayed or in backoff."""
+
+
+class TestGroup:
+    """The group of one test. `local_group` and the fixture `ray_sched_group` return it."""
+
+    __test__ = False  # pytest would collect the class in each module that imports it
+
+    def __init__(self, group: local.LocalGroup) -> None:
+        self.host = group.config.address
+        """The group's address."""
+        self.url = group.url
+        """The URL of the web page, with its token; "" unless `web.port` is set."""
+        self._group = group
+        self._reported: set[tuple[str, datetime | None]] = set()
+        """The ends of jobs that `run_jobs` has returned or raised."""
+        self._settle_by: float | None = None
+
+    @property
+    def client(self) -> Client:
+        """A client of the group."""
+        return declared.client_for(self.host)
+
+    def hold_jobs(self) -> None:
+        """Let no further job start, except during `run_jobs`. Plain calls still run."""
+        self.client.pause(ALL_JOBS)
+
+    def enqueued(self, function: RemoteFunction[..., Any] | str | None = None) -> list[EnqueuedJob]:
+        """Return the waiting jobs, the oldest first: all, or those of one function.
+
+        Raises:
+            InvalidArgumentError: Jobs are not held, so the result would depend on timing.
+        """
+        if ALL_JOBS not in self.client.pauses():
+            raise InvalidArgumentError(
+                "enqueued() lists held jobs: call hold_jobs() before they are enqueued"
+            )
+        found = []
+        for job in self.client.jobs(state="waiting", function=function):
+            args, kwargs = _read_arguments(self.client, *self._ask(names.INGRESS, "job_call", job.id))
+            found.append(EnqueuedJob(job.id, job.function, args, kwargs, job.due_at))
+        return found
+
+    def run_jobs(
+        self, *, raises: bool = True, timeout_s: float | None = None, max_skips: int = 1000
+    ) -> list[Job]:
+        """Run all jobs to their end, including retries and the jobs that they enqueue.
+
+        Whenever nothing else can run, the earliest delay or backoff is skipped. Returns the jobs that have
+        ended since the previous `run_jobs`. If jobs were held, they are held again afterwards.
+
+        Args:
+            raises: Raise the exception of the first of these jobs that has failed.
+            timeout_s: The timeout in seconds. Default: none, so that you can stop at a breakpoint.
+            max_skips: The maximum number of skipped delays. It stops a job that always enqueues itself again.
+
+        Raises:
+            TimedOutError: Jobs remain after `timeout_s` or `max_skips`.
+            RefusedError: Another pause holds the remaining jobs.
+        """
+        __tracebackhide__ = True
+        was_held = self.client.resume(ALL_JOBS)
+        try:
+            jobs = self._run_all(timeout_s, max_skips)
+        finally:
+            if was_held:
+                self.hold_jobs()
+        ended = [job for job in jobs if (job.id, job.ended_at) not in self._reported]
+        self._reported.update((job.id, job.ended_at) for job in ended)
+        for job in ended:
+            if raises and job.state == "failed":
+                self.client.future(job.id).result()
+        return ended
+
+    def _run_all(self, timeout_s: float | None, max_skips: int) -> list[Job]:
+        """Return all jobs when they have ended."""
+        began = time.monotonic()
+        skips = 0
+        while True:
+            pending = self._pending()
+            if not pending:
+                jobs = self.client.jobs()  # a job may have changed its state between the two lists
+                if not any(job.state in _OPEN for job in jobs):
+                    return jobs
+            elif timeout_s is not None and time.monotonic() - began > timeout_s:
+                raise TimedOutError(f"jobs have not ended within {timeout_s:g} s: {_listed(pending)}")
+            elif self._is_idle() and self._pending() == pending and (job := self._next_delayed(pending)):
+                if skips >= max_skips:
+                    raise TimedOutError(
+                        f"jobs are still delayed after max_skips = {max_skips}: {_listed(pending)}. Does one "
+                        "always enqueue itself again?"
+                    )
+                skips += 1
+                with contextlib.suppress(RefusedError):  # its time has just come
+                    self.client.run_now(job.id)
+            else:
+                time.sleep(POLL_S)
+
+    def _pending(self) -> list[Job]:
+        return [job for state in _OPEN for job in self.client.jobs(state=state)]
+
+    def _next_delayed(self, pending: list[Job]) -> Job | None:
+        """Return the job whose delay ends first. Raises RefusedError if there is none, and a pause blocks."""
+        now = datetime.now(timezone.utc)
+        delayed = [job for job in pending if job.due_at is not None and job.due_at > now]
+        if not delayed and (paused := [name for name, held in self.client.pauses().items() if held]):
+            raise RefusedError(f"{paused[0]!r} is paused, so jobs cannot end: call client.resume first")
+        return min(delayed, key=lambda job: job.due_at or now, default=None)
+
+    def _is_idle(self) -> bool:
+        """Return whether each running call only waits for another call."""
+        sent = self._sent_calls()
+        return not sent or sent <= sum(each["waits_for_a_call"] for each in self._running())
+
+    def _sent_calls(self) -> int:
+        return int(self._ask(names.INGRESS, "status")["sent_calls"])
+
+    def _running(self) -> list[dict[str, Any]]:
+        executors = filter(names.is_executor, self._group.handles)
+        return [each for role in executors for each in self._ask(role, "status")["doing"]]
+
+    def settle(self) -> list[str]:
+        """Internal: hold the jobs, and wait for the running calls. Return the functions that still run."""
+        self._settle_by = self._settle_by or time.monotonic() + SETTLE_S
+        self.hold_jobs()
+        while not self._is_idle():
+            if time.monotonic() > self._settle_by:
+                return sorted({title(each["function"]) for each in self._running()})
+            time.sleep(POLL_S)
+        return []
+
+    def _ask(self, role: str, method: str, *args: Any) -> Any:
+        timeout_s = self._group.config.constants.request_timeout_s
+        return ActorClient(self._group.name, role).get(method, *args, timeout_s=timeout_s)
+
+
+@contextlib.contextmanager
+def local_group(settings: Mapping[str, Any] | None = None) -> Iterator[TestGroup]:
+    """Run a private group in this process. Within the block, decorated functions and `connect()` use it.
+
+    At the end, running calls get 5 s to finish, and waiting jobs are dropped.
+
+    Args:
+        settings: [Settings](settings.md), such as `{"executor.count": 3}`.
+
+    Raises:
+        ConfigError: A setting is invalid.
+    """
+    with (
+        local.start(settings or {}, ray_local_mode=False) as started,
+        ray_environment.variables({"RAY_SCHED_HOST": started.config.address}),  # for child processes
+    ):
+        group = TestGroup(started)
+        try:
+            yield group
+        finally:
+            running = group.settle()
+    if running:
+        warnings.warn(
+            f"{', '.join(running)} still ran {SETTLE_S:g} s after the test, and was interrupted: wait for "
+            "its result, or call run_jobs()",
+            stacklevel=3,
+        )
+
+
+def _listed(jobs: list[Job]) -> str:
+    return ", ".join(sorted({f"{job.function} ({job.state})" for job in jobs}))
+
+
+def _read_arguments(client: Client, header: bytes, body: bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments of a job. A future stays one, unless its result was sent along."""
+    given = parse_given(header, body)
+
+    def read_input(id: str) -> Any:
+        answer = given.inputs.get(id, b"")
+        return loads(answer) if answer and answer_forms.is_result(answer) else client.future(id)
+
+    if isinstance(given, cb.DagCall):
+        message = given.function_args[arguments_of(header_of(header).name)]
+    else:
+        message = given
+    objects: dict[int, Any] = {}
+    with placeholders.using(placeholders.reading, read_input):
+        for place, value in enumerate(message.values):
+            if value.joined:  # one pickle has several arguments
+                places = [place + offset for offset in (0, *value.joined)]
+                objects.update(zip(places, _read_value(client, value), strict=True))
+            elif place not in objects:
+                objects[place] = read_input(value.input) if value.input else _read_value(client, value)
+    keywords = message.called_with or message.keywords
+    count = len(objects) - len(keywords)
+    of_keywords = zip(keywords, message.indexes or range(count, len(objects)), strict=True)
+    return tuple(objects[place] for place in range(count)), {word: objects[at] for word, at in of_keywords}
+
+
+def _read_value(client: Client, value: cb.Value) -> Any:
+    def content_of(file: str, key: str) -> shared_files.Content:
+        stored = client.kvs.get_bytes(key) if key else None
+        return shared_files.content_of(file) if stored is None else shared_files.Content(bytearray(stored))
+
+    if not value.shared:
+        return from_value(cb.Value(body=value.joint) if value.joint else value)
+    if value.parts:
+        content = own_files.assembled(value, lambda part: content_of(part.file, part.key))
+    else:
+        content = content_of(value.shared, value.blob.key)
+    if value.type == cb.DEFAULT:
+        return content.load()
+    return from_value(cb.Value(type=value.type, body=bytes(content.parts[0])))

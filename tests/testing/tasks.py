@@ -1,0 +1,60 @@
+"""The functions of a project under test."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from typing import Any
+
+import ray_sched
+
+seen: list[Any] = []
+
+
+def fetch(url: str) -> str:
+    raise AssertionError("the test has not replaced this")
+
+
+@ray_sched.function
+def note(*args: Any, **keywords: Any) -> None:
+    seen.extend(args)
+
+
+@ray_sched.function
+def send(to: str, subject: str = "", *, urgent: bool = False) -> str:
+    logging.getLogger("shop").warning("sending to %s", to)
+    return fetch(to)
+
+
+@ray_sched.function
+def parent(waits: bool) -> None:
+    child = note.options(delay_s=3600).enqueue("child")
+    if waits:
+        child.result()
+
+
+@ray_sched.function
+def forever() -> None:
+    forever.options(delay_s=3600).enqueue()
+
+
+@ray_sched.function
+def spin() -> None:
+    seen.append("started")
+    try:
+        while True:
+            time.sleep(0.005)
+    finally:
+        seen.append("interrupted")
+
+
+@ray_sched.function
+async def double(x: Any) -> Any:
+    await asyncio.sleep(0)
+    return 2 * x
+
+
+@ray_sched.function
+def nested(x: int) -> int:
+    return int(double(x).result())

@@ -1,0 +1,202 @@
+"""`ray_sched.testing`, as the tests of a project use it."""
+
+from __future__ import annotations
+
+import gc
+import inspect
+import logging
+import os
+import pydoc
+import resource
+import signal
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import ray_sched
+from ray_sched import testing
+from ray_sched.testing import TestGroup, local_group
+from tests.testing import tasks
+from tests.waiting import WAIT_S, eventually
+
+
+@pytest.fixture(autouse=True)
+def nothing_seen() -> None:
+    tasks.seen.clear()
+
+
+@pytest.fixture
+def group() -> Iterator[TestGroup]:
+    with local_group() as group:
+        yield group
+
+
+def test_functions_see_mocks_and_log_to_caplog(group: TestGroup, caplog: pytest.LogCaptureFixture) -> None:
+    for reply in "first", "second":
+        with mock.patch.object(tasks, "fetch", return_value=reply) as fetch:
+            assert tasks.send("ada").result(WAIT_S) == reply
+        assert fetch.mock_calls == [mock.call("ada")]
+    assert caplog.messages == ["sending to ada"] * 2
+
+
+def test_breakpoints_and_tracers_reach_functions() -> None:
+    traced, before = set(), threading.gettrace()
+    threading.settrace(lambda frame, event, value: traced.add(frame.f_code))  # as coverage.py does
+    try:
+        with local_group() as group, mock.patch("sys.breakpointhook", lambda: tasks.seen.append("stopped")):
+            group.client.submit(lambda: breakpoint()).result(WAIT_S)  # noqa: PLW0108
+            tasks.note().result(WAIT_S)
+    finally:
+        threading.settrace(before)
+    assert tasks.seen == ["stopped"]
+    assert tasks.note.function.__code__ in traced
+
+
+def test_a_function_follows_the_latest_group(group: TestGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+    tasks.note.enqueue("outer")
+    with local_group() as inner, monkeypatch.context() as patch:
+        patch.setenv("RAY_SCHED_HOST", group.host)
+        tasks.parent.enqueue(False)
+        assert len(inner.run_jobs()) == 2
+    tasks.note.enqueue("outer")
+    assert [job.function for job in group.run_jobs()] == [tasks.note.title] * 2
+
+
+def test_inspecting_a_function_registers_nothing(group: TestGroup) -> None:
+    with mock.patch("ray_sched.client.declared.default_client", side_effect=AssertionError("it connects")):
+        inspect.getmembers(tasks.send)
+        pydoc.render_doc(tasks)
+        assert [*inspect.signature(tasks.send).parameters] == ["to", "subject", "urgent"]
+        with mock.patch.object(tasks, "send", autospec=True) as send:
+            tasks.send.enqueue("ada")
+        send.enqueue.assert_called_once_with("ada")
+    with mock.patch.object(group.client, "register_message", side_effect=AssertionError("it registers")):
+        bound = group.client.function(tasks.fetch)
+        inspect.getmembers(bound)
+        inspect.getmembers(group.client.dag(lambda url: bound(url)))  # noqa: PLW0108
+    assert group.client.list() == []
+
+
+def test_held_jobs_show_their_arguments_as_they_were_enqueued(group: TestGroup) -> None:
+    with pytest.raises(ray_sched.InvalidArgumentError, match="call hold_jobs"):
+        group.enqueued()
+    group.hold_jobs()
+    items, large = [1], os.urandom(3_000_000)
+    first = tasks.note.enqueue(items, items, (2, 3), data=large)
+    items.append(2)
+    tasks.send.options(delay_s=3600).enqueue(urgent=True, subject="hi", to="ada")
+    tasks.note.enqueue(first, [first])
+    group.client.dag(lambda x: tasks.double(tasks.double(x)), name="twice").enqueue(5)
+    noted, sent, dependent, dag = group.enqueued()
+    assert (noted.args, noted.kwargs, noted.due_at) == (([1], [1], (2, 3)), {"data": large}, None)
+    assert (sent.args, sent.kwargs) == ((), {"to": "ada", "subject": "hi", "urgent": True})
+    assert dependent.args[0].id == dependent.args[1][0].id == first.id
+    assert (dag.function, dag.args) == ("twice", (5,))
+    assert group.enqueued(tasks.send) == [sent]
+    assert tasks.double(2).result(WAIT_S) == 4
+    assert not tasks.seen
+
+
+def test_jobs_run_in_the_order_of_their_times_and_are_held_again(group: TestGroup) -> None:
+    group.hold_jobs()
+    tasks.note.options(delay_s=86_400).enqueue("tomorrow")
+    tasks.note.enqueue("now")
+    tasks.parent.enqueue(True)
+    assert [job.state for job in group.run_jobs(timeout_s=WAIT_S)] == ["done"] * 4
+    assert tasks.seen == ["now", "child", "tomorrow"]
+    tasks.note.enqueue()
+    assert len(group.enqueued()) == 1
+
+
+def test_the_last_error_of_a_job_is_raised_once_after_its_handler(group: TestGroup) -> None:
+    with mock.patch.object(tasks, "fetch", side_effect=KeyError("ada")) as fetch:
+        job = tasks.send.options(retries=12, on_failure=tasks.note).enqueue("ada")
+        with pytest.raises(KeyError, match="ada"):
+            group.run_jobs(timeout_s=WAIT_S)
+        assert fetch.call_count == 13
+        assert [failed.id for failed in tasks.seen] == [job.id]
+        assert group.run_jobs() == []
+        tasks.send.enqueue("ada")
+        assert [each.state for each in group.run_jobs(raises=False)] == ["failed"]
+
+
+def test_jobs_that_cannot_end_raise_an_error(group: TestGroup) -> None:
+    tasks.forever.enqueue()
+    with pytest.raises(ray_sched.TimedOutError, match=r"max_skips = 3: .*forever \(waiting\)"):
+        group.run_jobs(max_skips=3)
+    group.client.pause(tasks.forever.title)
+    with pytest.raises(ray_sched.RefusedError, match="forever' is paused"):
+        group.run_jobs()
+
+
+def test_run_now_starts_jobs_and_schedules(group: TestGroup) -> None:
+    client, job = group.client, tasks.double.options(delay_s=3600).enqueue(2)
+    assert client.run_now(job.id).result(WAIT_S) == job.result(WAIT_S) == 4
+    client.schedule("yearly", tasks.double, "0 0 29 2 *", [3])
+    assert client.run_now(schedule="yearly").result(WAIT_S) == 6
+    with pytest.raises(ray_sched.RefusedError, match="now: it has already ended"):
+        client.run_now(job.id)
+    with pytest.raises(ray_sched.InvalidArgumentError, match="either"):
+        client.run_now()
+    client.peer.runs_now = False
+    with pytest.raises(ray_sched.BadMessageError, match="upgrade it"):
+        client.run_now(job.id)
+
+
+def test_a_function_that_outlasts_its_test_is_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(testing, "SETTLE_S", 0.01)
+    with pytest.warns(UserWarning, match="spin still ran"), local_group() as group:
+        tasks.spin.enqueue()
+        eventually(lambda: tasks.seen == ["started"], "the job runs")
+        with pytest.raises(ray_sched.TimedOutError, match=r"spin \(running\)"):
+            group.run_jobs(timeout_s=0.01)
+        with ThreadPoolExecutor(1) as thread, pytest.raises(ray_sched.NotRunningError):
+            thread.submit(ray_sched.library).result()  # the test's threads do not belong to the job
+    eventually(lambda: tasks.seen == ["started", "interrupted"], "the job has stopped")
+
+
+def test_a_time_limit_stops_the_function_and_not_its_executor() -> None:
+    with local_group():
+        for _ in range(2):
+            with pytest.raises(ray_sched.RaySchedError, match="time limit"):
+                tasks.spin.options(time_limit_s=0.1)().result(WAIT_S)
+            assert tasks.nested(2).result(WAIT_S) == 4
+    assert tasks.seen == ["started", "interrupted"] * 2
+
+
+def process_state() -> list[Any]:
+    loggers = [logging.getLogger(name) for name in ("", "ray_sched")]
+    return [
+        (dict(os.environ), os.getcwd(), os.getsid(0), os.nice(0), gc.isenabled(), gc.get_threshold()),
+        (sys.path[:], sys.meta_path[:], sys.stdout, sys.stderr, sys.getswitchinterval(), sys.excepthook),
+        resource.getrlimit(resource.RLIMIT_NOFILE),
+        [(each.level, each.handlers[:], each.propagate) for each in loggers],
+        [signal.getsignal(each) for each in (signal.SIGINT, signal.SIGTERM, signal.SIGALRM)],
+    ]
+
+
+@pytest.mark.parametrize("count", [5, pytest.param(200, marks=pytest.mark.nightly)])
+def test_groups_leave_the_process_as_it_was(count: int) -> None:
+    def one_test() -> None:
+        with local_group() as group:
+            assert group.client.jobs() == []
+            tasks.nested.options(delay_s=3600).enqueue(1)
+            group.run_jobs()
+            assert len(tasks.double(bytes(1_000_000)).result(WAIT_S)) == 2_000_000
+
+    def counts() -> list[int]:
+        return [len(os.listdir(f"/proc/self/{each}")) for each in ("task", "fd")]
+
+    before = process_state()
+    one_test()  # some threads and files exist once in a process
+    threads, files = counts()
+    for _ in range(count):
+        one_test()
+    eventually(lambda: counts()[0] <= threads, "no thread is left")
+    eventually(lambda: counts()[1] <= files, "no descriptor is left")
+    assert process_state() == before
