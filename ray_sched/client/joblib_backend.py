@@ -25,7 +25,7 @@ from joblib.parallel import (
 
 from ray_sched import pickling
 from ray_sched.blobs import own_files
-from ray_sched.client.calls.routing import RoutedCalls
+from ray_sched.client.calls.routing import Router
 from ray_sched.client.functions import applying
 from ray_sched.client.future import Future
 from ray_sched.client.mapping import LEAST_AHEAD
@@ -55,7 +55,7 @@ Callback = Callable[[Future[Any]], None]
 class _Client(Protocol):
     """What this module uses of a `Client`."""
 
-    calls: RoutedCalls
+    router: Router
     peer: Peer
 
     def _remote(self, function: Any) -> Any: ...
@@ -184,7 +184,7 @@ class _Loop:
 
     def _stop(self, futures: list[Future[Any]]) -> None:
         with contextlib.suppress(RaySchedError):  # the program gets the reason for the abort instead
-            self._client.calls.futures.cancel_all(futures)
+            self._client.router.member.futures.cancel_all(futures)
             try:
                 concurrent.futures.wait(futures, ABORT_S)
             finally:  # a second Ctrl-C ends only the wait

@@ -379,6 +379,10 @@ class CallHandler:
             self._report_needed(now, repeats=False)  # calls wait for nodes, or the last ones end
         self._sent_before = self.owner.sender.sent
 
+    @property
+    def has_other_members(self) -> bool:
+        return bool(self._config.join) or len(self.members) > 1
+
     def drain(self, now: float, left_s: float = 0.0) -> int | None:
         """Begin or continue the drain. `left_s` is the rest of the grace period.
 
@@ -386,8 +390,8 @@ class CallHandler:
         """
         while self.startup.phase is RESTORING:
             self.work.go_on(now)
-        has_others = len(self.members) > 1
-        if has_others and not self.owner.mode.is_draining:
+        has_others = self.has_other_members
+        if has_others and self._clients_left_at == -math.inf:
             self._clients_left_at = now + LEAVE_S
             self._callers.send_away()
         self.work.start(self.owner.drain(left_s, now, has_other_members=has_others), now)
@@ -399,7 +403,7 @@ class CallHandler:
         while self.startup.phase is RESTORING or self.owner.mode.queue_sweeps:
             self.work.go_on(now)
         self.jobs.take_back(now)
-        self.owner.stop(now, has_other_members=len(self.members) > 1)
+        self.owner.stop(now, has_other_members=self.has_other_members)
         self.flush(now)
 
     def _report_needed(self, now: float, *, repeats: bool = True) -> None:

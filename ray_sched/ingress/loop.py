@@ -177,7 +177,7 @@ class IngressLoop:
     def drain(self, now: float, left_s: float) -> int | None:
         """See `CallHandler.drain`. A member also waits for the requests that its Scheduler still has."""
         running = self.calls.drain(now, left_s)
-        return None if not running and self._forwarding and len(self.calls.members) > 1 else running
+        return None if not running and self._forwarding and self.calls.has_other_members else running
 
     def stop(self) -> None:
         """Stop the loop, and return when its ports are free. Any thread may call it."""
@@ -549,7 +549,7 @@ class IngressLoop:
         threading.Thread(target=check, name="programs", daemon=True).start()
 
     def remove_shared(self, program: str) -> None:
-        if self._config.join or len(self.calls.members) > 1:  # its calls at another member may need them
+        if self.calls.has_other_members:  # its calls at another member may need them
             return
 
         def remove() -> None:

@@ -88,19 +88,24 @@ class Futures:
             return False
         if isinstance(call, PendingBlock):  # each item gets its answer: some may run
             call.is_cancelled = True
-            self.cancel(future.id, force, call.timeout_s)
+            for item in call.outcomes:
+                if isinstance(item, Future) and item not in self._table.unfinished:  # in another session
+                    item.cancel(force)
+            if not self._channel.answers.is_muted:
+                self.cancel(future.id, force, call.timeout_s)
             return False
         # A result may arrive before the reply. It must not end the future if the cancellation succeeds.
         call.cancel_buffer = []
         is_cancelled = False
         try:
             is_cancelled = not sent or self.cancel(future.id, force, call.timeout_s) or force
+            is_cancelled = is_cancelled and self._table.remove(call)
         finally:
             if not is_cancelled:
                 buffer, call.cancel_buffer = call.cancel_buffer, None
                 for result in buffer:
                     self._reader.deliver(call, result)
-        return is_cancelled and self._table.remove(call)
+        return is_cancelled
 
     def cancel(self, id: str, force: bool, timeout_s: float) -> bool:
         """Let the scheduler cancel a call; return whether no executor had it yet.

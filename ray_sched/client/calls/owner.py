@@ -124,6 +124,7 @@ class Calls:
         self._build_sending(contact, is_for_server)
         if beside is not None:
             self.channel.answers.share_numbers(beside.channel.answers)
+            self.large_arguments.numbers = beside.large_arguments.numbers
         self._build_receiving(contact)
         self.shutdown = ClientShutdown(
             connection, self.table, self.channel, self.large_arguments, before_exit

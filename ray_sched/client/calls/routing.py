@@ -43,9 +43,9 @@ REQUEST_S: Final = 5.0
 """The timeout of a request for a member's state."""
 SEARCH_PERIOD_S: Final = 0.5
 """After a search that has found no other member, there is none for this time."""
+CANCEL_POLL_S: Final = 0.01
 PRIMARY: Final = ""
 """The name of the primary's session. Other sessions are named by their scheduler's address."""
-RoutedCalls = Calls
 
 
 class Router:
@@ -74,7 +74,8 @@ class Router:
         self.renewals = member.renewals
         self._sessions = {contact.member_address: member}
         self._follow(member)
-        self._review(member)
+        if contact.follower is not None and contact.follower.greeting.is_stopping:
+            self._worker.submit(self._review, member).result()
 
     def sessions(self) -> list[Calls]:
         """Return the member's session, and then the others."""
@@ -240,7 +241,10 @@ class Router:
             if refusal is not None and self._is_plain(call):
                 self._fail_over(source)
             target = self.member if self._is_plain(call) else self.primary()
-            if target is not source:
+            if call.cancel_buffer is not None and not call.future.has_ended():  # `cancel` decides first
+                again = partial(self._redirect, source, call, refusal, was_accepted=was_accepted)
+                source.connection.call_later(CANCEL_POLL_S, partial(self._in_worker, again))
+            elif target is not source:
                 if self._transfer(call, source, target):
                     holder = target
                     target.submitter.adopt(call)
@@ -267,6 +271,7 @@ class Router:
     # --- failover ---
 
     def _follow(self, session: Calls) -> None:
+        session.shutdown.of_client = lambda: [each.shutdown for each in self.sessions()]
         if (follower := session.contact.follower) is None:
             return
 

@@ -55,6 +55,8 @@ class ClientShutdown:
         self._channel = channel
         self._large_arguments = large_arguments
         self._before_exit = before_exit
+        self.of_client: Callable[[], list[ClientShutdown]] = lambda: [self]
+        """Returns the objects of all sessions of the client. They leave together, because calls may move."""
         _of_process(os.getpid()).add(self)
 
     def plan(self) -> None:
@@ -77,31 +79,40 @@ class ClientShutdown:
             if call.is_own and not call.is_accepted and isinstance(error, (TimedOutError, NotRunningError)):
                 unanswered.append(error)
 
-        self._table.on_failure = on_failure
-        if ends_normally() and not self._connection.is_closed:
+        first = sessions = self.of_client()
+        for each in sessions:
+            each._table.on_failure = on_failure
+        is_normal = ends_normally() and not all(each._connection.is_closed for each in sessions)
+        if is_normal:
             self._before_exit()
-            self.close_streams()
-            while self._wait_for_unsent():  # the scheduler may refuse a call, which then waits here
-                pass
-        else:
-            self.leave(waits_for_room=True)
-        self._large_arguments.close()  # a transfer that is still under way would read freed memory
+        while True:
+            for each in sessions:
+                if is_normal:
+                    each.close_streams()
+                    each._wait_for_unsent()
+                each.leave(waits_for_room=True)
+            before, sessions = sessions, self.of_client()
+            # A scheduler may have refused a call, which now waits here or in another session.
+            if not is_normal or (sessions == before and not any(each._has_unaccepted for each in sessions)):
+                break
+        for each in sessions:
+            each._large_arguments.close()  # a transfer that is still under way would read freed memory
+            if each not in first:  # it is too late for an exit handler of its own
+                each._channel.say_goodbye()
         self.has_left, self.is_planned = True, False
         if unanswered:
             warnings.warn(f"{UNACCEPTED}: {unanswered[0]}", RuntimeWarning, stacklevel=1)
 
-    def _wait_for_unsent(self) -> bool:
-        """Send the calls that wait here for their inputs. Return whether some are waiting again."""
+    def _wait_for_unsent(self) -> None:
+        """Wait until the calls are sent that wait here for their inputs."""
         for call in [*self._table.unfinished.values()]:
-            while self._is_under_way(call) and not call.future.done(PAUSE_S):
+            while call.state == WAITING and not call.future.done(PAUSE_S):
                 pass
-        self.leave(waits_for_room=True)
-        are_all_sent = all(call.state != WAITING for call in [*self._table.unfinished.values()])
-        return not self._connection.is_closed and not are_all_sent
 
-    def _is_under_way(self, call: PendingCall) -> bool:
-        has_moved = call.future not in self._table.unfinished  # the other session may have left already
-        return call.state == WAITING or (has_moved and not call.is_accepted)
+    @property
+    def _has_unaccepted(self) -> bool:
+        calls = () if self._connection.is_closed else [*self._table.unfinished.values()]
+        return any(not call.is_accepted and not call.future.has_ended() for call in calls)
 
     def leave(self, *, waits_for_room: bool) -> None:
         """Return when the scheduler has accepted all calls, and none of them needs a file of this program."""

@@ -24,8 +24,8 @@ class Contact:
     """The address of this machine, if it and the executors can connect to each other without access keys."""
     is_program: bool = False
     """Whether the calls are this program's own. On an executor or in an actor, they belong to others."""
-    again: Callable[[float], Contact] | None = None
-    """Connects to the same group again, within a time."""
+    again: Callable[..., Contact] | None = None
+    """Connects to the same group again. It takes `timeout_s`, and optionally another `host`."""
     follower: Follower | None = None
     """None on an executor or in an actor: they end with their group."""
     users: Users = ALL_USERS
@@ -46,7 +46,9 @@ class Contact:
         """Return another contact with the same group. Raises NotRunningError."""
         if self.again is None:
             raise NotRunningError("the client is closed: connect again")
-        return self.again(timeout_s)
+        if self.follower is not None and self.follower.is_lost:
+            return self.again(host=",".join(self.follower.hosts), timeout_s=timeout_s)
+        return self.again(timeout_s=timeout_s)
 
     @contextlib.contextmanager
     def reopened(self, timeout_s: float) -> Iterator[tuple[Connection, KvsClient]]:

@@ -49,6 +49,8 @@ CATCH_UP_S: Final = 1.0
 GREET_PERIOD_S: Final = 30.0
 STOPPING_PERIOD_S: Final = 1.0
 """Replaces `GREET_PERIOD_S` while the scheduler drains, so that its end is noticed."""
+BALANCER_TRIES: Final = 8
+"""How many more times a search tries an address that may be a load balancer."""
 MAX_EARLIER: Final = 16
 _LEAVE: Final = LEAVE.decode()
 
@@ -234,6 +236,10 @@ class Follower:
                 if to_primary and route.relay_port:
                     self._ask_member_of_relay(route)
                 return
+            if route.relay_port and _identity(greeting) != _identity(self.greeting):
+                # A load balancer may have led only the trial to another member.
+                with contextlib.suppress(TimedOutError):
+                    self._adopt(greeting := greet(self._connection, GREET_S))
             if not self._is_own(greeting):  # as behind a service of Kubernetes
                 self._lose(is_astray=True)
             elif self._was_refused or _identity(greeting) != _identity(self.greeting):
@@ -242,7 +248,7 @@ class Follower:
                     self._move(self._prepared(trial, greeting), greeting)
             elif greeting.member_address and (kvs := self._kvs) is not None:
                 try:
-                    catch_up(trial, GREET_S)
+                    catch_up(self._connection, GREET_S)
                 except StoreDownError:
                     kvs.fail_requests(
                         StoreDownError(f"the key-value store at {greeting.kvs_address} is not running")
@@ -300,6 +306,10 @@ class Follower:
         given = resolve(self._hosts)
         likely = {*given, *resolve(self._members())} - {self.greeting.membership.address}
         found = [*{*given, *likely, *resolve([*self._earlier])}]
+        if self._connection.route.relay_port and self._members():  # each try may reach another member
+            found += [
+                each for each in given if GroupRoute.parse(each).host not in self._earlier
+            ] * BALANCER_TRIES
         random.SystemRandom().shuffle(found)
         return [(address, address in given) for address in sorted(found, key=lambda each: each not in likely)]
 

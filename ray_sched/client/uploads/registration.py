@@ -135,7 +135,7 @@ class Registration:
             self._snapshot is not None
             and self._snapshot.is_current()
             and time.monotonic() < self._renew_at
-            and self._client.calls.renewals.number == self._renewal
+            and self._client.router.renewals.number == self._renewal
         )
 
     def register(self) -> str:
@@ -143,7 +143,7 @@ class Registration:
 
         Raises BadMessageError, RefusedError, TimedOutError, NotRunningError.
         """
-        renewals = self._client.calls.renewals
+        renewals = self._client.router.renewals
         number = renewals.number
         if not self._is_due():
             return self._name

@@ -62,8 +62,6 @@ AVOID_S: Final = 30.0
 """After a failed upload, arguments stay in messages for this time. Otherwise each call may wait in vain."""
 STORE_LATER_S: Final = 0.05
 """The delay before the arguments of a job move from its message to the store. A short job ends sooner."""
-_numbers: Final = itertools.count()
-"""For store keys. A call that changes its session needs new ones, because its scheduler removes the old."""
 
 
 class LargeArguments:
@@ -80,6 +78,8 @@ class LargeArguments:
         self._channel = channel
         self._files = files
         self._is_leaving = self._avoids_store = False
+        self.numbers = itertools.count()
+        """For store keys. Sessions share them: a scheduler removes the keys of a call that it returns."""
         self._moving = threading.RLock()
         self._thread = ThreadPoolExecutor(1, "arguments")
         self.shared: SharedValues | None = None
@@ -297,7 +297,7 @@ class LargeArguments:
 
     def _put(self, large: SentArguments, content: bytes) -> str:
         _check_size(len(content))
-        key = f"{GIVEN}{large.id}-{next(_numbers)}"
+        key = f"{GIVEN}{large.id}-{next(self.numbers)}"
         large.keys.append(key)
         self._kvs.put_expiring(key, content, STORED_S)
         return key

@@ -84,18 +84,18 @@ class DrainRules:
             return True
         # Later calls do not count, because a steady stream of them would use up the grace period.
         earlier = (call for call in self._sessions.sent_calls() if call.changed_at <= self._began_at)
-        return any(self._duration(call.header) != "short" for call in earlier)
+        return any(self.duration(call.header) != "short" for call in earlier)
 
     def serves(self, header: Header) -> bool:
         """Return whether calls with this header may start as short work."""
         if not self.state.serves:
             return False
-        duration = self._duration(header)
+        duration = self.duration(header)
         if duration == "uncertain":
             return self.state.is_early or not header.is_job
         return duration == "short"
 
-    def _duration(self, header: Header) -> Duration:
+    def duration(self, header: Header) -> Duration:
         names = self._plans.functions_of(header.target)
         if any(name in self._slow and self._executors.usual_us(name) >= LONG_US for name in names):
             return "long"

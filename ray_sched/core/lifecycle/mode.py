@@ -20,7 +20,7 @@ class GroupMode:
     is_durable: bool
     """True if jobs outlive the group."""
     is_joined: bool
-    """True if the group has joined a primary. Its restart must fail no call that it has accepted."""
+    """True if the group has joined a primary. Its drain finishes the short calls that cannot move."""
     drain: DrainRules
     is_draining: bool = False
     """True while the group stops. Then `drain` applies."""
@@ -40,7 +40,9 @@ class GroupMode:
 
     def may_start(self, header: Header) -> bool:
         """Return whether an accepted call may start. A durable job can wait, even if a function made it."""
-        if not self.is_draining or header.is_step or self.is_joined or self.drain.serves(header):
+        if not self.is_draining or header.is_step or self.drain.serves(header):
+            return True
+        if self.is_joined and self.drain.duration(header) != "long":
             return True
         return header.depth > 0 and not self.outlives_group(header)
 

@@ -1,0 +1,96 @@
+"""A client leaves a draining member. The member has no executor, so none of its calls has started."""
+
+from __future__ import annotations
+
+import socket
+from concurrent.futures import CancelledError
+from contextlib import closing
+
+import pytest
+
+import ray_sched
+from ray_sched.cluster import names
+from ray_sched.wire import ports
+from tests.addresses import new_address, new_addresses
+from tests.members.groups import Member
+from tests.one_port import Forwarder
+from tests.waiting import WAIT_S, eventually
+
+
+@pytest.fixture
+def groups(tmp_path):
+    first, second = new_addresses(2)
+    with Member(first, tmp_path) as primary, Member(second, tmp_path, join=first) as member:
+        for each in primary, member:
+            each.actors[names.INGRESS].set_members((first, second))
+            each.actors[names.INGRESS]._loop.calls.table.to_add["cpu"] = ""  # calls wait for an executor
+        yield primary, member
+
+
+def drain(group):
+    return group.actors[names.INGRESS].drain_within(20.0)
+
+
+def waiting(group):
+    return group.actors[names.INGRESS]._loop.calls.waiting_calls
+
+
+def test_waiting_calls_and_maps_move_and_can_be_cancelled_there(groups):
+    primary, member = groups
+    client = member.connect()
+    first, unwanted = client.submit(abs, -1), client.submit(abs, -2)
+    dependent = client.submit(pow, 2, first)
+    results = client.map(abs, range(-50, 0), buffersize=10, timeout=WAIT_S)
+    eventually(lambda: waiting(member) > 2 and dependent.id in client.calls.table.sent)
+    drain(member)
+    eventually(lambda: unwanted.host == primary.host)
+    assert unwanted.cancel()
+    primary.add_executor()
+    assert (dependent.result(WAIT_S), [*results]) == (2, [*range(50, 0, -1)])
+    with pytest.raises(CancelledError):
+        unwanted.result(WAIT_S)
+
+
+def test_a_new_client_goes_to_another_member(groups):
+    primary, member = groups
+    drain(member)
+    assert member.connect().calls.connection.route.host == primary.host
+
+
+def test_the_exit_of_a_program_waits_until_another_member_has_its_calls(groups):
+    primary, member = groups
+    client = member.connect()
+    drain(member)
+    session = client.calls
+    for number in range(20):
+        client.submit(abs, number)
+    session.shutdown._on_exit()
+    assert waiting(primary) == 20
+
+
+@pytest.mark.parametrize("port", ["", f":{ports.RELAY}"])
+def test_an_idle_client_continues_after_its_member_has_stopped(groups, port):
+    primary, member = groups
+    primary.add_executor()
+    with closing(ray_sched.connect(member.host + port, timeout_s=WAIT_S)) as client:
+        member.close()
+        assert client.submit(abs, -1).result(WAIT_S) == 1
+        client.put("key", 2)
+        with closing(client.connect_again()) as forked:
+            assert forked.get("key") == 2
+
+
+def test_a_load_balancer_may_lead_a_connection_to_the_primary(groups):
+    primary, member = groups
+    primary.add_executor()
+    ip = new_address()
+    balancer = Forwarder(socket.create_server((ip, ports.RELAY)), (member.host, ports.RELAY))
+    with closing(balancer), closing(ray_sched.connect(f"{ip}:{ports.RELAY}", timeout_s=WAIT_S)) as client:
+        remote, first = client.function(abs), client.calls
+        assert remote.options(lock="one")(-1).result(WAIT_S) == 1
+        balancer._to = primary.host, ports.RELAY
+        balancer.cut()
+        eventually(lambda: client.calls is not first)
+        member.add_executor()
+        calls = [each(-2) for _ in range(5) for each in (remote, remote.options(lock="one"))]
+        assert [each.result(WAIT_S) for each in calls] == [2] * 10
