@@ -29,7 +29,7 @@ class HeadStart:
         self._socket, other = socket.socketpair()
         with other:
             command = [sys.executable, "-m", __name__, *words[1:]]
-            self._process = subprocess.Popen(command, stdin=other, stdout=output, stderr=output)
+            self._process = subprocess.Popen(command, stdin=other.fileno(), stdout=output, stderr=output)
         self.is_up = self._socket.recv(1) == _NEXT
         if not self.is_up:
             self.finish()

@@ -137,7 +137,8 @@ def test_changing_packages_fails_no_request_call_or_job(cluster: LocalCluster) -
         for wheel in wheels:  # from now on, an installation would fail
             wheel.unlink()
         shop.deploy("flavour==2")
-        assert "pydantic<2" in shop.deploy("pydantic<2", fails=True)
+        write_wheel(cluster.shared, "pydantic", "1")
+        assert "must agree with" in shop.deploy("pydantic<2", fails=True)
         shop.await_answers("2")
 
         for worker in cluster.workers:
@@ -148,7 +149,6 @@ def test_changing_packages_fails_no_request_call_or_job(cluster: LocalCluster) -
         shop.await_answers("1")
 
         # The first would break ray_sched. The second installs only on the head, as if it needed its compiler.
-        write_wheel(cluster.shared, "pydantic", "1")
         local = write_wheel(cluster.head.path(HOME), "local", "1")
         for line, machine in (
             (f"--no-index -f {SHARED}\npydantic<2", "head"),
