@@ -18,7 +18,8 @@ from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.function_runner import STARTED
-from ray_sched.executor.run.invocation import UNFINISHED, Failed, call, in_short, is_plain
+from ray_sched.executor.run.invocation import UNFINISHED, Failed, call, is_plain
+from ray_sched.executor.run.previews import in_short
 from ray_sched.runtime import nesting
 from ray_sched.serialization.values import dumps_small
 

@@ -37,12 +37,12 @@ from ray_sched.executor.run.invocation import (
     WholeTuple,
     call,
     call_batch,
-    in_short,
     is_plain,
     served_of,
 )
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.run.occupancy import Occupancy
+from ray_sched.executor.run.previews import in_short
 from ray_sched.executor.run.typed_calls import of_generator
 from ray_sched.runtime import spans
 
@@ -155,7 +155,7 @@ class FunctionRunner:
         arguments, keywords = prepared[0]
         with self._unlocked:
             if not request.position and self._shows_arguments:  # those of the call, for a whole chain
-                self._prints.note_arguments(request, in_short(arguments, keywords))
+                self._prints.note_arguments(request, in_short(arguments, keywords, header.is_for_job))
             if header.traceparent and not _runs_in_loop(request, function):
                 result = self._call_in_span(request, function, library, arguments, keywords)
             else:
@@ -184,7 +184,7 @@ class FunctionRunner:
         with self._unlocked:
             for request, each in zip(run.requests, prepared, strict=True):
                 if self._shows_arguments and not isinstance(each, Failed):
-                    self._prints.note_arguments(request, in_short(*each))
+                    self._prints.note_arguments(request, in_short(*each, request.header.is_for_job))
             return call_batch(function, library, prepared, [each.header.as_json for each in run.requests])
 
     def _result_in_batch(self, request: RunRequest, running: RunningFunction) -> Any:

@@ -6,7 +6,6 @@ Functions without a library argument (`is_plain`) get and return tuples as they 
 
 from __future__ import annotations
 
-import itertools
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
@@ -24,9 +23,6 @@ UNFINISHED: Final = frozenset((GeneratorType, CoroutineType, AsyncGeneratorType)
 """What generators and async functions return."""
 MAX_RESULT_BYTES: Final = MAX_VALUE_BYTES - 2**22
 """The Ingress and clients close the connection if a message is larger."""
-MAX_SHOWN: Final = 40
-"""The most characters of a text that the page shows."""
-_NUMBERS: Final = (float, bool, type(None))
 
 
 class StoppedError(Exception):
@@ -206,29 +202,3 @@ def within_limit(value: bytes, more: int = 0) -> bytes:
             f"a result of {len(value) + more} bytes: the limit is {MAX_RESULT_BYTES}; return it in parts"
         )
     return value
-
-
-def in_short(arguments: Sequence[Any], keywords: Sequence[str]) -> str:
-    """Return the first arguments for the page. This runs no code of the user: that could take long."""
-    if len(arguments) == 1 and not keywords:
-        return _short(arguments[0], 1)
-    shown = [_short(argument, 1) for argument in arguments[:8]]
-    if keywords:
-        names = [""] * (len(arguments) - len(keywords)) + [f"{name[:MAX_SHOWN]}=" for name in keywords]
-        shown = [name + text for name, text in zip(names, shown, strict=False)]
-    return ", ".join(shown) + (", ..." if len(arguments) > 8 else "")
-
-
-def _short(value: Any, levels: int) -> str:
-    kind = type(value)
-    if (kind is int and value.bit_length() < 128) or kind in _NUMBERS:
-        return repr(value)
-    if kind in (str, bytes):
-        return repr(value[:MAX_SHOWN]) + "..." * (len(value) > MAX_SHOWN)
-    if levels and kind in (list, tuple, dict):
-        first = itertools.islice(value, 3)
-        items = [_short(each, 0) + (f": {_short(value[each], 0)}" if kind is dict else "") for each in first]
-        opening, closing = repr(kind())[0], repr(kind())[1]
-        closing = ",)" if kind is tuple and len(value) == 1 else closing
-        return opening + ", ".join(items + ["..."] * (len(value) > 3)) + closing
-    return f"<{kind.__name__}>"

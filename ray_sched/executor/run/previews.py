@@ -1,0 +1,185 @@
+"""The preview of a call's arguments, which the page shows and a failed job retains.
+
+A preview calls no `__repr__` and no property of the user's: these could take long, or query a database. Its
+time is bounded by its size. A record shows only the fields that its generated `repr` would show, and a row of
+an ORM only its primary key. Any other object is just the name of its class, because it may hide a secret.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import re
+import sys
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import date, datetime, time, timedelta
+from functools import partial
+from itertools import chain, repeat
+from pathlib import PosixPath, PurePosixPath
+from types import MemberDescriptorType, SimpleNamespace
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+MAX_TEXT: Final = 40
+"""The most characters of one string."""
+MAX_PREVIEW: Final = 1000
+"""The most characters of all arguments."""
+MAX_ARGUMENTS: Final = 16
+HIDDEN: Final = "<hidden>"
+
+_SECRET: Final = re.compile(
+    r"passw|passphrase|secret|token(?!s|iz)|credential|authorization|cookie"
+    r"|(api|access|private|session).?key"
+)
+_NUMBERS: Final = (float, bool, type(None))
+_BRACKETS: Final[dict[type, str]] = {list: "[]", tuple: "()", set: "{}", frozenset: "{}"}
+_AS_TEXT: Final = {("uuid", "UUID"), ("decimal", "Decimal"), ("numpy", "int64"), ("numpy", "float64")}
+"""Classes by module and name, so that an executor need not import them."""
+_MAX_NUMBER_BYTES: Final = 256
+_TIME_ZONE_PACKAGES: Final = ("datetime", "zoneinfo", "pytz", "dateutil", "pydantic_core")
+
+Items = Iterable[tuple[str, Any]]
+"""Values with their labels, such as "order=". The items of a list have empty labels."""
+Reader = Callable[[Any], Items]
+_readers: Final[WeakKeyDictionary[type, Reader | None]] = WeakKeyDictionary()
+
+
+def in_short(arguments: Sequence[Any], keywords: Sequence[str], is_for_job: bool = False) -> str:
+    """Return the preview of arguments. That of a job has more details, because operators search it."""
+    if len(arguments) == 1 and not keywords and (text := _scalar(arguments[0])):
+        return text
+    preview, levels = (_OF_JOBS, 3) if is_for_job else (_OF_CALLS, 1)
+    labels = chain(repeat("", len(arguments) - len(keywords)), map(_label, keywords))
+    text = preview.of_items(zip(labels, arguments, strict=False), MAX_ARGUMENTS, levels, MAX_PREVIEW)
+    if len(text) > MAX_PREVIEW:
+        text = text[: MAX_PREVIEW - 3] + "..."
+    return text.encode(errors="replace").decode()
+
+
+class _Preview:
+    """Shows up to `width` items of each collection or record."""
+
+    def __init__(self, width: int) -> None:
+        self._width = width
+
+    def of_items(self, items: Items, most: int, levels: int, characters: int) -> str:
+        shown: list[str] = []
+        for label, value in items:
+            if len(shown) == most or characters <= 0:
+                shown.append("...")
+                break
+            if label and _SECRET.search(label.lower()):
+                text = HIDDEN
+            else:  # a large value leaves half of the characters to those after it
+                text = _scalar(value) or self._of_object(value, levels, characters // 2)
+            shown.append(label + text)
+            characters -= len(shown[-1]) + 2
+        return ", ".join(shown)
+
+    def _of_object(self, value: Any, levels: int, characters: int) -> str:
+        try:
+            text = _standard_value(value) or (levels and self._of_parts(value, levels - 1, characters))
+        except Exception:  # an odd object must not fail its call
+            text = ""
+        return text or f"<{type(value).__name__}>"
+
+    def _of_parts(self, value: Any, levels: int, characters: int) -> str:
+        """Return the preview of a collection or a record; "" for any other object."""
+        kind = type(value)
+        items: Items
+        if brackets := _BRACKETS.get(kind):
+            items = zip(repeat(""), value)
+            opening = brackets[0]
+            closing = ",)" if kind is tuple and len(value) == 1 else brackets[1]
+        elif kind in (dict, OrderedDict, defaultdict):
+            items = ((f"{_scalar(key) or self._of_object(key, 0, 0)}: ", each) for key, each in value.items())
+            opening, closing = "{", "}"
+        else:
+            if kind not in _readers:
+                _readers[kind] = _reader_of(kind)
+            if (reader := _readers[kind]) is None:
+                return ""
+            items = reader(value)
+            opening, closing = f"{kind.__name__}(", ")"
+        return opening + self.of_items(items, self._width, levels, characters) + closing
+
+
+_OF_CALLS: Final = _Preview(3)
+_OF_JOBS: Final = _Preview(16)
+
+
+def _label(name: str) -> str:
+    return f"{name[:MAX_TEXT]}="
+
+
+def _scalar(value: Any) -> str:
+    """Return the preview of a built-in number or string; "" for any other object."""
+    kind = type(value)
+    if (kind is int and value.bit_length() <= 128) or kind in _NUMBERS:
+        return repr(value)
+    if kind in (str, bytes):
+        return repr(value[:MAX_TEXT]) + "..." * (len(value) > MAX_TEXT)
+    return ""
+
+
+def _standard_value(value: Any) -> str:
+    """Return the preview of an id, a decimal, a time, a path or an enum's member; "" for any other object."""
+    kind = type(value)
+    if kind in (datetime, time):
+        is_known = type(value.tzinfo).__module__.partition(".")[0] in _TIME_ZONE_PACKAGES
+        return str(value if is_known else value.replace(tzinfo=None))
+    if kind in (date, timedelta):
+        return str(value)
+    if kind in (PosixPath, PurePosixPath):
+        return "..." * (len(str(value)) > MAX_TEXT) + repr(str(value)[-MAX_TEXT:])
+    if (kind.__module__, kind.__name__) in _AS_TEXT and sys.getsizeof(value) <= _MAX_NUMBER_BYTES:
+        return str(value)
+    if issubclass(kind, enum.Enum):
+        return f"{kind.__name__}.{vars(value)['_name_']}"
+    return ""
+
+
+def _reader_of(kind: Any) -> Reader | None:
+    """Return the function that reads the visible fields of a class's objects; None if they have none."""
+    if _SECRET.search(kind.__name__.lower()):
+        return None
+    if (models := sys.modules.get("django.db.models")) and issubclass(kind, models.Model):
+        return partial(_stored_fields, [kind._meta.pk.attname])
+    if (sqlalchemy := sys.modules.get("sqlalchemy")) and (mapper := sqlalchemy.inspect(kind, raiseerr=False)):
+        labels = [_label(column.name) for column in mapper.primary_key]
+        # A commit expires the attributes of a row, but not its identity.
+        return lambda row: zip(labels, sqlalchemy.inspect(row).identity or (), strict=False)
+    if kind is SimpleNamespace:
+        return lambda value: _stored_fields(vars(value), value)
+    if issubclass(kind, tuple) and getattr(kind.__repr__, "__module__", "") == "collections":
+        labels = [*map(_label, kind._fields)]
+        return lambda value: zip(labels, tuple.__iter__(value), strict=False)
+    names = _fields_in_repr(kind)
+    return partial(_stored_fields, names) if names else None
+
+
+def _fields_in_repr(kind: Any) -> list[str]:
+    """Return the fields in the `repr` that dataclasses, attrs or Pydantic have made; none for another one."""
+    owner = next(base for base in kind.__mro__ if "__repr__" in vars(base))
+    method = getattr(owner.__repr__, "__wrapped__", owner.__repr__)
+    if dataclasses.is_dataclass(owner) and "__create_fn__" in method.__qualname__:
+        return [field.name for field in dataclasses.fields(owner) if field.repr]
+    if "__attrs_attrs__" in vars(owner) and method.__code__.co_filename.startswith("<attrs"):
+        return [field.name for field in owner.__attrs_attrs__ if field.repr is True]
+    if owner.__module__ == "pydantic.main" and kind.__repr_args__ is owner.__repr_args__:
+        return [name for name, field in kind.model_fields.items() if field.repr and not field.exclude]
+    return []
+
+
+def _stored_fields(names: Iterable[str], record: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the fields that are in a record's slots or dictionary. Others would have to be computed."""
+    kind = type(record)
+    stored = object.__getattribute__(record, "__dict__") if kind.__dictoffset__ else {}
+    for name in names:
+        if name in stored:
+            yield _label(name), stored[name]
+            continue
+        slot = next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
+        if type(slot) is MemberDescriptorType:
+            yield _label(name), slot.__get__(record)
