@@ -8,12 +8,12 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from types import MethodType
+from types import CellType, FrameType, FunctionType, MethodType
 from typing import Final, NamedTuple
 
 from ray_sched.runtime import notebook
 
-_LINKS: Final = (dict, list, tuple, set, deque, partial, MethodType)
+_LINKS: Final = (dict, list, tuple, set, deque, partial, MethodType, CellType)
 _PARTS: Final = "ray_sched.client."
 
 
@@ -51,6 +51,7 @@ def warn() -> None:
 
 def _is_reachable(reference: weakref.ref[object]) -> bool:
     """Return whether anything but its own parts refers to a client. Their threads keep it alive."""
+    gc.collect()
     if (client := reference()) is None:
         return False
     inner_references = _count_inner_references(client)
@@ -60,11 +61,17 @@ def _is_reachable(reference: weakref.ref[object]) -> bool:
 
 def _count_inner_references(client: object) -> int:
     count = 0
+    for each in gc.get_referrers(client):  # a traceback may keep the frames that have made the client
+        if type(each) is FrameType and each.f_code.co_name in ("connect", "start"):
+            count += each.f_globals.get("__name__", "").startswith("ray_sched.")
     seen = {id(client): client}
     left = [client]
     while left:
         for each in gc.get_referents(left.pop()):
             count += each is client
+            if type(each) is FunctionType and str(each.__module__).startswith(_PARTS):
+                left += [cell for cell in each.__closure__ or () if id(cell) not in seen]
+                seen.update({id(cell): cell for cell in each.__closure__ or ()})
             is_part = issubclass(type(each), _LINKS) or str(type(each).__module__).startswith(_PARTS)
             if is_part and id(each) not in seen:
                 seen[id(each)] = each
