@@ -272,7 +272,7 @@ bench: $(VENV)/.installed-dev
 bench-quick: $(VENV)/.installed-dev
 	$(BIN)/python -m benchmarks --quick $(ARGS)
 
-bench-released: $(VENV)/.installed-dev
+bench-released: $(VENV)/.installed-dev $(PACKAGES)/.installed
 	$(BIN)/python -m benchmarks.commits $(ARGS)
 
 fuzz: $(VENV)/.installed-dev

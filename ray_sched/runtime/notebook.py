@@ -21,7 +21,8 @@ def _shell() -> Any:
 
 def is_kernel() -> bool:
     """Return whether this process is the kernel of a notebook."""
-    return hasattr(_shell(), "kernel")
+    kernel = sys.modules.get("ipykernel.kernelapp")
+    return kernel is not None and bool(kernel.IPKernelApp.initialized())
 
 
 def current_cell() -> CellRun | None:

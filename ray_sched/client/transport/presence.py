@@ -17,6 +17,7 @@ from typing import Final
 
 from ray_sched.client.transport.connection import Connection, OnReply
 from ray_sched.errors import RaySchedError
+from ray_sched.runtime import notebook
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON
 from ray_sched.wire.ports import CONNECT
 
@@ -55,7 +56,7 @@ class Presence:
                 self._connection.request(CONNECT, parts, "say goodbye", GOODBYE_S)
 
     def _on_exit(self) -> None:
-        if not _is_notebook():  # the end or restart of a kernel stops its program
+        if not notebook.is_kernel():  # the end or restart of a kernel stops its program
             self.say_goodbye()
 
 
@@ -80,17 +81,12 @@ def at_exit(function: Callable[[], None]) -> None:
 def ends_normally() -> bool:
     """At the exit, return whether neither an error nor Ctrl-C has ended the program, and it is no
     notebook."""
-    return not _is_notebook() and (hasattr(sys, "ps1") or not hasattr(sys, "last_value"))
-
-
-def _is_notebook() -> bool:
-    kernel = sys.modules.get("ipykernel.kernelapp")
-    return kernel is not None and bool(kernel.IPKernelApp.initialized())
+    return not notebook.is_kernel() and (hasattr(sys, "ps1") or not hasattr(sys, "last_value"))
 
 
 def _describe() -> str:
     """Return a name by which its user recognizes the program."""
-    program = "notebook" if _is_notebook() else os.path.basename(sys.argv[0]) or "python"
+    program = "notebook" if notebook.is_kernel() else os.path.basename(sys.argv[0]) or "python"
     return f"{program}, process {os.getpid()} of {user_name()}@{socket.gethostname()}"
 
 
