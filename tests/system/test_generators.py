@@ -70,19 +70,21 @@ def test_an_error_comes_after_the_items_and_they_are_not_repeated(numbers):
         numbers.options(key="once").stream(1)
 
 
-def test_async_calls_run_side_by_side_up_to_the_limit(client, key):
+def test_async_calls_run_side_by_side_up_to_the_limit(client, key, tmp_path):
+    go = tmp_path / "go"
+
     @client.function
     async def wait():
         library = ray_sched.library()
         library.counter(key).add(1)
         most = len(asyncio.all_tasks())
-        while library.get(f"{key}/go") is None:
+        while not go.exists():
             await asyncio.sleep(0.5)
         return most
 
     futures = [wait() for _ in range(330)]
     eventually(lambda: client.counter(key).value == 300, "each of 3 executors runs 100")
-    client.put(f"{key}/go", True)
+    go.touch()
     assert max(future.result(60) for future in futures) == 100
 
 
