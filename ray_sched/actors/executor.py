@@ -83,8 +83,10 @@ class ExecutorActor:
         Until then, the Policy may end it without losing a call.
         """
         from ray_sched.code import process_objects
-        from ray_sched.executor.process import child_processes, memory_guard
         from ray_sched.runtime import asyncio_internals
+
+        if self._owns_process:  # the import patches `multiprocessing`
+            from ray_sched.executor.process import child_processes, memory_guard
 
         if not self._has_begun:
             self._server.start()
