@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from ray_sched.client.declared import function as function
     from ray_sched.client.functions import RemoteFunction as RemoteFunction
     from ray_sched.client.future import Future as Future
+    from ray_sched.client.jobs import Failures as Failures
     from ray_sched.client.jobs import Job as Job
     from ray_sched.client.jobs import Schedule as Schedule
     from ray_sched.client.request_builders import Continuation as Continuation
@@ -50,6 +51,7 @@ else:  # type checkers would accept any name
         "CurrentCall": "runtime.current_call",
         "DagFunction": "client.request_builders",
         "Future": "client.future",
+        "Failures": "client.jobs",
         "Job": "client.jobs",
         "Progress": "runtime.current_call",
         "Release": "client.uploads.deployments",

@@ -1,4 +1,4 @@
-"""The commands `jobs`, `cancel` and `retry`, which share their filters, and `pause` and `resume`."""
+"""The commands for jobs and pauses. `jobs`, `failures`, `cancel` and `retry` share their filters."""
 
 from __future__ import annotations
 
@@ -33,18 +33,24 @@ def _filters(*states: str) -> Callable[[Callable[..., None]], Callable[..., None
     """Return a decorator that adds the filters."""
     state = click.option("--state", type=click.Choice(states), help="Select jobs in this state.")
     function = click.option("--function", metavar="NAME", help="Select jobs of this function or DAG.")
+    error_type = click.option(
+        "--error-type", metavar="TYPE", help="Select jobs with this type of error, as `failures` prints it."
+    )
+    search = click.option(
+        "--search", metavar="TEXT", help="Select jobs with this text in their error or recorded arguments."
+    )
     older_than = click.option(
         "--older-than",
         metavar="AGE",
         callback=_age,
         help="Select jobs that were accepted longer ago than this, such as 15min, 2h or 7d.",
     )
-    return lambda command: state(function(older_than(command)))
+    return lambda command: state(function(error_type(search(older_than(command)))))
 
 
 def _check_either(ids: Sequence[str], filters: dict[str, Any]) -> None:
     if bool(ids) == any(value is not None for value in filters.values()):
-        raise click.UsageError("specify either ids or filters (--function, --state, --older-than)")
+        raise click.UsageError("specify either ids or filters (--function, --state, --older-than, ...)")
 
 
 def _count(jobs: int) -> str:
@@ -73,7 +79,21 @@ def jobs(host: str | None, keys: Path | None, as_json: bool, **filters: Any) -> 
     from ray_sched.cli import job_lists
 
     with connect_to(host, keys) as client:
-        print_lines(job_lists.of_jobs(client.iter_jobs(**filters), as_json))
+        found = client.iter_jobs(**filters)
+        print_lines(job_lists.of_jobs(found, as_json, with_arguments=bool(filters["search"])))
+
+
+@click.command()
+@_filters("failed")
+@host_option
+@keys_option
+@click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each row.")
+def failures(host: str | None, keys: Path | None, as_json: bool, **filters: Any) -> None:
+    """Count failed jobs by function and type of error. Times are local."""
+    from ray_sched.cli import job_lists
+
+    with connect_to(host, keys) as client:
+        print_lines(job_lists.of_failures(client.failures(**filters), as_json))
 
 
 @click.command()
@@ -119,6 +139,24 @@ def retry(ids: Sequence[str], host: str | None, keys: Path | None, **filters: An
         if ids:
             _for_each(ids, lambda id: f"{client.retry(id).id} is requeued.")
         click.echo(f"Requeued {_count(len(client.retry(**filters)))}.")
+
+
+@click.command("run-now")
+@click.argument("ids", metavar="[ID...]", nargs=-1)
+@click.option("--schedule", metavar="NAME", help="Enqueue an additional job of this schedule.")
+@host_option
+@keys_option
+def run_now(ids: Sequence[str], schedule: str | None, host: str | None, keys: Path | None) -> None:
+    """End the delay or backoff of jobs, or run a schedule.
+
+    Pauses, limits and locks still apply. The command does not wait for the jobs.
+    """
+    if bool(ids) == (schedule is not None):
+        raise click.UsageError("specify either ids or --schedule NAME")
+    with connect_to(host, keys) as client:
+        if ids:
+            _for_each(ids, lambda id: f"{client.run_now(id).id} is due.")
+        click.echo(f"{client.run_now(schedule=schedule).id} is due.")
 
 
 def _pause_name(name: str | None, all_jobs: bool) -> str:
@@ -173,4 +211,4 @@ def resume(name: str | None, all_jobs: bool, host: str | None, keys: Path | None
     click.echo(f"Resumed {_label(name)}.{still}")
 
 
-COMMANDS: Final = cancel, jobs, pause, resume, retry
+COMMANDS: Final = cancel, failures, jobs, pause, resume, retry, run_now

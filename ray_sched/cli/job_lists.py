@@ -1,4 +1,4 @@
-"""The output of `ray-sched jobs`, `schedules` and `apps`."""
+"""The output of `ray-sched jobs`, `failures`, `schedules` and `apps`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Final
 
 from ray_sched.cli.common import table_lines
-from ray_sched.client.jobs import Job, Schedule
+from ray_sched.client.jobs import Failures, Job, Schedule
 from ray_sched.client.uploads.deployments import Release
 
 MEASURED_ROWS: Final = 1000
@@ -17,9 +17,18 @@ MEASURED_ROWS: Final = 1000
 MAX_ERROR: Final = 200
 
 
-def of_jobs(jobs: Iterable[Job], as_json: bool) -> Iterator[str]:
+def of_jobs(jobs: Iterable[Job], as_json: bool, *, with_arguments: bool = False) -> Iterator[str]:
     head = "JOB", "FUNCTION", "STATE", "ATTEMPTS", "ACCEPTED", "DUE", "ENDED", "ERROR"
-    return map(_json, jobs) if as_json else _table("jobs", head, map(_job_row, jobs))
+    if as_json:
+        return map(_json, jobs)
+    if with_arguments:
+        return _table("jobs", (*head, "ARGUMENTS"), ((*_job_row(job), job.arguments or "-") for job in jobs))
+    return _table("jobs", head, map(_job_row, jobs))
+
+
+def of_failures(groups: Iterable[Failures], as_json: bool) -> Iterator[str]:
+    head = "JOBS", "FUNCTION", "ERROR TYPE", "LAST", "LAST ERROR"
+    return map(_json, groups) if as_json else _table("failed jobs", head, map(_failures_row, groups))
 
 
 def of_schedules(schedules: Iterable[Schedule], as_json: bool) -> Iterator[str]:
@@ -41,9 +50,16 @@ def _release_row(each: Release) -> Sequence[str]:
 
 def _job_row(job: Job) -> Sequence[str]:
     times = job.accepted_at, job.due_at if job.state == "waiting" else None, job.ended_at
-    error = " ".join((job.error or "-").split())[:MAX_ERROR]
     state = job.state if job.progress is None else f"{job.state} ({job.progress})"
-    return job.id, job.function, state, str(job.attempts), *map(_local, times), error
+    return job.id, job.function, state, str(job.attempts), *map(_local, times), _one_line(job.error)
+
+
+def _failures_row(each: Failures) -> Sequence[str]:
+    return f"{each.count:,}", each.function, each.error_type, _local(each.last_at), _one_line(each.last_error)
+
+
+def _one_line(error: str | None) -> str:
+    return " ".join((error or "-").split())[:MAX_ERROR]
 
 
 def _schedule_row(each: Schedule) -> Sequence[str]:
@@ -56,7 +72,7 @@ def _local(time: datetime | None) -> str:
     return "-" if time is None else f"{time.astimezone():%Y-%m-%d %H:%M:%S}"
 
 
-def _json(item: Job | Schedule | Release) -> str:
+def _json(item: Job | Failures | Schedule | Release) -> str:
     return json.dumps(asdict(item), default=datetime.isoformat)
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import builtins
+import copy
 import difflib
+import math
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -85,6 +87,22 @@ class Job:
 
 
 @dataclass(frozen=True)
+class Failures:
+    """The failed jobs of one function with one type of error, as returned by `Client.failures`."""
+
+    function: str
+    """The name of their function or DAG."""
+    error_type: str
+    """The value for the filter `error_type`: the name of the exception, or the start of another error."""
+    count: int
+    """The number of these jobs."""
+    last_at: datetime
+    """When the latest one failed, in UTC."""
+    last_error: str
+    """The error of the latest one."""
+
+
+@dataclass(frozen=True)
 class Schedule:
     """A schedule, as returned by `Client.schedules`. Timestamps are in UTC."""
 
@@ -120,18 +138,30 @@ class JobRequests:
         self._timeout_s = timeout_s
 
     def page(self, wanted: pb.ListJobs) -> pb.JobPage:
-        """Return one page of jobs. Raises InvalidArgumentError for a state that does not exist."""
+        """Return one page of jobs. Raises BadMessageError for a filter that is invalid, or was ignored."""
         if wanted.state and wanted.state not in STATES:
             raise InvalidArgumentError(
                 f"state must be one of {', '.join(STATES)}, got {wanted.state[:100]!r}"
             )
-        return self._ask(message_types.LIST_JOBS, wanted, pb.JobPage, "list jobs", READ_ATTEMPTS)
+        page = self._ask(message_types.LIST_JOBS, wanted, pb.JobPage, "list jobs", READ_ATTEMPTS)
+        # The reply decides, not the greeting: the group may have been rolled back since then.
+        if not page.listed_at and (wanted.search or wanted.error_type or wanted.until or wanted.is_summary):
+            raise BadMessageError(
+                "this group runs version 0.5 or earlier, which cannot search or count jobs: upgrade it"
+            )
+        return page
+
+    def summary(self, wanted: pb.ListJobs) -> pb.JobPage:
+        """Return the counts and the groups of failures. This changes `wanted`."""
+        wanted.is_summary = True
+        return self.page(wanted)
 
     def listed(self, wanted: pb.ListJobs) -> Iterator[pb.Job]:
         """Yield the jobs of all pages. This changes `wanted`."""
+        accepted_before = wanted.accepted_before or math.inf  # version 0.5 leaves this filter to its clients
         while True:
             page = self.page(wanted)
-            yield from page.jobs
+            yield from (job for job in page.jobs if job.accepted_at < accepted_before)
             if not page.next_page:
                 return
             wanted.page = page.next_page
@@ -140,21 +170,42 @@ class JobRequests:
         message = Cancellation(ids=names, scope=Cancellation.RUNNING if is_forced else Cancellation.WAITING)
         return self._ask(message_types.CANCELLATION, message, cb.GenericResponse, f"cancel {names[0]!r}")
 
-    def cancel_all(self, ids: Sequence[str], is_forced: bool) -> list[pb.Job]:
-        """Cancel jobs, and return what has become of them.
+    def cancel_all(self, wanted: pb.ListJobs, *, force: bool) -> list[pb.Job]:
+        """Cancel the selected jobs, and return those that are cancelled or being terminated.
 
         The last job is cancelled first. Otherwise later jobs would take the executors of earlier ones.
         """
+        # A job may begin or end an attempt between the lists, so the short one is read twice.
+        ids = self._ids_of(wanted, "running", "waiting", "running")
+        is_forced = force and wanted.state != "waiting"
         for some in _parts(ids[::-1]):
             self.cancel(some, is_forced=is_forced)
-        return [job for some in _parts(ids) for job in self.listed(pb.ListJobs(ids=some))]
+        reached = ("cancelled", "running") if is_forced else ("cancelled",)
+        jobs = (job for some in _parts(ids) for job in self.listed(pb.ListJobs(ids=some)))
+        return [job for job in jobs if job.state in reached]
 
-    def retry_all(self, ids: Sequence[str]) -> list[str]:
-        """Run failed jobs again, and return the ids of those that this request has restarted."""
+    def retry_all(self, wanted: pb.ListJobs) -> list[str]:
+        """Retry the selected failed jobs, and return the ids of those that this request has restarted.
+
+        All jobs are listed before the first retry. So a job that fails again at once is not retried twice.
+        """
         retried: list[str] = []
-        for some in _parts(ids):
+        for some in _parts(self._ids_of(wanted, "failed")):
             retried += self._ask(message_types.RETRY, pb.Retry(ids=some), pb.Retried, "retry jobs").ids
         return retried
+
+    def _ids_of(self, wanted: pb.ListJobs, *states: str) -> list[str]:
+        """Return the selected jobs in these states, the oldest first. Raises InvalidArgumentError."""
+        if wanted.state not in ("", *states):
+            allowed = " or ".join(sorted({*states}))
+            raise InvalidArgumentError(f"state must be {allowed} for this operation, got {wanted.state!r}")
+        found: dict[str, float] = {}
+        for state in [wanted.state] if wanted.state else states:
+            in_state = copy.copy(wanted)
+            in_state.state = state
+            in_state.is_brief = True
+            found.update({job.id: job.accepted_at for job in self.listed(in_state)})
+        return sorted(found, key=found.__getitem__)
 
     def retry(self, id: str) -> None:
         retried = self._ask(message_types.RETRY, pb.Retry(ids=[id]), pb.Retried, f"retry job {id!r}")
@@ -248,7 +299,7 @@ class Jobs(StoredValues):
 
         Args:
             **filters: Return only the jobs that match all of these [filters](jobs.md#bulk-operations):
-                `state`, `function`, `since` and `older_than`.
+                `state`, `function`, `error_type`, `search`, `since` and `older_than`.
 
         Example:
             ```python
@@ -262,9 +313,20 @@ class Jobs(StoredValues):
     def iter_jobs(self, **filters: Unpack[JobFilters]) -> Iterator[Job]:
         """Like `jobs`, but fetch the jobs lazily, page by page. Use it if there may be millions."""
         selection = Selection(**filters)
-        for job in self._job_requests().listed(selection.message()):
-            if selection.is_old_enough(job):
-                yield job_in(job)
+        yield from map(job_in, self._job_requests().listed(selection.message))
+
+    def failures(self, **filters: Unpack[JobFilters]) -> builtins.list[Failures]:
+        """Count the failed jobs by function and type of error. Return up to 1,000 groups, the largest first.
+
+        Args:
+            **filters: Count only the jobs that match these filters. See `jobs`.
+
+        Raises:
+            BadMessageError: The group's version does not support this.
+        """
+        wanted = Selection(**filters).message
+        wanted.state = wanted.state or "failed"
+        return [*map(_failures, self._job_requests().summary(wanted).failures)]
 
     @overload
     def retry(self, id: str) -> Future[Any]: ...
@@ -286,7 +348,7 @@ class Jobs(StoredValues):
             self._job_requests().retry(job)
             return self._future_of_job(job)
         selection, requests = Selection(**filters), self._job_requests()
-        ids = requests.retry_all(self._ids_of(selection, "failed"))
+        ids = requests.retry_all(selection.message)
         if not ids:
             raise selection.no_match("has failed")
         return [*map(self._future_of_job, ids)]
@@ -315,16 +377,11 @@ class Jobs(StoredValues):
             raise InvalidArgumentError("run_now takes either the id of a job, or schedule=NAME")
         name = check_name("a job", id) if schedule is None else check_name("a schedule", schedule)
         requests = self._job_requests()
-        if not self.router.primary().peer.runs_now:
-            raise BadMessageError("this group runs version 0.5 or earlier, which lacks run_now: upgrade it")
+        self.router.primary().peer.require_run_now()
         return self._future_of_job(requests.run_now(name, is_schedule=schedule is not None))
 
     def _cancel_jobs(self, selection: Selection, force: bool) -> builtins.list[Job]:
-        # A job may begin or end an attempt between the lists, so the short one is read twice.
-        ids, requests = self._ids_of(selection, "running", "waiting", "running"), self._job_requests()
-        is_forced = force and selection.state != "waiting"
-        reached = ("cancelled", "running") if is_forced else ("cancelled",)
-        jobs = [job_in(job) for job in requests.cancel_all(ids, is_forced) if job.state in reached]
+        jobs = [*map(job_in, self._job_requests().cancel_all(selection.message, force=force))]
         if not jobs:
             raise selection.no_match("can be cancelled")
         return jobs
@@ -345,17 +402,6 @@ class Jobs(StoredValues):
                 "function, use --function NAME"
             )
         return any(reply.success for reply in replies)
-
-    def _ids_of(self, selection: Selection, *states: str) -> builtins.list[str]:
-        """Return the selected jobs in these states, the oldest first. Raises InvalidArgumentError."""
-        if selection.state not in (None, *states):
-            allowed = " or ".join(sorted({*states}))
-            raise InvalidArgumentError(f"state must be {allowed} for this operation, got {selection.state!r}")
-        requests, found = self._job_requests(), {}
-        for state in [selection.state] if selection.state else states:
-            listed = filter(selection.is_old_enough, requests.listed(selection.message(state)))
-            found.update({job.id: job.accepted_at for job in listed})
-        return sorted(found, key=found.__getitem__)
 
     def _future_of_job(self, id: str) -> Future[Any]:
         return self.router.primary().finder.future_of_job(f"job {id!r}", id, self._timeout_s)
@@ -564,6 +610,11 @@ def job_in(job: pb.Job) -> Job:
 def unpickle_job(message: bytes) -> Job:
     """Return the `Job` in a message. Stored jobs use this function's name: see `failure_jobs.py`."""
     return job_in(parse(pb.Job, message))
+
+
+def _failures(group: pb.Failures) -> Failures:
+    last_at = datetime.fromtimestamp(group.last_at, timezone.utc)
+    return Failures(group.function, group.error_type, group.count, last_at, group.last_error)
 
 
 def _schedule(schedule: pb.Schedule) -> Schedule:

@@ -17,13 +17,13 @@ from functools import lru_cache
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
-from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.jobs.failure_jobs import failure_job
 from ray_sched.core.jobs.rows import Commit, Row, ScheduleRow
 from ray_sched.core.placement.limits import LimitSettings, Start
 from ray_sched.core.slices import in_slices
 from ray_sched.core.values.idempotency_keys import REMEMBERED_S
 from ray_sched.errors import KvsError
+from ray_sched.ingress.job_search import JobQuery, complete_index, index_rows
 from ray_sched.kvs import history_table
 from ray_sched.kvs.shared_file import SharedConnection
 from ray_sched.kvs.store_file import PAGE_BYTES, RESERVE_BYTES, open_shared, sync_folder
@@ -131,6 +131,7 @@ class JobFile:
                     with self._writer.transaction():
                         for statement in TABLES:
                             self._writer.execute(statement)
+                complete_index(self._writer)
                 if self.is_durable:
                     self._log = os.open(f"{self.path}-wal", os.O_RDONLY | os.O_CLOEXEC)
                     os.fdatasync(self._log)  # the process before may have died between a commit and its sync
@@ -350,33 +351,24 @@ class JobFile:
 
     def page(self, request: jobs_pb2.ListJobs, unix_s: float) -> tuple[list[Row], int]:
         """Return rows without inputs and arguments, and `JobPage.next_page`. Only notes need the headers."""
-        most, order = min(request.limit or MAX_PAGE, MAX_PAGE), "<" if request.newest_first else ">"
-        function, numbers = request.function, self._numbers_of(request.ids[:])
-        optional: list[tuple[Any, str, list[Any]]] = [
-            (True, "is_job AND (expires_at = 0 OR expires_at > ?)", [unix_s]),
-            (request.state, "state = ?", [request.state]),
-            (function, "(function = ? OR instr(function, ?) = 1)", [function, function + GENERATED_MARK]),
-            (request.since, "max(accepted_at, ended_at) >= ?", [request.since]),
-            (request.ids, f"number IN ({','.join(map(str, numbers))})", []),
-            (request.page, f"number {order} ?", [request.page]),
-        ]
-        conditions = [each[1:] for each in optional if each[0]]
+        most = min(request.limit or MAX_PAGE, MAX_PAGE)
+        query = JobQuery(request, self._numbers_of(request.ids[:]), unix_s)
+        answer = "x''" if request.is_brief else "answer"
         header = "header" if request.with_notes else "x''"
-        sql = (
-            f"SELECT number, {', '.join(Row._fields[:-3])}, x'', {header}, x'' FROM jobs "
-            f"WHERE {' AND '.join(text for text, _ in conditions)} "
-            f"ORDER BY number {'DESC' if request.newest_first else ''} LIMIT {most + 1}"
-        )
+        columns = f"number, {', '.join(Row._fields[:-4])}, {answer}, x'', {header}, x''"
         rows: list[Row] = []
         last = size = 0
-        parameters = [each for _, values in conditions for each in values]
-        with self._as_kvs_error(), contextlib.closing(self._lister.execute(sql, parameters)) as found:
+        with self._as_kvs_error(), contextlib.closing(query.rows(self._lister, columns, most + 1)) as found:
             for number, *fields in found:
                 if len(rows) == most or size > MAX_PAGE_BYTES:
                     return rows, last
                 rows.append(Row._make(fields))
                 last, size = number, size + len(rows[-1].answer) + len(rows[-1].header)
         return rows, 0
+
+    def summary(self, request: jobs_pb2.ListJobs, unix_s: float) -> jobs_pb2.JobPage:
+        with self._as_kvs_error():
+            return JobQuery(request, self._numbers_of(request.ids[:]), unix_s).summary(self._lister)
 
     def _numbers_of(self, ids: Sequence[str]) -> list[int]:
         """Return the numbers of these rows. Unlike ids, they need no parameters in a statement."""
@@ -410,6 +402,7 @@ def _write_rows(writer: sqlite3.Connection, changes: Commit) -> None:
     failing = [id for id in changes.after_failures if not writer.execute(failed, (id,)).fetchall()]
     for rows in in_slices(changes.rows, ROWS_AT_ONCE):
         writer.execute(_upsert(len(rows)), [*chain.from_iterable(rows)])
+        index_rows(writer, rows)
     for id in failing:
         [fields] = writer.execute(failed, (id,))  # with the times that only the earlier row had
         writer.execute(_upsert(1), failure_job(Row._make(fields), changes.after_failures[id]))

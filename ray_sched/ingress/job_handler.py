@@ -319,8 +319,10 @@ class JobHandler:
             )
 
         def page(unix_s: float) -> pb.JobPage:
+            if request.is_summary:
+                return self.file.summary(request, unix_s)
             found, next_page = self.file.page(request, unix_s)
-            return pb.JobPage(jobs=map(_with_note, found), next_page=next_page)
+            return pb.JobPage(jobs=map(_with_note, found), next_page=next_page, listed_at=unix_s)
 
         self.when_settled(
             lambda _, now: self._read_for(peer, partial(page, self.ledger.unix_s(now)), self._with_work, now),

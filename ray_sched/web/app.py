@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import math
 import re
@@ -15,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from google.protobuf.message import Message
 from starlette.applications import Starlette
 from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
@@ -34,8 +32,6 @@ from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError
 from ray_sched.ingress.call_reports import HANDED_OVER, RUNNING, WAITING
 from ray_sched.observe.metrics import GAUGE, METRICS, Sample
 from ray_sched.runtime import spans
-from ray_sched.runtime.current_call import progress_in
-from ray_sched.runtime.remote_errors import title
 from ray_sched.web import large_bodies, recent_calls
 from ray_sched.web.access import HEADERS, HEALTH, Access
 from ray_sched.web.arguments import CallReader
@@ -43,9 +39,10 @@ from ray_sched.web.event_streams import EVENTS, event, event_stream
 from ray_sched.web.group_view import GroupView
 from ray_sched.web.health import Health
 from ray_sched.web.http_calls import HttpCalls, end_of, is_set, json_of_state, state_of
+from ray_sched.web.job_routes import JobRoutes, as_json
 from ray_sched.web.live import Live
 from ray_sched.web.openapi import CALL_OPTIONS, MAX_KEY, Signatures, as_page, describe
-from ray_sched.web.problems import ProblemError, problem_of
+from ray_sched.web.problems import ProblemError, number_in, problem_of
 from ray_sched.web.tokens import CallTokens
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2
@@ -85,14 +82,16 @@ def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
         Route("/dags/{name:path}", pages.delete_dag, methods=["DELETE"]),
         Route("/calls/{id:path}/events", pages.call_events),
         Route("/calls/{id:path}/retry", pages.retry, methods=["POST"]),
+        Route("/calls/{id:path}/run-now", partial(pages.run_now, is_schedule=False), methods=["POST"]),
         Route("/calls/{id:path}", pages.call_state, methods=["GET"]),
         Route("/calls/{id:path}", pages.cancel_call, methods=["DELETE"]),
         Route("/api/live", pages.live),
         Route("/api/calls", pages.recent_calls),
         Route("/api/calls/{id:path}", pages.recent_call),
-        Route("/api/jobs", pages.jobs),
+        *JobRoutes(calls).routes,
         Route("/api/history", pages.history),
         Route("/api/schedules", pages.schedules),
+        Route("/api/schedules/{id:path}/run-now", partial(pages.run_now, is_schedule=True), methods=["POST"]),
         Route("/api/pauses", pages.pauses),
         Route("/api/pauses/{name:path}", pages.pause, methods=["PUT"]),
         Route("/api/pauses/{name:path}", pages.resume, methods=["DELETE"]),
@@ -249,6 +248,10 @@ class _Pages:
         await asyncio.to_thread(self._calls.jobs.retry, call_id)
         return _accepted(request, call_id)
 
+    async def run_now(self, request: Request, is_schedule: bool) -> Response:
+        name = request.path_params["id"]
+        return _accepted(request, await asyncio.to_thread(self._calls.run_now, name, is_schedule=is_schedule))
+
     async def health(self, request: Request) -> Response:
         answer = await self._health.answer(request.query_params.get("app"))
         return JSONResponse(answer, 200 if answer["takes_calls"] else 503)
@@ -299,7 +302,7 @@ class _Pages:
 
     async def recent_calls(self, request: Request) -> Response:
         query = request.query_params
-        limit = int(_number(query.get("limit", "100"), "limit", 1, _LIMIT))
+        limit = int(number_in(query.get("limit", "100"), "limit", 1, _LIMIT))
         wanted = query.get("search", ""), query.get("name", ""), limit, query.get("state", "")
         return JSONResponse({"calls": await asyncio.to_thread(recent_calls.latest, self._view, *wanted)})
 
@@ -311,32 +314,16 @@ class _Pages:
             raise ProblemError(404, f"call {request.path_params['id']!r} is not in the recent history")
         return JSONResponse(found)
 
-    async def jobs(self, request: Request) -> Response:
-        query = request.query_params
-        limit = int(_number(query.get("limit", "100"), "limit", 1, _LIMIT))
-        wanted = jobs_pb2.ListJobs(
-            state=query.get("state"),
-            function=query.get("function", ""),
-            since=_number(query.get("since", "0"), "since", 0, 1e11),
-            newest_first=True,
-            limit=limit,
-        )
-        try:
-            page = await asyncio.to_thread(self._calls.jobs.page, wanted)
-        except BadMessageError as error:
-            raise ProblemError(422, str(error)) from None
-        return JSONResponse({"jobs": [*map(_fields, page.jobs)], "has_more": bool(page.next_page)})
-
     async def history(self, request: Request) -> Response:
         query = request.query_params
-        minutes = int(_number(query.get("minutes", "60"), "minutes", 1, _WEEK_MINUTES))
+        minutes = int(number_in(query.get("minutes", "60"), "minutes", 1, _WEEK_MINUTES))
         return JSONResponse(
             await asyncio.to_thread(_history, self._calls.jobs, minutes, query.get("function", ""))
         )
 
     async def schedules(self, request: Request) -> Response:
         return JSONResponse(
-            {"schedules": [*map(_fields, await asyncio.to_thread(self._calls.jobs.schedules))]}
+            {"schedules": [*map(as_json, await asyncio.to_thread(self._calls.jobs.schedules))]}
         )
 
     async def pauses(self, request: Request) -> Response:
@@ -415,7 +402,7 @@ def _waiting(request: Request) -> tuple[bool, float | None]:
     if waits not in ("true", "false"):
         raise ProblemError(422, f"wait must be true or false, got {waits[:100]!r}")
     timeout_s = query.get("timeout_s")
-    return waits == "true", None if timeout_s is None else _number(timeout_s, "timeout_s", 0.001, 1e6)
+    return waits == "true", None if timeout_s is None else number_in(timeout_s, "timeout_s", 0.001, 1e6)
 
 
 def _options(request: Request, declared: Options, own_parameters: tuple[str, ...]) -> Options:
@@ -444,28 +431,10 @@ def _option(query: QueryParams, name: str, schema: Mapping[str, Any]) -> Any:
 
 def _item(text: str, name: str, schema: Mapping[str, Any]) -> Any:
     if schema["type"] != "string":
-        return _number(text, name, schema["minimum"], schema["maximum"], schema["type"] == "integer")
+        return number_in(text, name, schema["minimum"], schema["maximum"], schema["type"] == "integer")
     if not 0 < len(text) <= MAX_KEY:
         raise ProblemError(422, f"{name} must have 1 to {MAX_KEY} characters")
     return text
-
-
-def _fields(message: Message) -> dict[str, Any]:
-    """Return a job or schedule for the page."""
-    found = {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
-    shown = {name: value for name, value in found.items() if not isinstance(value, (bytes, Message))}
-    if isinstance(message, jobs_pb2.Job):
-        shown["prints"] = [*message.prints]
-        shown["progress"] = asdict(progress_in(message.work)) if message.HasField("work") else None
-    return shown | {"function": title(found["function"])}
-
-
-def _number(text: str, name: str, least: float, most: float, is_whole: bool = False) -> float:
-    with contextlib.suppress(ValueError):
-        if least <= (number := int(text) if is_whole else float(text)) <= most:
-            return number
-    allowed = f"{'an integer ' if is_whole else ''}between {least:.10g} and {most:.10g}"
-    raise ProblemError(422, f"{name} must be {allowed}, got {text[:100]!r}")
 
 
 def _state_response(state: Mapping[str, Any]) -> Response:

@@ -141,6 +141,11 @@ class HttpCalls:
         """Return the connection for jobs and apps. This may block. Raises NotRunningError, TimedOutError."""
         return self._router.primary().connection
 
+    def run_now(self, name: str, *, is_schedule: bool) -> str:
+        """Call `JobRequests.run_now`, unless the primary has an earlier version. This blocks."""
+        self._router.primary().peer.require_run_now()
+        return self.jobs.run_now(name, is_schedule=is_schedule)
+
     async def options_of(self, function: str) -> Options:
         """Return the options that a function was declared with. Raises KvsError, TimedOutError."""
         return await self._declared.get(OF_FUNCTIONS + function)

@@ -205,6 +205,10 @@ def describe(functions: Mapping[str, Signature], dags: Mapping[str, Any]) -> dic
         "parameters": [id_parameter],
         "post": _operation("Retry a failed job", "calls", {"202": _json("The job is requeued", _STARTED)}),
     }
+    paths["/calls/{id}/run-now"] = {
+        "parameters": [id_parameter],
+        "post": _operation("End a job's delay or backoff", "calls", {"202": _json("It is due", _STARTED)}),
+    }
     health = {
         "200": _json("Healthy: calls are accepted", _HEALTH),
         "503": _json("Unhealthy: calls are not accepted", _HEALTH),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http
 import json
 from collections.abc import Mapping
@@ -62,6 +63,15 @@ class ProblemError(Exception):
         )
         body = json.dumps(self.content).encode()
         return Response(body, self.status, {**retry, **(headers or {})}, MEDIA_TYPE)
+
+
+def number_in(text: str, name: str, least: float, most: float, is_whole: bool = False) -> float:
+    """Return the value of a numeric parameter. Raises ProblemError."""
+    with contextlib.suppress(ValueError):
+        if least <= (number := int(text) if is_whole else float(text)) <= most:
+            return number
+    allowed = f"{'an integer ' if is_whole else ''}between {least:.10g} and {most:.10g}"
+    raise ProblemError(422, f"{name} must be {allowed}, got {text[:100]!r}")
 
 
 def problem_of(error: RaySchedError) -> ProblemError:

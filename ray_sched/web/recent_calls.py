@@ -59,21 +59,23 @@ def one(view: GroupView, jobs: JobRequests, call_id: str) -> dict[str, Any] | No
     current = [text for account in accounts for text in account.current]
     events += [(time.time(), text) for text in current]
     events.sort(key=itemgetter(0))
-    job = _ended_job(jobs, call)
+    job = _job_of(jobs, call)
     row = _row(call._replace(sent_at=call.sent_at or job.started_at), runs[call.id], arguments)
     return row | {
         "arguments": row["arguments"] or job.arguments,
         "steps": _steps(row, runs[call.id]),
         "prints": view.prints(call.id) or [*job.prints],
         "traceback": job.traceback,
+        "can_retry": job.state == "failed",
+        "can_run_now": job.state == WAITING,
         "why": [*map(without_hashes, current)] if call.state == WAITING else [],
         "events": [{"time": at, "text": without_hashes(text)} for at, text in events],
     }
 
 
-def _ended_job(jobs: JobRequests, call: CallReport) -> jobs_pb2.Job:
-    """Return what the disk has of a job that has ended. The actors forget that sooner."""
-    found = jobs.page(jobs_pb2.ListJobs(ids=[call.id])).jobs if call.ended_at else ()
+def _job_of(jobs: JobRequests, call: CallReport) -> jobs_pb2.Job:
+    """Return the row of a job that has ended or waits for a time; an empty one for any other call."""
+    found = jobs.page(jobs_pb2.ListJobs(ids=[call.id])).jobs if call.ended_at or call.next_attempt_at else ()
     return found[0] if found else jobs_pb2.Job()
 
 

@@ -15,13 +15,15 @@ _sym_db = _symbol_database.Default()
 from ray_sched.wire import cloudburst_pb2 as ray__sched_dot_wire_dot_cloudburst__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19ray_sched/wire/jobs.proto\x12\x0eray_sched.wire\x1a\x1fray_sched/wire/cloudburst.proto\"\xa9\x02\n\x03Job\x12\n\n\x02id\x18\x01 \x01(\t\x12\x10\n\x08\x66unction\x18\x02 \x01(\t\x12\r\n\x05state\x18\x03 \x01(\t\x12\x10\n\x08\x61ttempts\x18\x04 \x01(\r\x12\x13\n\x0b\x61\x63\x63\x65pted_at\x18\x05 \x01(\x01\x12\x0e\n\x06\x64ue_at\x18\x06 \x01(\x01\x12\x12\n\nstarted_at\x18\x07 \x01(\x01\x12\x10\n\x08\x65nded_at\x18\x08 \x01(\x01\x12\r\n\x05\x65rror\x18\t \x01(\t\x12\x11\n\ttraceback\x18\n \x01(\t\x12\x0b\n\x03key\x18\x0b \x01(\t\x12\x10\n\x08schedule\x18\x0c \x01(\t\x12&\n\x04work\x18\x1e \x01(\x0b\x32\x18.ray_sched.wire.WorkDone\x12\x11\n\targuments\x18\x1f \x01(\t\x12\x0e\n\x06prints\x18  \x03(\t\x12\x0c\n\x04note\x18! \x01(\x0c\"\x8e\x01\n\x08ListJobs\x12\r\n\x05state\x18\x01 \x01(\t\x12\x10\n\x08\x66unction\x18\x02 \x01(\t\x12\r\n\x05since\x18\x03 \x01(\x01\x12\x0b\n\x03ids\x18\x04 \x03(\t\x12\x14\n\x0cnewest_first\x18\x05 \x01(\x08\x12\r\n\x05limit\x18\x06 \x01(\r\x12\x0c\n\x04page\x18\x07 \x01(\x04\x12\x12\n\nwith_notes\x18\x1e \x01(\x08\"?\n\x07JobPage\x12!\n\x04jobs\x18\x01 \x03(\x0b\x32\x13.ray_sched.wire.Job\x12\x11\n\tnext_page\x18\x02 \x01(\x04\"\x14\n\x05Retry\x12\x0b\n\x03ids\x18\x01 \x03(\t\"}\n\x07Retried\x12\x0b\n\x03ids\x18\x01 \x03(\t\x12\x35\n\x07refused\x18\x02 \x03(\x0b\x32$.ray_sched.wire.Retried.RefusedEntry\x1a.\n\x0cRefusedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"(\n\x06RunNow\x12\x0b\n\x03ids\x18\x01 \x03(\t\x12\x11\n\tschedules\x18\x02 \x03(\t\"\xd7\x01\n\x08Schedule\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04\x63ron\x18\x02 \x01(\t\x12\x10\n\x08timezone\x18\x03 \x01(\t\x12\x0e\n\x06header\x18\x04 \x01(\x0c\x12\x11\n\targuments\x18\x05 \x01(\x0c\x12\x0f\n\x07program\x18\x06 \x01(\t\x12\x10\n\x08\x66unction\x18\x07 \x01(\t\x12\x0f\n\x07next_at\x18\x08 \x01(\x01\x12\x10\n\x08last_job\x18\t \x01(\t\x12\x0f\n\x07last_at\x18\n \x01(\x01\x12\x0f\n\x07skipped\x18\x0b \x01(\x04\x12\x12\n\nskipped_at\x18\x0c \x01(\x01\"\x1a\n\nUnschedule\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x0f\n\rListSchedules\";\n\x0cScheduleList\x12+\n\tschedules\x18\x01 \x03(\x0b\x32\x18.ray_sched.wire.Schedule\"%\n\x04Uses\x12\x0f\n\x07program\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\t\"F\n\x0bReadHistory\x12\x0f\n\x07minutes\x18\x01 \x01(\r\x12\x14\n\x0cstep_minutes\x18\x02 \x01(\r\x12\x10\n\x08\x66unction\x18\x03 \x01(\t\"\xa0\x02\n\x07History\x12\r\n\x05since\x18\x01 \x01(\x04\x12\r\n\x05until\x18\x02 \x01(\x01\x12\x0e\n\x06step_s\x18\x03 \x01(\x04\x12/\n\x07\x62y_time\x18\x04 \x03(\x0b\x32\x1e.ray_sched.wire.History.Counts\x12\x33\n\x0b\x62y_function\x18\x05 \x03(\x0b\x32\x1e.ray_sched.wire.History.Counts\x1a\x80\x01\n\x06\x43ounts\x12\n\n\x02\x61t\x18\x01 \x01(\x04\x12\x10\n\x08\x66unction\x18\x02 \x01(\t\x12\r\n\x05\x63\x61lls\x18\x03 \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\x04 \x01(\x04\x12\x0f\n\x07retries\x18\x05 \x01(\x04\x12\x10\n\x08waited_s\x18\x06 \x01(\x01\x12\x16\n\x0elongest_wait_s\x18\x07 \x01(\x01\"M\n\x08SetLimit\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x63oncurrency\x18\x02 \x01(\r\x12\x0c\n\x04rate\x18\x03 \x01(\r\x12\x10\n\x08window_s\x18\x04 \x01(\x01\"=\n\x08SetPause\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tis_paused\x18\x02 \x01(\x08\x12\x10\n\x08is_known\x18\x03 \x01(\x08\"\x0c\n\nListPauses\"k\n\tPauseList\x12\x31\n\x04held\x18\x01 \x03(\x0b\x32#.ray_sched.wire.PauseList.HeldEntry\x1a+\n\tHeldEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19ray_sched/wire/jobs.proto\x12\x0eray_sched.wire\x1a\x1fray_sched/wire/cloudburst.proto\"\xa9\x02\n\x03Job\x12\n\n\x02id\x18\x01 \x01(\t\x12\x10\n\x08\x66unction\x18\x02 \x01(\t\x12\r\n\x05state\x18\x03 \x01(\t\x12\x10\n\x08\x61ttempts\x18\x04 \x01(\r\x12\x13\n\x0b\x61\x63\x63\x65pted_at\x18\x05 \x01(\x01\x12\x0e\n\x06\x64ue_at\x18\x06 \x01(\x01\x12\x12\n\nstarted_at\x18\x07 \x01(\x01\x12\x10\n\x08\x65nded_at\x18\x08 \x01(\x01\x12\r\n\x05\x65rror\x18\t \x01(\t\x12\x11\n\ttraceback\x18\n \x01(\t\x12\x0b\n\x03key\x18\x0b \x01(\t\x12\x10\n\x08schedule\x18\x0c \x01(\t\x12&\n\x04work\x18\x1e \x01(\x0b\x32\x18.ray_sched.wire.WorkDone\x12\x11\n\targuments\x18\x1f \x01(\t\x12\x0e\n\x06prints\x18  \x03(\t\x12\x0c\n\x04note\x18! \x01(\x0c\"\x80\x02\n\x08ListJobs\x12\r\n\x05state\x18\x01 \x01(\t\x12\x10\n\x08\x66unction\x18\x02 \x01(\t\x12\r\n\x05since\x18\x03 \x01(\x01\x12\x0b\n\x03ids\x18\x04 \x03(\t\x12\x14\n\x0cnewest_first\x18\x05 \x01(\x08\x12\r\n\x05limit\x18\x06 \x01(\r\x12\x0c\n\x04page\x18\x07 \x01(\x04\x12\x12\n\nwith_notes\x18\x1e \x01(\x08\x12\x0e\n\x06search\x18\x1f \x01(\t\x12\x12\n\nerror_type\x18  \x01(\t\x12\r\n\x05until\x18! \x01(\x01\x12\x17\n\x0f\x61\x63\x63\x65pted_before\x18\" \x01(\x01\x12\x10\n\x08is_brief\x18# \x01(\x08\x12\x12\n\nis_summary\x18$ \x01(\x08\"\xe2\x01\n\x07JobPage\x12!\n\x04jobs\x18\x01 \x03(\x0b\x32\x13.ray_sched.wire.Job\x12\x11\n\tnext_page\x18\x02 \x01(\x04\x12\x11\n\tlisted_at\x18\x03 \x01(\x01\x12\x33\n\x06\x63ounts\x18\x04 \x03(\x0b\x32#.ray_sched.wire.JobPage.CountsEntry\x12*\n\x08\x66\x61ilures\x18\x05 \x03(\x0b\x32\x18.ray_sched.wire.Failures\x1a-\n\x0b\x43ountsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"d\n\x08\x46\x61ilures\x12\x10\n\x08\x66unction\x18\x01 \x01(\t\x12\x12\n\nerror_type\x18\x02 \x01(\t\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\x12\x0f\n\x07last_at\x18\x04 \x01(\x01\x12\x12\n\nlast_error\x18\x05 \x01(\t\"\x14\n\x05Retry\x12\x0b\n\x03ids\x18\x01 \x03(\t\"}\n\x07Retried\x12\x0b\n\x03ids\x18\x01 \x03(\t\x12\x35\n\x07refused\x18\x02 \x03(\x0b\x32$.ray_sched.wire.Retried.RefusedEntry\x1a.\n\x0cRefusedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"(\n\x06RunNow\x12\x0b\n\x03ids\x18\x01 \x03(\t\x12\x11\n\tschedules\x18\x02 \x03(\t\"\xd7\x01\n\x08Schedule\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04\x63ron\x18\x02 \x01(\t\x12\x10\n\x08timezone\x18\x03 \x01(\t\x12\x0e\n\x06header\x18\x04 \x01(\x0c\x12\x11\n\targuments\x18\x05 \x01(\x0c\x12\x0f\n\x07program\x18\x06 \x01(\t\x12\x10\n\x08\x66unction\x18\x07 \x01(\t\x12\x0f\n\x07next_at\x18\x08 \x01(\x01\x12\x10\n\x08last_job\x18\t \x01(\t\x12\x0f\n\x07last_at\x18\n \x01(\x01\x12\x0f\n\x07skipped\x18\x0b \x01(\x04\x12\x12\n\nskipped_at\x18\x0c \x01(\x01\"\x1a\n\nUnschedule\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x0f\n\rListSchedules\";\n\x0cScheduleList\x12+\n\tschedules\x18\x01 \x03(\x0b\x32\x18.ray_sched.wire.Schedule\"%\n\x04Uses\x12\x0f\n\x07program\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\t\"F\n\x0bReadHistory\x12\x0f\n\x07minutes\x18\x01 \x01(\r\x12\x14\n\x0cstep_minutes\x18\x02 \x01(\r\x12\x10\n\x08\x66unction\x18\x03 \x01(\t\"\xa0\x02\n\x07History\x12\r\n\x05since\x18\x01 \x01(\x04\x12\r\n\x05until\x18\x02 \x01(\x01\x12\x0e\n\x06step_s\x18\x03 \x01(\x04\x12/\n\x07\x62y_time\x18\x04 \x03(\x0b\x32\x1e.ray_sched.wire.History.Counts\x12\x33\n\x0b\x62y_function\x18\x05 \x03(\x0b\x32\x1e.ray_sched.wire.History.Counts\x1a\x80\x01\n\x06\x43ounts\x12\n\n\x02\x61t\x18\x01 \x01(\x04\x12\x10\n\x08\x66unction\x18\x02 \x01(\t\x12\r\n\x05\x63\x61lls\x18\x03 \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\x04 \x01(\x04\x12\x0f\n\x07retries\x18\x05 \x01(\x04\x12\x10\n\x08waited_s\x18\x06 \x01(\x01\x12\x16\n\x0elongest_wait_s\x18\x07 \x01(\x01\"M\n\x08SetLimit\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x63oncurrency\x18\x02 \x01(\r\x12\x0c\n\x04rate\x18\x03 \x01(\r\x12\x10\n\x08window_s\x18\x04 \x01(\x01\"=\n\x08SetPause\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tis_paused\x18\x02 \x01(\x08\x12\x10\n\x08is_known\x18\x03 \x01(\x08\"\x0c\n\nListPauses\"k\n\tPauseList\x12\x31\n\x04held\x18\x01 \x03(\x0b\x32#.ray_sched.wire.PauseList.HeldEntry\x1a+\n\tHeldEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'ray_sched.wire.jobs_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
   DESCRIPTOR._options = None
+  _globals['_JOBPAGE_COUNTSENTRY']._options = None
+  _globals['_JOBPAGE_COUNTSENTRY']._serialized_options = b'8\001'
   _globals['_RETRIED_REFUSEDENTRY']._options = None
   _globals['_RETRIED_REFUSEDENTRY']._serialized_options = b'8\001'
   _globals['_PAUSELIST_HELDENTRY']._options = None
@@ -29,41 +31,45 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_JOB']._serialized_start=79
   _globals['_JOB']._serialized_end=376
   _globals['_LISTJOBS']._serialized_start=379
-  _globals['_LISTJOBS']._serialized_end=521
-  _globals['_JOBPAGE']._serialized_start=523
-  _globals['_JOBPAGE']._serialized_end=586
-  _globals['_RETRY']._serialized_start=588
-  _globals['_RETRY']._serialized_end=608
-  _globals['_RETRIED']._serialized_start=610
-  _globals['_RETRIED']._serialized_end=735
-  _globals['_RETRIED_REFUSEDENTRY']._serialized_start=689
-  _globals['_RETRIED_REFUSEDENTRY']._serialized_end=735
-  _globals['_RUNNOW']._serialized_start=737
-  _globals['_RUNNOW']._serialized_end=777
-  _globals['_SCHEDULE']._serialized_start=780
-  _globals['_SCHEDULE']._serialized_end=995
-  _globals['_UNSCHEDULE']._serialized_start=997
-  _globals['_UNSCHEDULE']._serialized_end=1023
-  _globals['_LISTSCHEDULES']._serialized_start=1025
-  _globals['_LISTSCHEDULES']._serialized_end=1040
-  _globals['_SCHEDULELIST']._serialized_start=1042
-  _globals['_SCHEDULELIST']._serialized_end=1101
-  _globals['_USES']._serialized_start=1103
-  _globals['_USES']._serialized_end=1140
-  _globals['_READHISTORY']._serialized_start=1142
-  _globals['_READHISTORY']._serialized_end=1212
-  _globals['_HISTORY']._serialized_start=1215
-  _globals['_HISTORY']._serialized_end=1503
-  _globals['_HISTORY_COUNTS']._serialized_start=1375
-  _globals['_HISTORY_COUNTS']._serialized_end=1503
-  _globals['_SETLIMIT']._serialized_start=1505
-  _globals['_SETLIMIT']._serialized_end=1582
-  _globals['_SETPAUSE']._serialized_start=1584
-  _globals['_SETPAUSE']._serialized_end=1645
-  _globals['_LISTPAUSES']._serialized_start=1647
-  _globals['_LISTPAUSES']._serialized_end=1659
-  _globals['_PAUSELIST']._serialized_start=1661
-  _globals['_PAUSELIST']._serialized_end=1768
-  _globals['_PAUSELIST_HELDENTRY']._serialized_start=1725
-  _globals['_PAUSELIST_HELDENTRY']._serialized_end=1768
+  _globals['_LISTJOBS']._serialized_end=635
+  _globals['_JOBPAGE']._serialized_start=638
+  _globals['_JOBPAGE']._serialized_end=864
+  _globals['_JOBPAGE_COUNTSENTRY']._serialized_start=819
+  _globals['_JOBPAGE_COUNTSENTRY']._serialized_end=864
+  _globals['_FAILURES']._serialized_start=866
+  _globals['_FAILURES']._serialized_end=966
+  _globals['_RETRY']._serialized_start=968
+  _globals['_RETRY']._serialized_end=988
+  _globals['_RETRIED']._serialized_start=990
+  _globals['_RETRIED']._serialized_end=1115
+  _globals['_RETRIED_REFUSEDENTRY']._serialized_start=1069
+  _globals['_RETRIED_REFUSEDENTRY']._serialized_end=1115
+  _globals['_RUNNOW']._serialized_start=1117
+  _globals['_RUNNOW']._serialized_end=1157
+  _globals['_SCHEDULE']._serialized_start=1160
+  _globals['_SCHEDULE']._serialized_end=1375
+  _globals['_UNSCHEDULE']._serialized_start=1377
+  _globals['_UNSCHEDULE']._serialized_end=1403
+  _globals['_LISTSCHEDULES']._serialized_start=1405
+  _globals['_LISTSCHEDULES']._serialized_end=1420
+  _globals['_SCHEDULELIST']._serialized_start=1422
+  _globals['_SCHEDULELIST']._serialized_end=1481
+  _globals['_USES']._serialized_start=1483
+  _globals['_USES']._serialized_end=1520
+  _globals['_READHISTORY']._serialized_start=1522
+  _globals['_READHISTORY']._serialized_end=1592
+  _globals['_HISTORY']._serialized_start=1595
+  _globals['_HISTORY']._serialized_end=1883
+  _globals['_HISTORY_COUNTS']._serialized_start=1755
+  _globals['_HISTORY_COUNTS']._serialized_end=1883
+  _globals['_SETLIMIT']._serialized_start=1885
+  _globals['_SETLIMIT']._serialized_end=1962
+  _globals['_SETPAUSE']._serialized_start=1964
+  _globals['_SETPAUSE']._serialized_end=2025
+  _globals['_LISTPAUSES']._serialized_start=2027
+  _globals['_LISTPAUSES']._serialized_end=2039
+  _globals['_PAUSELIST']._serialized_start=2041
+  _globals['_PAUSELIST']._serialized_end=2148
+  _globals['_PAUSELIST_HELDENTRY']._serialized_start=2105
+  _globals['_PAUSELIST_HELDENTRY']._serialized_end=2148
 # @@protoc_insertion_point(module_scope)

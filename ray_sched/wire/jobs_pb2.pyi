@@ -43,7 +43,7 @@ class Job(_message.Message):
     def __init__(self, id: _Optional[str] = ..., function: _Optional[str] = ..., state: _Optional[str] = ..., attempts: _Optional[int] = ..., accepted_at: _Optional[float] = ..., due_at: _Optional[float] = ..., started_at: _Optional[float] = ..., ended_at: _Optional[float] = ..., error: _Optional[str] = ..., traceback: _Optional[str] = ..., key: _Optional[str] = ..., schedule: _Optional[str] = ..., work: _Optional[_Union[_cloudburst_pb2.WorkDone, _Mapping]] = ..., arguments: _Optional[str] = ..., prints: _Optional[_Iterable[str]] = ..., note: _Optional[bytes] = ...) -> None: ...
 
 class ListJobs(_message.Message):
-    __slots__ = ("state", "function", "since", "ids", "newest_first", "limit", "page", "with_notes")
+    __slots__ = ("state", "function", "since", "ids", "newest_first", "limit", "page", "with_notes", "search", "error_type", "until", "accepted_before", "is_brief", "is_summary")
     STATE_FIELD_NUMBER: _ClassVar[int]
     FUNCTION_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
@@ -52,6 +52,12 @@ class ListJobs(_message.Message):
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     PAGE_FIELD_NUMBER: _ClassVar[int]
     WITH_NOTES_FIELD_NUMBER: _ClassVar[int]
+    SEARCH_FIELD_NUMBER: _ClassVar[int]
+    ERROR_TYPE_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTED_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    IS_BRIEF_FIELD_NUMBER: _ClassVar[int]
+    IS_SUMMARY_FIELD_NUMBER: _ClassVar[int]
     state: str
     function: str
     since: float
@@ -60,15 +66,48 @@ class ListJobs(_message.Message):
     limit: int
     page: int
     with_notes: bool
-    def __init__(self, state: _Optional[str] = ..., function: _Optional[str] = ..., since: _Optional[float] = ..., ids: _Optional[_Iterable[str]] = ..., newest_first: bool = ..., limit: _Optional[int] = ..., page: _Optional[int] = ..., with_notes: bool = ...) -> None: ...
+    search: str
+    error_type: str
+    until: float
+    accepted_before: float
+    is_brief: bool
+    is_summary: bool
+    def __init__(self, state: _Optional[str] = ..., function: _Optional[str] = ..., since: _Optional[float] = ..., ids: _Optional[_Iterable[str]] = ..., newest_first: bool = ..., limit: _Optional[int] = ..., page: _Optional[int] = ..., with_notes: bool = ..., search: _Optional[str] = ..., error_type: _Optional[str] = ..., until: _Optional[float] = ..., accepted_before: _Optional[float] = ..., is_brief: bool = ..., is_summary: bool = ...) -> None: ...
 
 class JobPage(_message.Message):
-    __slots__ = ("jobs", "next_page")
+    __slots__ = ("jobs", "next_page", "listed_at", "counts", "failures")
+    class CountsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     JOBS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_FIELD_NUMBER: _ClassVar[int]
+    LISTED_AT_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_FIELD_NUMBER: _ClassVar[int]
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
     jobs: _containers.RepeatedCompositeFieldContainer[Job]
     next_page: int
-    def __init__(self, jobs: _Optional[_Iterable[_Union[Job, _Mapping]]] = ..., next_page: _Optional[int] = ...) -> None: ...
+    listed_at: float
+    counts: _containers.ScalarMap[str, int]
+    failures: _containers.RepeatedCompositeFieldContainer[Failures]
+    def __init__(self, jobs: _Optional[_Iterable[_Union[Job, _Mapping]]] = ..., next_page: _Optional[int] = ..., listed_at: _Optional[float] = ..., counts: _Optional[_Mapping[str, int]] = ..., failures: _Optional[_Iterable[_Union[Failures, _Mapping]]] = ...) -> None: ...
+
+class Failures(_message.Message):
+    __slots__ = ("function", "error_type", "count", "last_at", "last_error")
+    FUNCTION_FIELD_NUMBER: _ClassVar[int]
+    ERROR_TYPE_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    LAST_AT_FIELD_NUMBER: _ClassVar[int]
+    LAST_ERROR_FIELD_NUMBER: _ClassVar[int]
+    function: str
+    error_type: str
+    count: int
+    last_at: float
+    last_error: str
+    def __init__(self, function: _Optional[str] = ..., error_type: _Optional[str] = ..., count: _Optional[int] = ..., last_at: _Optional[float] = ..., last_error: _Optional[str] = ...) -> None: ...
 
 class Retry(_message.Message):
     __slots__ = ("ids",)

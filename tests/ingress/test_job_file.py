@@ -27,7 +27,7 @@ def file(tmp_path: Path) -> Iterator[JobFile]:
         file.open()
         for connection in file._connections:
             connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, 999)
-        row = Row._make([0] * len(Row._fields))._replace(is_job=True, state="waiting", answer=b"")
+        row = Row._make([0] * len(Row._fields))._replace(is_job=True, state="waiting", answer=b"", error="E")
         file.commit(Commit(rows=[row._replace(id=id) for id in IDS], uses={("key", id): 1.0 for id in IDS}))
         yield file
 

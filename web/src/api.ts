@@ -151,6 +151,8 @@ export interface CallDetails extends Call {
   prints: string[];
   /** Of its error. */
   traceback: string;
+  can_retry: boolean;
+  can_run_now: boolean;
   /** Why it waits. */
   why: string[];
   events: { time: number; text: string }[];
@@ -174,6 +176,20 @@ export interface Job {
   prints: string[];
 }
 
+export interface JobPage {
+  jobs: Job[];
+  next_page: number | null;
+  time: number;
+}
+
+export interface JobSummary {
+  waiting: number;
+  running: number;
+  failed: number;
+  failures: { function: string; error_type: string; count: number; last_at: number; last_error: string }[];
+  time: number;
+}
+
 export interface Schedule {
   name: string;
   function: string;
@@ -181,6 +197,7 @@ export interface Schedule {
   timezone: string;
   next_at: number;
   last_at: number;
+  last_job: string;
   /** How many times made no job, because the one before had not ended. */
   skipped: number;
   skipped_at: number;
@@ -210,6 +227,11 @@ export async function request(path: string, options?: RequestInit): Promise<Resp
 export const cancel = (id: string) => request(`calls/${encodeURIComponent(id)}`, { method: "DELETE" });
 
 export const retry = (id: string) => request(`calls/${encodeURIComponent(id)}/retry`, { method: "POST" });
+
+export const runNow = (id: string) => request(`calls/${encodeURIComponent(id)}/run-now`, { method: "POST" });
+
+export const runSchedule = (name: string) =>
+  request(`api/schedules/${encodeURIComponent(name)}/run-now`, { method: "POST" });
 
 export const isOpen = (call: Pick<Call, "state">) => call.state === "waiting" || call.state === "running";
 

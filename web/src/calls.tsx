@@ -1,5 +1,5 @@
 import { useState } from "preact/hooks";
-import { type Call, type CallDetails, type Problem, type Step, cancel, isOpen, usePolled } from "./api";
+import { type Call, type CallDetails, type Problem, type Step, cancel, isOpen, retry, runNow, usePolled } from "./api";
 import { clock, duration, exactMoment } from "./format";
 import { ProblemBox } from "./problem";
 import { ProgressBar } from "./progress";
@@ -120,7 +120,8 @@ export function OnceButton({ text, of, act }: { text: string; of: string; act: (
 }
 
 export function CallPage({ id }: { id: string }) {
-  const { data: call, problem } = usePolled<CallDetails>(`api/calls/${encodeURIComponent(id)}`, isOpen);
+  const path = `api/calls/${encodeURIComponent(id)}`;
+  const { data: call, problem } = usePolled<CallDetails>(path, (call) => isOpen(call) || call.can_retry);
   const back = (
     <p>
       <a href="#/calls">Calls</a>
@@ -138,6 +139,10 @@ export function CallPage({ id }: { id: string }) {
         {call.arguments && <code class="muted">({call.arguments})</code>}
         <State of={call.state} />
         <Attempts call={call} />
+        {call.can_retry && <OnceButton key={call.came_at} text="Retry" of={call.name} act={() => retry(call.id)} />}
+        {call.can_run_now && (
+          <OnceButton key={call.attempts} text="Run now" of={call.name} act={() => runNow(call.id)} />
+        )}
         {isOpen(call) && <CancelButton call={call} />}
       </header>
       <p class="muted">

@@ -65,7 +65,7 @@ function Report({ history: { since, step_s, steps, functions }, name }: { histor
       </section>
       <section aria-label="Failed jobs">
         <h2>Failed jobs</h2>
-        <JobTable state="failed" name={name} since={since} />
+        <JobTable filter={{ state: "failed", function: name, since: `${since}` }} />
       </section>
     </>
   );

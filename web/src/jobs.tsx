@@ -1,13 +1,15 @@
-import { useState } from "preact/hooks";
-import { type Job, type Live, type Schedule, isOpen, retry, usePolled } from "./api";
-import { CancelButton, Loading, OnceButton, State, StateFilter } from "./calls";
+import { type Job, type JobPage, type Live, type Schedule, isOpen, retry, runNow, runSchedule, usePolled } from "./api";
+import { CancelButton, Loading, OnceButton, State } from "./calls";
 import { moment } from "./format";
+import { type Filter, FilterForm, filterIn, linkTo, queryOf } from "./job_filter";
 import { ALL_JOBS, PauseButton, PauseTable } from "./pauses";
 import { ProblemBox } from "./problem";
 import { ProgressBar } from "./progress";
 
-export function JobsPage({ live }: { live: Live }) {
-  const [state, setState] = useState("");
+const linkToJob = (id: string) => `#/calls/${encodeURIComponent(id)}`;
+
+export function JobsPage({ live, query }: { live: Live; query: URLSearchParams }) {
+  const filter = filterIn(query);
   return (
     <>
       <header class="title">
@@ -17,8 +19,8 @@ export function JobsPage({ live }: { live: Live }) {
       <PauseTable live={live} />
       <ScheduleTable />
       <h2>Recent jobs</h2>
-      <StateFilter state={state} onChange={setState} />
-      <JobTable key={state} state={state} />
+      <FilterForm filter={filter} functions={live.functions.map(({ name }) => name)} />
+      <JobTable key={`${query}`} filter={filter} page={query.get("page") ?? ""} />
     </>
   );
 }
@@ -26,6 +28,9 @@ export function JobsPage({ live }: { live: Live }) {
 function ScheduleTable() {
   const { data } = usePolled<{ schedules: Schedule[] }>("api/schedules");
   if (!data?.schedules.length) return null;
+  const run = async ({ name }: Schedule) => {
+    location.hash = linkToJob((await (await runSchedule(name)).json()).id);
+  };
   return (
     <section aria-label="Schedules">
       <h2>Schedules</h2>
@@ -37,6 +42,9 @@ function ScheduleTable() {
               <th class="wide">Cron</th>
               <th class="wide">Last</th>
               <th>Next</th>
+              <th>
+                <span class="hidden">Action</span>
+              </th>
             </tr>
           </thead>
           <tbody>
@@ -56,6 +64,9 @@ function ScheduleTable() {
                 </td>
                 <td class="wide">{moment(schedule.last_at)}</td>
                 <td>{moment(schedule.next_at)}</td>
+                <td class="actions">
+                  <OnceButton key={schedule.last_job} text="Run now" of={schedule.name} act={() => run(schedule)} />
+                </td>
               </tr>
             ))}
           </tbody>
@@ -65,15 +76,20 @@ function ScheduleTable() {
   );
 }
 
-export function JobTable({ state, name = "", since = 0 }: { state: string; name?: string; since?: number }) {
-  const query = new URLSearchParams({ state, function: name, since: `${since}` });
-  const { data, problem } = usePolled<{ jobs: Job[]; has_more: boolean }>(`api/jobs?${query}`);
+export function JobTable({ filter, page = "" }: { filter: Filter; page?: string }) {
+  const { data, problem } = usePolled<JobPage>(`api/jobs?${queryOf({ ...filter, page })}`);
   if (problem) return <ProblemBox {...problem} />;
   if (!data) return <Loading />;
-  if (!data.jobs.length) return <p class="card muted">No {state} jobs</p>;
+  const paging = (page || data.next_page) && (
+    <p class="row paging">
+      {page && <a href={linkTo(filter)}>← Newest</a>}
+      {data.next_page && <a href={linkTo(filter, `${data.next_page}`)}>Older →</a>}
+    </p>
+  );
+  if (!data.jobs.length) return [<p class="card muted">No {filter.state} jobs found</p>, paging];
   return (
     <>
-      <div class="card table">
+      <div class="card table jobs">
         <table>
           <thead>
             <tr>
@@ -89,27 +105,23 @@ export function JobTable({ state, name = "", since = 0 }: { state: string; name?
           </thead>
           <tbody>
             {data.jobs.map((job) => (
-              <JobRow key={job.id} job={job} />
+              <JobRow key={job.id} job={job} now={data.time} />
             ))}
           </tbody>
         </table>
       </div>
-      {data.has_more && (
-        <p class="muted">
-          <code>ray-sched jobs</code> also lists older jobs.
-        </p>
-      )}
+      {paging}
     </>
   );
 }
 
-const JobRow = ({ job }: { job: Job }) => (
+const JobRow = ({ job, now }: { job: Job; now: number }) => (
   <tr>
     <td>
       <State of={job.state} />
     </td>
     <td class="name">
-      <a href={`#/calls/${encodeURIComponent(job.id)}`}>{job.function}</a>
+      <a href={linkToJob(job.id)}>{job.function}</a>
       {job.arguments && <code class="muted">({job.arguments})</code>}
       {job.progress && <ProgressBar of={job.progress} />}
       <small class="muted">
@@ -130,7 +142,10 @@ const JobRow = ({ job }: { job: Job }) => (
     <td class="number wide">{job.attempts}</td>
     <td class="wide">{moment(job.accepted_at)}</td>
     <td class="wide">{moment(job.ended_at)}</td>
-    <td class="number">
+    <td class="actions">
+      {job.state === "waiting" && job.due_at > now && (
+        <OnceButton key={job.attempts} text="Run now" of={job.function} act={() => runNow(job.id)} />
+      )}
       {isOpen(job) && <CancelButton call={{ id: job.id, name: job.function }} />}
       {job.state === "failed" && (
         <OnceButton key={job.ended_at} text="Retry" of={job.function} act={() => retry(job.id)} />

@@ -4,6 +4,7 @@ import { CallTable } from "./calls";
 import { Chart, type Line } from "./chart";
 import { FirstFunction } from "./examples";
 import { duration, latency, number } from "./format";
+import { FailureTable } from "./job_filter";
 import { Load } from "./load";
 import type { Sample } from "./live";
 import { LimitTable, PauseTable } from "./pauses";
@@ -39,6 +40,7 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
           <Chart key={chart.title} samples={samples} {...chart} />
         ))}
       </section>
+      <FailureTable />
       <MapTable maps={live.maps} />
       <section>
         <h2>

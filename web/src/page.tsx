@@ -10,11 +10,13 @@ import { Overview } from "./overview";
 const TABS = { "": "Overview", functions: "Functions", calls: "Calls", jobs: "Jobs", history: "History" };
 const KINDS = ["functions", "dags", "calls", "jobs", "history"];
 
-/** Return the parts of the address after `#/`; none for an unknown address, which shows the overview. */
+/** Return the parts of the address after `#/`, and its query. An unknown address shows the overview. */
 function useRoute() {
   const read = () => {
-    const parts = location.hash.slice(2).split("/").map(decodeURIComponent);
-    return KINDS.includes(parts[0]!) ? parts : [];
+    const [path = "", query] = location.hash.slice(2).split(/\?(.*)/);
+    const parts = path.split("/").map(decodeURIComponent);
+    const [kind = "", name = ""] = KINDS.includes(parts[0]!) ? parts : [];
+    return { kind, name, query: new URLSearchParams(query) };
   };
   const [route, setRoute] = useState(read);
   // `useEffect` runs after the first paint, and would miss a click before it.
@@ -24,7 +26,7 @@ function useRoute() {
 
 function App() {
   const { live, samples, connected } = useLive();
-  const [kind = "", name = ""] = useRoute();
+  const { kind, name, query } = useRoute();
   const main = useRef<HTMLElement>(null);
   const wasShown = useRef(false);
   const tab = kind === "dags" ? "functions" : kind;
@@ -34,7 +36,7 @@ function App() {
     if (wasShown.current) main.current!.focus(); // so that screen readers read the new page
     wasShown.current = true;
     scrollTo(0, 0);
-  }, [kind, name]);
+  }, [kind, name, query.get("page")]);
 
   return (
     <>
@@ -68,7 +70,7 @@ function App() {
           (name ? <FunctionPage key={name} live={live} name={name} /> : <FunctionsPage live={live} />)}
         {live && kind === "dags" && <DagPage key={name} live={live} name={name} />}
         {live && kind === "calls" && (name ? <CallPage key={name} id={name} /> : <CallsPage />)}
-        {live && kind === "jobs" && <JobsPage live={live} />}
+        {live && kind === "jobs" && <JobsPage live={live} query={query} />}
         {live && kind === "history" && <HistoryPage name={name} />}
       </main>
     </>

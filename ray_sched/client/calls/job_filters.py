@@ -1,8 +1,7 @@
-"""The filters with which `Client.jobs`, `cancel` and `retry` select jobs."""
+"""The filters with which `Client.jobs`, `failures`, `cancel` and `retry` select jobs."""
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Mapping
 from datetime import datetime, timedelta
@@ -16,6 +15,8 @@ from ray_sched.wire.codec import check_name
 class JobFilters(TypedDict, total=False):
     state: str | None
     function: Any
+    error_type: str | None
+    search: str | None
     since: datetime | None
     older_than: timedelta | None
 
@@ -28,6 +29,8 @@ class Selection:
         *,
         state: str | None = None,
         function: Any = None,
+        error_type: str | None = None,
+        search: str | None = None,
         since: datetime | None = None,
         older_than: timedelta | None = None,
     ) -> None:
@@ -37,21 +40,26 @@ class Selection:
             raise InvalidArgumentError(f"older_than must be a timedelta >= 0, got {older_than!r}")
         attribute = "module_path" if is_django_task(function) else "title"
         name = function if isinstance(function, str) else getattr(function, attribute, None)
-        self.state = None if state is None else check_name("a state", state)
-        self._function = None if function is None else check_name("a function", name)
-        self._since = None if since is None else since.timestamp()
-        self._accepted_before = math.inf if older_than is None else time.time() - older_than.total_seconds()
-
-    def message(self, state: str | None = None) -> pb.ListJobs:
-        """Return what the scheduler selects by. `is_old_enough` is left to the client."""
-        return pb.ListJobs(state=state or self.state, function=self._function, since=self._since)
-
-    def is_old_enough(self, job: pb.Job) -> bool:
-        return job.accepted_at < self._accepted_before
+        self.message = pb.ListJobs(
+            state=None if state is None else check_name("a state", state),
+            function=None if function is None else check_name("a function", name),
+            error_type=_checked_text("error_type", error_type),
+            search=_checked_text("search", search),
+            since=None if since is None else since.timestamp(),
+            accepted_before=None if older_than is None else time.time() - older_than.total_seconds(),
+        )
 
     def no_match(self, which: str) -> RefusedError:
-        of_function = f" of {self._function!r}" if self._function else ""
+        of_function = f" of {self.message.function!r}" if self.message.function else ""
         return RefusedError(f"no job{of_function} matches that {which}: `ray-sched jobs` lists all of them")
+
+
+def _checked_text(name: str, text: object) -> str | None:
+    if text is None:
+        return None
+    if not isinstance(text, str) or not text:  # an empty one would select all jobs
+        raise InvalidArgumentError(f"{name} must be a non-empty string, got {text!r}")
+    return text.encode(errors="replace").decode()  # as executors record errors
 
 
 def is_django_task(function: object) -> bool:

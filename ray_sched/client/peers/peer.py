@@ -100,6 +100,10 @@ class Peer:
         if reason := self.why_not(feature):
             raise error(f"{what}: {reason}" if what else reason)
 
+    def require_run_now(self) -> None:
+        if not self.runs_now:
+            raise BadMessageError("this group runs version 0.5 or earlier, which lacks run_now: upgrade it")
+
     def check_options(self, name: str, options: Options) -> None:
         """Raise BadMessageError if the scheduler would ignore an option of a call."""
         if unknown := [each for each in options.chosen() if each not in self._options]:

@@ -144,11 +144,16 @@ class Rows(Protocol):
         """Return the starts of attempts that may still count against a rate."""
 
 
-def listed_job(row: Row) -> jobs_pb2.Job:
+def remote_error(answer: bytes) -> cb.RemoteError:
+    """Return the error in a row's answer; an empty one if it has none."""
     try:
-        error = parse(cb.Value, row.answer).error
+        return parse(cb.Value, answer).error
     except BadMessageError:
-        error = cb.RemoteError()
+        return cb.RemoteError()
+
+
+def listed_job(row: Row) -> jobs_pb2.Job:
+    error = remote_error(row.answer)
     fields = {
         name: getattr(row, name) for name in jobs_pb2.Job.DESCRIPTOR.fields_by_name if name in row._fields
     }

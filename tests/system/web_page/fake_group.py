@@ -221,7 +221,9 @@ class Handler(BaseHTTPRequestHandler):
         elif url.path == "/api/history":
             self._answer(history(time.time()))
         elif url.path == "/api/jobs":
-            self._answer({"jobs": [], "has_more": False})
+            self._answer({"jobs": [], "next_page": None})
+        elif url.path == "/api/jobs/summary":
+            self._answer({"waiting": 0, "running": 0, "failed": 0, "failures": []})
         elif url.path == "/api/calls":
             query = {key: value for key, (value,) in parse_qs(url.query).items()}
             found = [

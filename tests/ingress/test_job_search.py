@@ -1,0 +1,84 @@
+"""Jobs are searched and counted through an index, which follows their rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ray_sched.core.jobs.rows import Commit, Row
+from ray_sched.ingress.job_file import JobFile
+from ray_sched.ingress.job_search import error_type
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.jobs_pb2 import ListJobs
+
+
+def job(id: str, error: str, arguments: str = "", **changes: Any) -> Row:
+    answer = cb.Value(error=cb.RemoteError(arguments=arguments, traceback="line 4711")).SerializeToString()
+    row = Row(
+        id, True, "mail", "", "", "", "", "failed", 1, 1, 0, 1, 2, 99, False, error, answer, b"", b"", b""
+    )
+    return row._replace(**changes)
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Iterator[JobFile]:
+    rows = [
+        job("a", "KeyError: 'x'", "4711, 'MÜLLER'", ended_at=5),
+        job("b", "KeyError: 'y'", "'100%'", function="mail~123"),
+        job("c", "OSError: KeyError for 4711", expires_at=50),
+        job("d", "KeyError: 'z'", state="waiting", ended_at=0, expires_at=0),
+        job("e", "", state="done"),
+        job("no job", "KeyError: 4711", is_job=False),
+    ]
+    with closing(JobFile(str(tmp_path / "store.db"), is_durable=False)) as file:
+        file.open()
+        file.commit(Commit(rows=rows))
+        yield file
+
+
+def found(file: JobFile, unix_s: float = 10.0, **filters: Any) -> str:
+    return "".join(row.id for row in file.page(ListJobs(**filters), unix_s)[0])
+
+
+def test_a_search_is_literal_and_covers_only_errors_and_arguments(file: JobFile) -> None:
+    expected = {"4711": "ac", "müller": "a", "%": "b", "_": "", "line": "", "KEYERROR": "abcd", "\0": ""}
+    assert {text: found(file, search=text) for text in expected} == expected
+
+
+def test_filters_combine(file: JobFile) -> None:
+    assert found(file, error_type="KeyError", function="mail") == "abd"
+    assert found(file, error_type="KeyError", state="failed", until=4) == "b"
+    assert found(file, search="key", newest_first=True, page=4, limit=2) == "cb"
+    assert found(file, search="4711", unix_s=60) == "a"
+
+
+def test_failures_are_grouped_by_function_and_type(file: JobFile) -> None:
+    summary = file.summary(ListJobs(), 10.0)
+    assert summary.counts == {"waiting": 1, "running": 0, "failed": 3}
+    assert [(each.function, each.count, each.last_error) for each in summary.failures] == [
+        ("mail", 2, "KeyError: 'x'"),
+        ("mail", 1, "OSError: KeyError for 4711"),
+    ]
+    assert error_type("Http404: no 17") == "Http404"
+    assert error_type("executor 10.0.0.1:3 died: signal 9") == "executor * died"
+
+
+def test_the_index_follows_retries_successes_and_expiry(file: JobFile) -> None:
+    file.commit(Commit(removed={"a"}, rows=[job("a", "", state="waiting"), job("d", "", state="done")]))
+    file.remove_expired(60.0)
+    assert found(file, search="error") == "b"
+    assert file._read("SELECT count(*) FROM job_errors") == [(1,)]
+
+
+def test_what_an_earlier_version_wrote_after_a_rollback_is_found(
+    file: JobFile, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ray_sched.ingress.job_file.index_rows", lambda *_: None)
+    file.commit(Commit(removed={"a"}, rows=[job("d", "OSError", "4711"), job("f", "OSError", "4711")]))
+    file.close()
+    file.open()
+    assert found(file, search="4711") == "cdf"

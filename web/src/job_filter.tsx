@@ -1,0 +1,210 @@
+/** The filter of the list of jobs, which is part of the URL, and what acts on all jobs that match it. */
+
+import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
+import { type JobSummary, type Problem, request, usePolled } from "./api";
+import { StateFilter } from "./calls";
+import { moment, number } from "./format";
+import { ProblemBox } from "./problem";
+
+const LABELS = { state: "State", function: "Function", error_type: "Error type", search: "Text", since: "Since" };
+const NAMES = Object.keys(LABELS) as (keyof typeof LABELS)[];
+const SUMMARY_MS = 3000;
+const SHOWN_FAILURES = 8;
+
+export type Filter = Partial<Record<keyof typeof LABELS, string>>;
+
+export const filterIn = (query: URLSearchParams): Filter =>
+  Object.fromEntries(NAMES.map((name) => [name, query.get(name) ?? ""]));
+
+/** Return a query string without the empty values. */
+export const queryOf = (values: Record<string, string>) =>
+  `${new URLSearchParams(Object.entries(values).filter(([, value]) => value))}`;
+
+export const linkTo = (filter: Filter, page = "") => `#/jobs?${queryOf({ ...filter, page })}`;
+
+const summaryPath = (filter: Filter) => `api/jobs/summary?${queryOf(filter)}`;
+const useSummary = (filter: Filter) => usePolled<JobSummary>(summaryPath(filter), () => true, SUMMARY_MS).data;
+const jobs = (count: number) => `${number(count)} ${count === 1 ? "job" : "jobs"}`;
+const described = (filter: Filter, name: keyof Filter) =>
+  `${LABELS[name]}: ${name === "since" ? moment(Number(filter.since)) : filter[name]}`;
+
+/** The failed jobs by function and type of error. Nothing if there are none. */
+export function FailureTable() {
+  const summary = useSummary({ state: "failed" });
+  const [showsAll, setShowsAll] = useState(false);
+  if (!summary?.failed) return null;
+  const shown = showsAll ? summary.failures : summary.failures.slice(0, SHOWN_FAILURES);
+  return (
+    <section aria-label="Failed jobs">
+      <h2>
+        Failed jobs{" "}
+        <small>
+          <a href={linkTo({ state: "failed" })}>{number(summary.failed)} in total</a>
+        </small>
+      </h2>
+      <div class="card table">
+        <table>
+          <thead>
+            <tr>
+              <th>Function and latest error of each type</th>
+              <th class="wide">Latest</th>
+              <th class="number">Count</th>
+            </tr>
+          </thead>
+          <tbody>
+            {shown.map(({ function: name, error_type, count, last_at, last_error }) => (
+              <tr key={`${name} ${error_type}`} class="linked">
+                <td class="name whole">
+                  <a href={linkTo({ state: "failed", function: name, error_type })}>{name}</a>
+                  <small class="red">{last_error}</small>
+                </td>
+                <td class="wide">{moment(last_at)}</td>
+                <td class="number">{number(count)}</td>
+              </tr>
+            ))}
+          </tbody>
+        </table>
+      </div>
+      {shown.length < summary.failures.length && (
+        <p>
+          <button type="button" onClick={() => setShowsAll(true)}>
+            Show {summary.failures.length - shown.length} more
+          </button>
+        </p>
+      )}
+    </section>
+  );
+}
+
+export function FilterForm({ filter, functions }: { filter: Filter; functions: string[] }) {
+  const [typed, setTyped] = useState<Filter>({});
+  useLayoutEffect(() => setTyped({}), [queryOf(filter)]);
+  const apply = (change: Filter = {}) => {
+    const trimmed = Object.fromEntries(Object.entries(typed).map(([name, text]) => [name, text.trim()]));
+    location.hash = linkTo({ ...filter, ...trimmed, ...change });
+  };
+  const field = (name: keyof Filter) => ({
+    value: typed[name] ?? filter[name],
+    onInput: ({ currentTarget: { value } }: { currentTarget: HTMLInputElement }) =>
+      setTyped((last) => ({ ...last, [name]: value })),
+  });
+  const onSubmit = (event: Event) => {
+    event.preventDefault();
+    apply();
+  };
+  // A button must not act on another filter than the one that the fields show.
+  const isApplied = NAMES.every((name) => (typed[name]?.trim() ?? filter[name]) === filter[name]);
+  return (
+    <>
+      <form class="row" role="search" onSubmit={onSubmit}>
+        <input type="search" aria-label="Text" placeholder="Text in the error or the arguments" {...field("search")} />
+        <input aria-label="Function" placeholder="Function" list="functions" {...field("function")} />
+        <datalist id="functions">
+          {functions.map((name) => (
+            <option key={name} value={name} />
+          ))}
+        </datalist>
+        <button class="main">Search</button>
+      </form>
+      <div class="row">
+        <StateFilter state={filter.state ?? ""} onChange={(state) => apply({ state })} />
+        {(["error_type", "since"] as const).map(
+          (name) =>
+            filter[name] && (
+              <button type="button" class="blue" title="Remove this filter" onClick={() => apply({ [name]: "" })}>
+                {described(filter, name)} ✕
+              </button>
+            ),
+        )}
+      </div>
+      <BulkActions key={queryOf(filter)} filter={filter} isEnabled={isApplied} />
+    </>
+  );
+}
+
+const ACTIONS = [
+  {
+    verb: "Retry",
+    doing: "Retrying",
+    done: "Requeued",
+    count: (summary: JobSummary) => summary.failed,
+    effect: () => "Each failed job runs again, with all its retries.",
+  },
+  {
+    verb: "Cancel",
+    doing: "Cancelling",
+    done: "Cancelled",
+    count: (summary: JobSummary) => summary.waiting + summary.running,
+    effect: ({ waiting, running }: JobSummary) =>
+      `${number(waiting)} waiting, ${number(running)} running. A cancelled job cannot be retried.`,
+  },
+];
+
+interface Question {
+  action: (typeof ACTIONS)[number];
+  summary: JobSummary;
+}
+
+function BulkActions({ filter, isEnabled }: { filter: Filter; isEnabled: boolean }) {
+  const summary = useSummary(filter);
+  const [question, setQuestion] = useState<Question>();
+  const [outcome, setOutcome] = useState<{ isBusy?: boolean; text?: string; problem?: Problem }>({});
+  const fail = (problem: Problem) => setOutcome({ problem });
+  const ask = async (action: Question["action"]) =>
+    setQuestion({ action, summary: await (await request(summaryPath(filter))).json() });
+  const act = async ({ action, summary }: Question) => {
+    setOutcome({ isBusy: true, text: `${action.doing} ${jobs(action.count(summary))}…` });
+    const query = queryOf({ ...filter, until: `${summary.time}` }); // later jobs were not counted
+    const response = await request(`api/jobs/${action.verb.toLowerCase()}?${query}`, { method: "POST" });
+    setOutcome({ text: `${action.done} ${jobs((await response.json()).count)}.` });
+  };
+  const states = (["failed", "waiting", "running"] as const).filter((state) => summary?.[state]);
+  return (
+    <>
+      <div class="row">
+        {ACTIONS.map((action) => (
+          <button
+            type="button"
+            disabled={!isEnabled || outcome.isBusy || !summary || !action.count(summary)}
+            onClick={() => ask(action).catch(fail)}
+          >
+            {action.verb} all…
+          </button>
+        ))}
+        <span class="muted">{states.map((state) => `${number(summary![state])} ${state}`).join(", ")}</span>
+        <strong aria-live="polite">{outcome.text}</strong>
+      </div>
+      {outcome.problem && <ProblemBox {...outcome.problem} />}
+      {question && (
+        <Confirmation
+          {...question}
+          filter={filter}
+          onConfirm={() => act(question).catch(fail)}
+          onClose={() => setQuestion(undefined)}
+        />
+      )}
+    </>
+  );
+}
+
+type ConfirmationProps = Question & { filter: Filter; onConfirm: () => void; onClose: () => void };
+
+function Confirmation({ action, summary, filter, onConfirm, onClose }: ConfirmationProps) {
+  const dialog = useRef<HTMLDialogElement>(null);
+  useEffect(() => dialog.current!.showModal(), []);
+  const text = `${action.verb} ${jobs(action.count(summary))}`;
+  const parts = NAMES.filter((name) => filter[name]).map((name) => described(filter, name));
+  return (
+    <dialog ref={dialog} aria-labelledby="question" onClose={onClose}>
+      <form method="dialog">
+        <h2 id="question">{text}?</h2>
+        <p class="prints">{parts.join("\n") || "No filter is set."}</p>
+        <p>{action.effect(summary)}</p>
+        <button>Back</button>{" "}
+        <button class={action.verb === "Cancel" ? "danger" : "main"} onClick={onConfirm}>
+          {text}
+        </button>
+      </form>
+    </dialog>
+  );
+}
