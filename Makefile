@@ -4,7 +4,7 @@
 #   make docs          build the documentation: build/site/index.html
 #   make test-unit     run the tests that need no group, in about a minute
 #   make test          run the tests that are not marked `slow`, and test-local (ARGS="-k name" selects tests, slow or not)
-#   make test-slow     run the tests that are marked `slow`, and test-metrics
+#   make test-slow     run the tests that are marked `slow`, and test-metrics (`make test SLOW=1` runs both sets at once)
 #   make test-local    run the black-box tests on a local group, and the tests of Ray's own local mode with Ray 2.53
 #   make test-metrics  run the tests of metrics and `ray list`, with ray[default]
 #   make test-deploy   run the commands of the deployment files in simulated containers
@@ -117,7 +117,7 @@ FOR_MACHINES := $(if $(and $(shell command -v debootstrap),$(filter 0,$(shell id
 .PHONY: prepare demo test-unit test test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
 
 # Collecting the tests caches their bytecode. Otherwise all JOBS processes would compile them at the same time.
-prepare: $(VENV)/.installed-dev $(LOWEST_VENV)/.installed $(FOR_TESTS) $(FOR_SLOW_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
+prepare: $(VENV)/.installed-dev $(LOWEST_VENV)/.installed $(WHEEL)/.built $(FOR_TESTS) $(FOR_SLOW_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
 	$(BIN)/python -m pytest -qq $(PLUGINS) --collect-only > build/collected || { cat build/collected; exit 1; }
 
 demo: $(VENV)/.installed
@@ -130,9 +130,9 @@ test-unit: $(VENV)/.installed-dev
 # cores cannot start a node within Ray's fixed 30 s.
 test: $(VENV)/.installed-dev $(if $(ARGS),$(PACKAGES)/.installed,$(FOR_TESTS))
 ifeq ($(ARGS),)
-	$(BIN)/python -m pytest $(SUITE) -m "not slow and not nightly"
+	$(BIN)/python -m pytest $(SUITE) -m "$(if $(SLOW),,not slow and )not nightly"
 	$(BIN)/python -m pytest -q $(PLUGINS) $(BUDGET_TESTS)
-	$(MAKE) --no-print-directory test-local
+	$(MAKE) --no-print-directory --jobs=2 --output-sync=target test-local $(if $(SLOW),test-metrics)
 else
 	$(BIN)/python -m pytest $(ARGS)
 endif

@@ -13,6 +13,7 @@ import ray
 
 from ray_sched.cluster import group, names
 from ray_sched.cluster.group import Group
+from ray_sched.cluster.local_mode import ThreadRuntime
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, NotRunningError, PortTakenError, TimedOutError
@@ -35,6 +36,13 @@ def config(tmp_path: Path, ip: str) -> Config:
     """A host for each test, without executors."""
     changes = {"kvs.path": str(tmp_path / "calls"), "executor.count": 0, "stop_timeout_s": 40.0}
     return Config(host=ip).replace(**changes)
+
+
+@pytest.fixture
+def in_threads(config: Config) -> Iterator[None]:
+    """For the tests whose subject is not Ray."""
+    with ThreadRuntime(config.group_name).installed():
+        yield
 
 
 def calls(config: Config) -> list[str]:
@@ -209,6 +217,7 @@ def test_a_start_on_a_node_that_is_gone_says_what_to_do(
     assert config.host not in names.roles_by_group()
 
 
+@pytest.mark.usefixtures("in_threads")
 def test_a_start_fails_if_no_status_of_an_executor_comes(
     config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
