@@ -23,6 +23,7 @@ from typing import Any, Final
 from django import db
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
 
 from ray_sched.client import declared
 from ray_sched.client.jobs import before_lookups
@@ -137,6 +138,12 @@ def _sender_of(pid: int) -> OutboxSender:
 
 
 def _delete(ids: Sequence[str]) -> None:
+    connection = db.connections[outbox_alias()]
+    if ids and connection.vendor == "mysql":
+        # For `IN`, MariaDB and MySQL may scan the table, and wait for the rows of other open transactions.
+        with transaction.atomic(connection.alias), connection.cursor() as cursor:
+            cursor.executemany(f"DELETE FROM {OUTBOX_TABLE} WHERE id = %s", [[id] for id in sorted(ids)])
+        return
     for start in range(0, len(ids), ROWS_AT_ONCE):
         _rows().filter(id__in=ids[start : start + ROWS_AT_ONCE]).delete()
 
