@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import math
 import threading
@@ -303,6 +304,10 @@ class RemoteDag(Generic[P, R]):
                 self._client.router.renewals.begin(began)
             self._registration.register()
             return self._call(values, self._options.of_job, enqueues=True)
+
+    async def aenqueue(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
+        """Enqueue a job that calls the DAG, like `RemoteFunction.aenqueue`."""
+        return await asyncio.to_thread(self.enqueue, *args, **keywords)
 
     def for_schedule(
         self, client: Session, args: Sequence[Any], keywords: dict[str, Any]

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
-from types import MethodType
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar
 
 from ray_sched.client import tracing
@@ -19,6 +20,7 @@ from ray_sched.client.session import Session
 from ray_sched.client.streams import Items, Stream
 from ray_sched.client.uploads.registration import Registration, qualified_name
 from ray_sched.client.values.arguments import ArgumentDependencies
+from ray_sched.code.around import without_settings
 from ray_sched.code.captured import HasFunction, is_code, is_imported
 from ray_sched.code.function_code import is_async, is_generator
 from ray_sched.errors import InvalidArgumentError, InvalidDagError, RaySchedError
@@ -30,7 +32,7 @@ from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.wire import calls_pb2 as pb
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
+    from typing_extensions import Self, Unpack
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -126,6 +128,25 @@ def bind(name: str, signature: inspect.Signature, args: Any, keywords: Any) -> i
         raise TypeError(f"{name}() {error}") from None
 
 
+def check_arguments(function: Any, args: Sequence[Any], keywords: Mapping[str, Any]) -> Sequence[str]:
+    """Raise TypeError if a call would. Return the keywords that could be given by position, in that order."""
+    if not keywords and type(function) is FunctionType:  # a signature would add a quarter to an `enqueue`
+        code = function.__code__
+        if code.co_argcount == len(args) and not code.co_kwonlyargcount:
+            return ()
+    name = qualified_name(function)
+    try:
+        signature = read_signature(function)
+        try:
+            bound = bind(name, signature, args, keywords)
+        except TypeError:  # a decorator may take other arguments than the function that it wraps
+            bind(name, read_signature(without_settings(function), follow_wrapped=False), args, keywords)
+            return ()
+    except ValueError:  # some builtin functions have no signature
+        return ()
+    return [*signature.parameters][len(args) : len(bound.args)]
+
+
 def with_handler(client: Any, options: Options) -> Options:
     """Return the options with a registered function as `on_failure`, or with none if no job can follow.
 
@@ -195,6 +216,8 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         delay = NameOfOthers("f.enqueue(3) enqueues a job")
         apply_async = NameOfOthers("f.options(delay_s=60).enqueue(3) enqueues a job with options")
 
+    function: Callable[P, R]
+    """The Python function, which runs in this process. It is None if only the function's name is known."""
     _pickled_fingerprint = ""
     """A copy on an executor lacks the Python function, and must share idempotency keys with the original."""
 
@@ -256,7 +279,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         call: Callable[..., Future[R]] = self
         return call if instance is None else partial(call, instance)
 
-    def options(self, **changes: Unpack[Changes]) -> RemoteFunction[P, R]:
+    def options(self, **changes: Unpack[Changes]) -> Self:
         """Return a copy of this function with different call options.
 
         See [Call options](options.md), for example `retries`, `time_limit_s` and `key`.
@@ -270,7 +293,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             assert careful(2).result() == 4
             ```
         """
-        return self.with_options(self._options.changed(changes))
+        return self.with_options(self._options.changed(changes))  # type: ignore[return-value]
 
     def with_options(self, options: Options) -> RemoteFunction[P, R]:
         other: RemoteFunction[P, R] = object.__new__(RemoteFunction)
@@ -307,6 +330,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         of a `with` block waits for the job.
 
         Raises:
+            TypeError: The function does not take these arguments.
             RefusedError: The job was rejected, for example because the disk or the queue is full.
             NotRunningError: The group is down. The job was not enqueued.
             TimedOutError: The group did not respond. The job may have been enqueued. With an idempotency key
@@ -325,7 +349,8 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         remote = self.of_client()
         client = remote._client
         client.warn_unless_durable(stacklevel=3)
-        in_position = remote._in_position(args, keywords) if keywords else ()
+        # A function with a library gets the items of a tuple as arguments, so their number is not known.
+        in_position = remote._in_position(args, keywords) if keywords or remote.is_plain else ()
         with client.router.unless_primary_down():
             name = remote._registered()
             options = remote._for_call(remote._options.of_job)
@@ -339,6 +364,13 @@ class RemoteFunction(HasFunction, Generic[P, R]):
                 in_position=in_position,
                 enqueues=True,
             )
+
+    async def aenqueue(self, /, *args: P.args, **keywords: P.kwargs) -> Future[R]:
+        """Like `enqueue`, but without blocking the event loop: `job = await square.aenqueue(3)`.
+
+        If the awaiting task is cancelled, the job may still be enqueued.
+        """
+        return await asyncio.to_thread(self.enqueue, *args, **keywords)
 
     def for_schedule(
         self, client: Session, args: Sequence[Any], keywords: dict[str, Any]
@@ -489,17 +521,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         """Return the keywords that could be given by position, in that order. Raises TypeError."""
         if not callable(self.function):
             return ()
-        given, name = args if self.is_plain else (None, *args), qualified_name(self.function)
-        try:
-            signature = read_signature(self.function)
-            try:
-                bound = bind(name, signature, given, keywords)
-            except TypeError:  # a decorator may take other arguments than the function that it wraps
-                bind(name, read_signature(self.function, follow_wrapped=False), given, keywords)
-                return ()
-        except ValueError:  # some builtin functions have no signature
-            return ()
-        return [*signature.parameters][len(given) : len(bound.args)]
+        return check_arguments(self.function, args if self.is_plain else (None, *args), keywords)
 
     def __reduce__(self) -> tuple[Any, ...]:
         parts = _remote_function, (self._client, self.name, self._consistency, self._options)
@@ -509,6 +531,12 @@ class RemoteFunction(HasFunction, Generic[P, R]):
     def __repr__(self) -> str:
         name = self._name if isinstance(self._name, str) else qualified_name(self.function)
         return f"RemoteFunction({name!r})"
+
+
+class RemoteFunctionOf(RemoteFunction[P, R], Generic[P, R, T]):
+    """For type checkers: a remote function whose Python function returns a coroutine or an iterator, `T`."""
+
+    function: Callable[P, T]  # type: ignore[assignment]
 
 
 def _remote_function(

@@ -55,6 +55,16 @@ def with_around(function: Any, around: Around | None) -> Any:
     return wrapper
 
 
+def without_settings(function: Any) -> Any:
+    """Return a function as it was before `with_around` and `with_settings`."""
+
+    def is_users(each: Any) -> bool:
+        code_name = getattr(getattr(each, "__code__", None), "co_name", "")
+        return not isinstance(each, Served) and code_name != "ray_sched_around"
+
+    return inspect.unwrap(function, stop=is_users)
+
+
 def _within(function: Any, around: Around) -> Any:
     if inspect.iscoroutinefunction(function):
         wrapper = _of_coroutine(function, around)

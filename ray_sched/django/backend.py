@@ -13,7 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from ray_sched.client import declared
 from ray_sched.client.client import Client
-from ray_sched.client.functions import RemoteFunction
+from ray_sched.client.functions import RemoteFunction, check_arguments
 from ray_sched.client.jobs import Job
 from ray_sched.code import declarations
 from ray_sched.django.commits import send_at_commit, send_early, send_now
@@ -75,6 +75,7 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
         raises AccessDeniedError if the group refuses this process.
         """
         self.validate_task(task)
+        check_arguments(task.func, (None, *args) if task.takes_context else args, kwargs)
         job = TaskJob.new(task, args, kwargs)
         result = job.note.result(task, job.id, "READY")
         if self.task_queues.named(task.queue_name).on_commit:

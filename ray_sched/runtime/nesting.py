@@ -132,9 +132,26 @@ def run(function: Caller, work: Callable[[], T]) -> T:
         _running.remove(function)
 
 
+@contextmanager
+def lending(function: Caller) -> Iterator[None]:
+    """Let the threads that a function starts make nested calls, while it runs beside others of its kind.
+
+    Nobody knows which of these has started a thread. So the thread gets no call's id, output or locks.
+    """
+    anonymous = replace(function, requests=())
+    _running.insert(0, anonymous)
+    try:
+        yield
+    finally:
+        _running.remove(anonymous)
+
+
 def disregard(requests: Sequence[Any]) -> None:
     """Let threads that functions start prefer all other functions to the one that runs these calls."""
-    _running[:] = sorted(_running, key=lambda function: function.requests is not requests)
+    for function in _running.copy():
+        if function.requests is requests:
+            _running.remove(function)
+            _running.insert(0, function)
 
 
 def work_for_no_function() -> None:
@@ -261,7 +278,7 @@ def waiting() -> AbstractContextManager[None]:
 def keeping_executor() -> AbstractContextManager[None]:
     """Return a context in which this thread's waits make no room: it waits for the group, not for a call."""
     function = current()
-    if function is None or function.is_async:
+    if function is None:
         return _NO_ROOM_NEEDED
     return using(caller, replace(function, make_room=nullcontext))
 

@@ -278,8 +278,11 @@ class CallMaker:
         """Submit a job, and wait until it is persisted. Raises the reason for a refusal."""
         call.mode = _ENQUEUE
         made = self._finder.now()  # before the send, because the job's answer may come at once
-        self._submitter.submit(call, given, options)
-        return self._finder.wait_for_job(call, made)
+        # With futures, the job may have to wait in this program for their calls, which need executors.
+        # An async function must not wait like that, and gets its error before there is a job.
+        with nesting.waiting() if call.dependencies.futures else nesting.keeping_executor():
+            self._submitter.submit(call, given, options)
+            return self._finder.wait_for_job(call, made)
 
 
 @lru_cache(maxsize=1024)

@@ -134,9 +134,7 @@ class Finder:
         accepted.locks = frozenset()  # only the result needs them, so this wait is no deadlock
         if self._connection.is_in_callback():  # no other thread would receive the reply
             self._connection.wait_for_reply(accepted, math.inf)
-        # With futures, the job may have to wait in this program for their calls, which need executors.
-        with contextlib.nullcontext() if call.dependencies.futures else nesting.keeping_executor():
-            id = accepted.raw().decode()
+        id = accepted.raw().decode()
         check = call.check
         call.check = accepted.keyed = None
         if id == accepted.id:

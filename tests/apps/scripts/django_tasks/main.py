@@ -79,6 +79,8 @@ with pytest.raises(exceptions.TaskResultMismatch):
     fail.get_result(first.id)
 with pytest.raises(TypeError):
     echo.enqueue(object())
+with pytest.raises(TypeError, match="missing a required argument: 'x'"):
+    third_attempt.enqueue()
 
 
 @task
