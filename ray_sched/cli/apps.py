@@ -18,6 +18,7 @@ from ray_sched.cli.common import connect_to, host_option, keys_option, print_lin
 from ray_sched.code.requirements import read_requirements
 from ray_sched.config.sizes import bytes_in
 from ray_sched.errors import BadMessageError, DeployError
+from ray_sched.wire.sizes import MAX_CALL_THREADS
 
 if TYPE_CHECKING:
     from ray_sched.client.client import Client
@@ -240,6 +241,12 @@ def _watch(
     default="cpu",
     show_default=True,
     help="Kind (executor pool) that defines the resources of each executor.",
+)
+@click.option(
+    "--threads",
+    metavar="N",
+    type=click.IntRange(1, MAX_CALL_THREADS),
+    help="Number of calls that each executor runs at once, for code that waits for I/O.  [default: 1]",
 )
 @click.option(
     "--max-calls", metavar="N", type=click.IntRange(min=1), help="Recycle an executor after this many calls."

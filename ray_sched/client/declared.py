@@ -30,7 +30,7 @@ from ray_sched.client import tracing
 from ray_sched.client.client import Client
 from ray_sched.client.connecting import CONNECT_S, chosen_host, connect, default_host, reconnect
 from ray_sched.client.default_keys import default_keys
-from ray_sched.client.functions import RemoteFunction, plain, unless_deployed
+from ray_sched.client.functions import RemoteFunction, RemoteFunctionOf, plain, unless_deployed
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
 from ray_sched.client.request_builders import check_consistency
@@ -45,6 +45,7 @@ from ray_sched.client.uploads.function_maker import (
     Decorator,
     FunctionOptions,
     check_keywords,
+    check_threads,
     unnamed_handler,
 )
 from ray_sched.client.uploads.registration import Registration, Snapshot, qualified_name
@@ -116,13 +117,19 @@ def function(
 @overload
 def function(
     function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[FunctionOptions]
-) -> RemoteFunction[P, R]: ...
+) -> RemoteFunctionOf[P, R, Coroutine[Any, Any, R]]: ...
 
 
 @overload
 def function(
-    function: Callable[P, Iterator[R] | AsyncIterator[R]], /, **options: Unpack[FunctionOptions]
-) -> RemoteFunction[P, list[R]]: ...
+    function: Callable[P, Iterator[R]], /, **options: Unpack[FunctionOptions]
+) -> RemoteFunctionOf[P, list[R], Iterator[R]]: ...
+
+
+@overload
+def function(
+    function: Callable[P, AsyncIterator[R]], /, **options: Unpack[FunctionOptions]
+) -> RemoteFunctionOf[P, list[R], AsyncIterator[R]]: ...
 
 
 @overload
@@ -190,6 +197,7 @@ def function(function: Any = None, /, **options: Any) -> Any:
         imported_at = time.time() if name in _names else max(_BEGAN_AT, _start_of(os.getpid()))
         _names.add(name)
         code = with_settings(with_around(decorated, around), **of_code)
+        check_threads(code, of_calls)
         declaration = _Declaration(code, {**settings, "name": name}, of_calls, imported_at)
         if name is not None and declarations.collected is not None:
             declarations.collected[name] = declaration.for_release()
@@ -201,7 +209,8 @@ def function(function: Any = None, /, **options: Any) -> Any:
 @functools.cache
 def _declared_handler(handler: Callable[..., Any]) -> RemoteFunction[..., Any]:
     """Declare a handler only once: a second declaration would count as a reload of its module."""
-    return function(handler)
+    declared: RemoteFunction[..., Any] = function(handler)
+    return declared
 
 
 def _has_name(remote: RemoteFunction[..., Any]) -> bool:

@@ -17,7 +17,7 @@ from ray_sched.client.calls.option_values import Errors, Flag, Handlers, Name, N
 from ray_sched.errors import InvalidArgumentError, InvalidDagError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import is_too_long, parse, too_long
-from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES, MAX_NAME_BYTES
+from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES, MAX_CALL_THREADS, MAX_NAME_BYTES
 
 T = TypeVar("T")
 
@@ -72,6 +72,7 @@ class Changes(TypedDict, total=False):
     lock: str | None
     max_waiting: int | None
     affinity: str | None
+    threads: int | None
 
 
 @dataclass(frozen=True)
@@ -210,6 +211,14 @@ class Options:
         Where.HTTP | Where.BY_NAME,
         "A placement hint: calls with the same value prefer the same executor. See [Affinity](#affinity).",
     )
+    threads: int | None = _option(
+        None,
+        Number(1, MAX_CALL_THREADS, f"an integer from 1 to {MAX_CALL_THREADS}", is_whole=True),
+        "threads",
+        Where.BY_NAME,
+        "The number of these calls that an executor runs at once, each in a [thread](executors.md#threads). "
+        "Default: 1, or the app's `--threads`.",
+    )
     declared: tuple[str, ...] = ()
     """Internal: the options that come from a decorator, so that a release may replace them."""
     cleared: tuple[str, ...] = ()
@@ -284,6 +293,8 @@ class Options:
             raise InvalidDagError(
                 "a DAG does not take the option `executor`: set it on each of its functions"
             )
+        if "threads" in changes:
+            raise InvalidDagError("a DAG does not take the option `threads`: call its functions directly")
         return self.changed(changes) if changes else self
 
     @classmethod

@@ -72,8 +72,8 @@ _STOP_ORDER: Final = (
 )
 """The Policy stops before the executors, because it starts some. The store stops last, because others write
 to it until then."""
-_INGRESS_SHARE: Final = 1 / 3
-"""The share of the time for the stop in which the Ingress has to write what becomes of open jobs."""
+_STOP_SHARES: Final = {names.INGRESS: 1 / 3, _EXECUTORS: 1 / 2}
+"""Shares of a stop's remaining time. The Ingress persists pending jobs, and executors run exit hooks."""
 
 _FOR_CALLS: Final = (names.KVS, names.POLICY, names.SCHEDULER, names.INGRESS)
 _WITHOUT_TRACE: Final = (names.KVS, names.STATS, names.GOSSIP, names.WEB)
@@ -260,7 +260,7 @@ class Group:
             else:
                 roles = [stage] if stage in self.handles else []
             # An actor that hangs must leave time for the others.
-            share = _INGRESS_SHARE if stage == names.INGRESS else 1 / (len(_STOP_ORDER) - number + 1)
+            share = _STOP_SHARES.get(stage, 1 / (len(_STOP_ORDER) - number + 1))
             share_s = max(0.0, deadline - time.monotonic()) * share
             for role, result in self.ask("stop", dict.fromkeys(roles, ()), share_s).items():
                 if result is not None:

@@ -12,7 +12,7 @@ from ray_sched.client.jobs import limit_message
 from ray_sched.client.options import Options
 from ray_sched.errors import BadMessageError
 
-OF_CALLS: Final = ("retries", "retry_delay_s", "time_limit_s", "affinity")
+OF_CALLS: Final = ("retries", "retry_delay_s", "time_limit_s", "affinity", "threads")
 OF_LIMITS: Final = ("concurrency", "rate")
 
 _limits: dict[tuple[Client, str], dict[str, Any]] = {}

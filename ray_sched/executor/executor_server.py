@@ -216,5 +216,6 @@ class ExecutorServer:
             self._run_thread.is_abandoned = True
             self._parts.reports.end_all(DIED)
             self._parts.close()
+        self._parts.exit_hooks.run()
         if isinstance(self._release, LoadedRelease):
             self._release.leave()

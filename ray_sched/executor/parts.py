@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 from collections import deque
@@ -29,11 +30,13 @@ from ray_sched.executor.io.program_notices import ProgramNotices
 from ray_sched.executor.io.receiver import Receiver
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.process import alarm, memory_guard, previous_process
+from ray_sched.executor.process.exit_hooks import ExitHooks
 from ray_sched.executor.process.thread_settings import ThreadSettings
 from ray_sched.executor.run.argument_reader import ArgumentReader
 from ray_sched.executor.run.async_calls import AsyncCalls
 from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.call_stack import CallStack
+from ray_sched.executor.run.call_threads import CallThreads
 from ray_sched.executor.run.endings import Endings
 from ray_sched.executor.run.event_loop import EventLoop
 from ray_sched.executor.run.function_runner import FunctionRunner
@@ -196,7 +199,9 @@ class Components:
         self.prints = Prints(self.reports, self.place)
         self.previous_end = DIED
         """The outcome of the runs that the previous process had started."""
+        self.exit_hooks = ExitHooks()
         if owns_process:
+            self.exit_hooks.install(is_app=isinstance(release, LoadedRelease))
             self.previous_end = previous_process.take_over(self._guarded_path).outcome()
             self.prints.capture()
         self.recovered = self.reports.begin(self.previous_end, has_ended=has_ended)
@@ -248,8 +253,14 @@ class Components:
         self.thread_settings = ThreadSettings(self._home if is_local else None)
         self.stack = CallStack(self.load, self._set_alarm)
         self.loop = EventLoop(self.thread_settings.apply)
+        self.call_threads = CallThreads(self.thread_settings.apply)
         self.async_calls = AsyncCalls(
-            self.lock, self.load, self.loop, executor.max_async_calls, self._on_async_change
+            self.lock,
+            self.load,
+            self.loop,
+            self.call_threads,
+            executor.max_async_calls,
+            self._on_async_change,
         )
         self.occupancy = Occupancy(
             self.stack,
@@ -312,11 +323,14 @@ class Components:
     def _left_running(self) -> list[str]:
         return threads_left_running(self.loop.tasks(), [each.thread for each in self.stack.all.copy()])
 
-    def _set_alarm(self, limits: list[float]) -> None:
-        """Set the alarm for the times at which the limits of the plain functions are over."""
+    def _set_alarm(self, of_stack: list[float]) -> bool:
+        """Set the alarm for the time limits of the synchronous functions. Return whether one has a limit."""
+        calls = self.async_calls.all
+        limits = of_stack + [call.ends_at for call in calls if call.thread is not None]
         if self.programs is not None:
-            of_tasks = [call.ends_at for call in self.async_calls.all]
+            of_tasks = [call.ends_at for call in calls if call.thread is None]
             alarm.set_for(limits, of_tasks, self.config.scheduler.silent_call_timeout_s)
+        return min(limits, default=math.inf) < math.inf
 
     def _on_async_change(self) -> None:
         self.stack.update_alarm()

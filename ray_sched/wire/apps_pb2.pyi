@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ReleaseSettings(_message.Message):
-    __slots__ = ("modules", "setup", "env", "kind", "min_executors", "max_executors", "max_calls", "max_memory", "timeout_s", "around", "django", "is_draft", "requirements")
+    __slots__ = ("modules", "setup", "env", "kind", "min_executors", "max_executors", "max_calls", "max_memory", "timeout_s", "around", "django", "is_draft", "requirements", "threads")
     class EnvEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -28,6 +28,7 @@ class ReleaseSettings(_message.Message):
     DJANGO_FIELD_NUMBER: _ClassVar[int]
     IS_DRAFT_FIELD_NUMBER: _ClassVar[int]
     REQUIREMENTS_FIELD_NUMBER: _ClassVar[int]
+    THREADS_FIELD_NUMBER: _ClassVar[int]
     modules: _containers.RepeatedScalarFieldContainer[str]
     setup: str
     env: _containers.ScalarMap[str, str]
@@ -41,7 +42,8 @@ class ReleaseSettings(_message.Message):
     django: str
     is_draft: bool
     requirements: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, modules: _Optional[_Iterable[str]] = ..., setup: _Optional[str] = ..., env: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., min_executors: _Optional[int] = ..., max_executors: _Optional[int] = ..., max_calls: _Optional[int] = ..., max_memory: _Optional[int] = ..., timeout_s: _Optional[float] = ..., around: _Optional[str] = ..., django: _Optional[str] = ..., is_draft: bool = ..., requirements: _Optional[_Iterable[str]] = ...) -> None: ...
+    threads: int
+    def __init__(self, modules: _Optional[_Iterable[str]] = ..., setup: _Optional[str] = ..., env: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., min_executors: _Optional[int] = ..., max_executors: _Optional[int] = ..., max_calls: _Optional[int] = ..., max_memory: _Optional[int] = ..., timeout_s: _Optional[float] = ..., around: _Optional[str] = ..., django: _Optional[str] = ..., is_draft: bool = ..., requirements: _Optional[_Iterable[str]] = ..., threads: _Optional[int] = ...) -> None: ...
 
 class DeployedFunction(_message.Message):
     __slots__ = ("name", "signature", "options", "batch_size", "batch_wait_s", "replicas")

@@ -1,4 +1,4 @@
-"""Django's tasks with PostgreSQL: transactions, the outbox, and what one attempt leaves to the next."""
+"""Django's tasks with PostgreSQL and MariaDB: transactions, the outbox, and the state of attempts."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.apps.shop import SCRIPTS, Project, RunningGroup
+from tests.mariadb import running_mariadb
 from tests.postgres import running_postgres
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -17,12 +18,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 DEPLOY = "deploy", "--django", "settings", "--app", "bank"
 SETTINGS = """
 import os
+if "mysql" in DATABASE["ENGINE"]:
+    import pymysql
+    pymysql.install_as_MySQLdb()
 SECRET_KEY, DEFAULT_AUTO_FIELD = "key", "django.db.models.AutoField"
 INSTALLED_APPS = ["django_tasks", "bank"] + ["ray_sched.django"] * (os.environ.get("OUTBOX") != "no")
 DATABASES = {"default": DATABASE | {"CONN_MAX_AGE": None}, "other": DATABASE}
 ADMINS = [("", "admin@example.org")]
 EMAIL_BACKEND, EMAIL_FILE_PATH = "django.core.mail.backends.filebased.EmailBackend", "mails"
 QUEUES = {"eager": {"on_commit": False}, "twice": {"retries": 1, "retry_delay_s": 0.01}}
+QUEUES["threads"] = {"threads": 5}
 OURS = {"BACKEND": "ray_sched.django.Backend", "QUEUES": ["default", *QUEUES], "OPTIONS": {"queues": QUEUES}}
 TASKS = {"default": OURS, "immediate": {"BACKEND": "django_tasks.backends.immediate.ImmediateBackend"}}
 """
@@ -48,10 +53,17 @@ def run(project: Project, *arguments: str, **environment: str) -> str:
     return project.run("-B", *arguments, DJANGO_SETTINGS_MODULE="settings", **environment)
 
 
-@pytest.fixture(scope="module")
-def bank(tmp_path_factory: pytest.TempPathFactory, group: RunningGroup) -> Iterator[Project]:
+only_postgres = pytest.mark.parametrize("bank", [running_postgres], indirect=True)
+
+
+@pytest.fixture(
+    scope="module", params=[running_postgres, pytest.param(running_mariadb, marks=pytest.mark.nightly)]
+)
+def bank(
+    tmp_path_factory: pytest.TempPathFactory, group: RunningGroup, request: pytest.FixtureRequest
+) -> Iterator[Project]:
     project = Project(tmp_path_factory.mktemp("bank"), group.host)
-    with running_postgres() as database:
+    with request.param() as database:
         write_bank(project, database)
         project.command(*DEPLOY, "--executors", "0:1", "--around", "django.db.transaction:atomic")
         yield project
@@ -71,11 +83,13 @@ def test_the_app_sends_what_was_enqueued_while_no_group_answered(bank: Project) 
     run(bank, "await_task.py", id)
 
 
+@only_postgres
 def test_an_app_without_a_minimum_sends_the_row_of_a_dead_process_over_one_connection(bank: Project) -> None:
     id = run(bank, "dies_at_commit.py").strip()
     run(bank, "idle_sweeps.py", id)
 
 
+@only_postgres
 def test_two_addresses_of_one_database_count_as_one(bank: Project) -> None:
     run(bank, "second_address.py")
 
@@ -88,6 +102,17 @@ def test_a_task_is_found_while_a_slow_group_has_not_confirmed_it(bank: Project) 
     run(bank, "while_slow.py")
 
 
+@pytest.mark.nightly
+def test_no_commit_waits_for_another_transaction(bank: Project) -> None:
+    run(bank, "open_transaction.py")
+
+
+@only_postgres
+def test_tasks_overlap_in_threads_and_close_their_connections(bank: Project) -> None:
+    run(bank, "overlap.py")
+
+
+@only_postgres
 def test_attempts_are_apart_and_their_last_failure_is_mailed(bank: Project) -> None:
     run(bank, "attempts.py")
 

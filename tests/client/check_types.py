@@ -47,6 +47,14 @@ async def fetch_page(url: str) -> bytes:
     return url.encode()
 
 
+async def check_async_jobs() -> None:
+    assert_type(await send_mail.aenqueue(17), ray_sched.Future[str])
+    assert_type(send_mail.options(threads=8).function(17), str)
+    assert_type(await fetch_page.options(retries=1).function("url"), bytes)
+    await send_mail.aenqueue("17")  # type: ignore[arg-type]  # pyright: ignore
+    send_mail.function("17")  # type: ignore[arg-type]  # pyright: ignore
+
+
 def check_jobs(client: ray_sched.Client) -> None:
     assert_type(send_mail(17).result(), str)
     assert_type(send_mail.enqueue(17, urgent=True), ray_sched.Future[str])

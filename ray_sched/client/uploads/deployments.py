@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from ray_sched.client.jobs import JobRequests, Jobs
+from ray_sched.client.options import Options
 from ray_sched.client.peers.peer import Feature
 from ray_sched.config.sizes import bytes_in, size_text
 from ray_sched.core.catalog import releases
@@ -101,6 +102,7 @@ class Deployments(Jobs):
         around: str | None = None,
         executors: tuple[int, int | None] = (1, None),
         kind: str = kinds.CPU,
+        threads: int | None = None,
         max_calls: int | None = None,
         max_memory: int | str | None = None,
         folder: str | os.PathLike[str] = ".",
@@ -125,6 +127,8 @@ class Deployments(Jobs):
             executors: The minimum and maximum number of executors. A maximum of None means as many as the
                 kind allows.
             kind: The [kind](kinds.md) (executor pool) that defines the resources of each executor.
+            threads: The number of calls that each executor runs at once, in [threads](executors.md#threads).
+                A function's own `threads` overrides it. Default: 1.
             max_calls: Recycle an executor after this many calls.
             max_memory: Recycle an executor that uses more memory than this after a call: bytes, or a size
                 such as "2GB".
@@ -146,6 +150,7 @@ class Deployments(Jobs):
                 f"requirements must be the path of a file, got a {type(requirements).__name__}"
             )
         packages = [] if requirements is None else read_requirements(Path(folder, requirements))
+        self.peer.check_options("deploy", Options(threads=threads))
         try:
             settings = ReleaseSettings(
                 modules=modules,
@@ -157,6 +162,7 @@ class Deployments(Jobs):
                 kind=kind,
                 min_executors=executors[0],
                 max_executors=_limit("the maximum number of executors", executors[1]),
+                threads=threads,
                 max_calls=_limit("max_calls", max_calls),
                 max_memory=_limit("max_memory", None if max_memory is None else bytes_in(max_memory)),
                 timeout_s=timeout_s,

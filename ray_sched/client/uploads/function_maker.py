@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 
-from ray_sched.client.functions import RemoteFunction, plain
+from ray_sched.client.functions import RemoteFunction, RemoteFunctionOf, plain
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
 from ray_sched.client.peers.peer import Feature
@@ -16,7 +16,8 @@ from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, not_registered
 from ray_sched.client.uploads.registration import Registration, qualified_name
 from ray_sched.code.around import Around, with_around
-from ray_sched.code.served import with_settings
+from ray_sched.code.function_code import is_async
+from ray_sched.code.served import Served, with_settings
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.wire.codec import check_name
@@ -44,12 +45,19 @@ class Decorator(Protocol):
     def __call__(self, function: Callable[..., AnyResult], /) -> RemoteFunction[..., Any]: ...
 
     @overload
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> RemoteFunction[P, R]: ...
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> RemoteFunctionOf[P, R, Coroutine[Any, Any, R]]: ...
 
     @overload
     def __call__(
-        self, function: Callable[P, Iterator[R] | AsyncIterator[R]], /
-    ) -> RemoteFunction[P, list[R]]: ...
+        self, function: Callable[P, Iterator[R]], /
+    ) -> RemoteFunctionOf[P, list[R], Iterator[R]]: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[P, AsyncIterator[R]], /
+    ) -> RemoteFunctionOf[P, list[R], AsyncIterator[R]]: ...
 
     @overload
     def __call__(self, function: Callable[P, R], /) -> RemoteFunction[P, R]: ...
@@ -97,12 +105,17 @@ class FunctionMaker(Session):
     @overload
     def function(
         self, function: Callable[P, Coroutine[Any, Any, R]], **options: Unpack[FunctionOptions]
-    ) -> RemoteFunction[P, R]: ...
+    ) -> RemoteFunctionOf[P, R, Coroutine[Any, Any, R]]: ...
 
     @overload
     def function(
-        self, function: Callable[P, Iterator[R] | AsyncIterator[R]], **options: Unpack[FunctionOptions]
-    ) -> RemoteFunction[P, builtins.list[R]]: ...
+        self, function: Callable[P, Iterator[R]], **options: Unpack[FunctionOptions]
+    ) -> RemoteFunctionOf[P, builtins.list[R], Iterator[R]]: ...
+
+    @overload
+    def function(
+        self, function: Callable[P, AsyncIterator[R]], **options: Unpack[FunctionOptions]
+    ) -> RemoteFunctionOf[P, builtins.list[R], AsyncIterator[R]]: ...
 
     @overload
     def function(
@@ -198,6 +211,7 @@ class FunctionMaker(Session):
         if isinstance(function, RemoteFunction) and (batch_size or setup or around):
             function = function.name  # this program does not have its code
         function = with_settings(with_around(function, around), batch_size, batch_wait_s, setup, replicas)
+        check_threads(function, of_calls)
         if executor is not None:
             of_calls = replace(of_calls, executor=executor)
         if isinstance(function, str):
@@ -239,6 +253,16 @@ def check_keywords(keywords: Mapping[str, Any]) -> None:
     known = [*BatchOptions.__annotations__, "batch_size"]
     if unknown := keywords.keys() - known:
         raise TypeError(f"unknown option {min(unknown)!r}: expected one of {', '.join(known)}")
+
+
+def check_threads(function: Any, options: Options) -> None:
+    """Raise InvalidArgumentError if a decorator's `threads` would have no effect."""
+    if options.threads is None:
+        return
+    if is_async(function):
+        raise InvalidArgumentError("async functions overlap without `threads`: to bound them, use `limit`")
+    if isinstance(function, Served) and function.settings.batch_size:
+        raise InvalidArgumentError("threads and batch_size are mutually exclusive")
 
 
 def unnamed_handler(function: str, handler: str) -> InvalidArgumentError:

@@ -17,6 +17,7 @@ from ray_sched.core.catalog.dag_plans import BEGIN
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
+from ray_sched.wire.sizes import MAX_CALL_THREADS
 
 
 class RunHeader(Header):
@@ -44,6 +45,7 @@ class RunHeader(Header):
         self.is_for_job = self.options.detached
         """True for a job, and for its steps."""
         self.time_limit_s = self.options.time_limit_ms / 1000
+        self.threads = min(self.options.threads, MAX_CALL_THREADS)
         self.is_causal = fields.consistency != cb.NORMAL
         self.has_next, self.batching = fields.step.has_next, fields.step.batching
         self.invalid_results = fields.step.invalid_results[:]

@@ -60,6 +60,13 @@ def describe_project() -> bytes | None:
     ).SerializeToString()
 
 
+def close_connections() -> None:
+    """Close this thread's database connections if the process uses Django. Idle threads would keep them."""
+    if (db := sys.modules.get("django.db")) is not None:
+        with contextlib.suppress(Exception):  # Django has no settings, or a connection is broken
+            db.connections.close_all()
+
+
 def _own_backend() -> Any:
     """Return the class of our backend if the project's settings name it, and otherwise None."""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)

@@ -66,6 +66,8 @@ class LoadedRelease:
         self.kind = kind
         self.functions: dict[str, Callable[..., Any]] = {}
         """The release's functions by name, as executors call them."""
+        self.threads: dict[str, int] = {}
+        """The `threads` of the functions that have more than one."""
         self.needs_recycling = False
         self.may_load = threading.Event()
         """Set when the process is prepared for the user's code."""
@@ -102,6 +104,9 @@ class LoadedRelease:
             self._on_change(ReleaseLoad(ReleasePhase.BROKEN, error=text))
             return False
         self.functions = calls
+        for name, each in declared.items():
+            if (threads := CallOptions.FromString(each.options).threads or self._settings.threads) > 1:
+                self.threads[name] = threads
         self._on_change(ReleaseLoad(ReleasePhase.READY, self._described, django=django))
         return True
 
@@ -235,10 +240,12 @@ def _set_up(functions: list[Any]) -> None:
 
 def _described(name: str, declared: Declared) -> bytes:
     settings = declared.function.settings if isinstance(declared.function, Served) else NO_SETTINGS
+    options = CallOptions.FromString(declared.options)
+    options.ClearField("threads")  # a waiting job must not take it to a release that is not thread-safe
     return DeployedFunction(
         name=name,
         signature=signature_of(declared.as_call(declared.function)),
-        options=declared.options,
+        options=options.SerializeToString(),
         batch_size=settings.batch_size,
         batch_wait_s=settings.batch_wait_s,
         replicas=settings.replicas,

@@ -1,9 +1,12 @@
-"""Runs the calls of async functions side by side, as tasks of one event loop.
+"""Runs calls side by side: async functions as tasks of one event loop, and others in threads.
 
-1. A call counts as the executor's load until it waits for the first time.
-2. With `executor.max_async_calls` calls of one depth, only deeper calls have room (see `runtime/nesting.py`).
-3. A call is stopped by cancelling its task. A task that goes on is abandoned: see `time_limits.py`.
-4. If a stopped call has blocked the loop, the other calls get their lost time back.
+1. A task counts as the executor's load until it waits for the first time.
+2. A call takes a share of the executor: one in `threads`, or in `executor.max_async_calls` for a task. If the
+   calls of one depth fill the executor, only deeper calls may start (see `runtime/nesting.py`). If threads
+   that wait for no call fill it, no call may start.
+3. A task is stopped by cancelling it. A task that goes on is abandoned, and so is each stopped thread: see
+   `time_limits.py`.
+4. If a stopped task has blocked the loop, the other tasks get their lost time back.
 """
 
 from __future__ import annotations
@@ -14,16 +17,19 @@ import contextvars
 import math
 import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Coroutine
-from contextlib import AbstractContextManager, nullcontext
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
+from ray_sched.core.placement.executor import NO_CALLS
 from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
+from ray_sched.executor.run.call_stack import Abandoned
+from ray_sched.executor.run.call_threads import CallThread, CallThreads
 from ray_sched.executor.run.event_loop import EventLoop
 from ray_sched.executor.run.invocation import Failed, StoppedError
 from ray_sched.runtime import nesting
@@ -34,6 +40,10 @@ BLOCKED_S: Final = 1.0
 """A step of a task that takes this long blocks the event loop."""
 SHORTEST_RUN_S: Final = 0.0002
 """What it takes to start and end a task."""
+WHOLE: Final = 2**60
+"""The sum of the shares that fill an executor. Shares are integers, so that their sums are exact."""
+EVERY_DEPTH: Final = NO_CALLS - 2
+"""No call is deeper. `NO_CALLS` itself would tell the Ingress that the process ends."""
 
 
 @dataclass(eq=False)
@@ -43,10 +53,18 @@ class AsyncCall:
     caller: nesting.Caller
     finish: Callable[[Any], None] | None
     """Takes the result, or a `Failed`. None when that is done."""
+    at_once: int = 1
+    """How many such calls fill the executor."""
     task: asyncio.Task[Any] | None = None
+    thread: int | None = None
+    """The thread of a synchronous function; None for a task."""
+    waiting_threads: int = 0
+    """How many threads of a synchronous function wait for other calls, or for its reader."""
+    waits_for_reader: bool = False
+    has_returned: bool = False
     stopped_at: float = math.inf
     answer: Callable[[], None] | None = None
-    """Answers a stopped call with a lock or a limit, which it keeps until its task has ended."""
+    """Answers a stopped call with a lock or a limit, which it keeps until it has returned."""
     lost_s: float = 0.0
     """How long stopped calls have blocked the loop. This does not count against its time limit."""
 
@@ -54,6 +72,11 @@ class AsyncCall:
     def ends_at(self) -> float:
         """When its time limit is over."""
         return self.began + self.lost_s + (self.request.header.time_limit_s or math.inf)
+
+    @property
+    def may_wait(self) -> bool:
+        """Whether it may be waiting for another call. For a task, that is not known exactly."""
+        return self.caller.has_called if self.thread is None else self.waiting_threads > 0
 
 
 class AsyncCalls:
@@ -67,6 +90,7 @@ class AsyncCalls:
         lock: threading.Lock,
         load: ExecutorLoad,
         loop: EventLoop,
+        threads: CallThreads,
         limit: int,
         on_change: Callable[[], None],
     ) -> None:
@@ -79,16 +103,18 @@ class AsyncCalls:
         self._lock = lock
         self._load = load
         self._loop = loop
+        self._threads = threads
         self._limit = limit
         self._on_change = on_change
-        self._by_depth: Counter[int] = Counter()
+        self._shares = defaultdict[int, int](int)
+        """By depth. Threads that wait for no call also count for `EVERY_DEPTH`."""
         self._abandoned: list[AsyncCall] = []
         self._extended_at = 0.0
         """Up to this time, `AsyncCall.lost_s` is counted."""
 
     @property
     def are_running(self) -> bool:
-        """Whether the loop works for a call. Any thread may read it."""
+        """Whether the loop or a thread works for a call. Any thread may read it."""
         return bool(self.all or self.awaited)
 
     def start(
@@ -97,17 +123,29 @@ class AsyncCalls:
         """Start a task. `finish` gets its result, or a `Failed`, with the lock."""
         loop = self._loop.started()
         caller, context = self._context()
-        call = AsyncCall(request, time.monotonic(), caller, finish)
-        self.all[call] = None
+        call = AsyncCall(request, time.monotonic(), caller, finish, self._limit)
         self.starting += 1
-        self._count(call, 1)
+        self._add(call)
 
         def begin() -> None:
             call.task = loop.create_task(work)
-            call.task.add_done_callback(lambda task: self._on_done(call, task))
+            call.task.add_done_callback(partial(self._on_task_done, call))
             loop.call_soon(self._on_started)
 
         loop.call_soon_threadsafe(begin, context=context)
+
+    def start_in_thread(
+        self, request: RunRequest, work: Callable[[], Any], finish: Callable[[Any], None], at_once: int
+    ) -> None:
+        """Like `start`, for a synchronous function. Raises RuntimeError if no thread can start."""
+        thread = self._threads.acquire()
+        caller = _copy_of_caller()
+        call = AsyncCall(request, time.monotonic(), caller, finish, at_once, thread=thread.ident)
+        caller.make_room = partial(self._waiting, call)
+        self._add(call)
+        thread.submit(partial(contextvars.copy_context().run, self._run_in_thread, call, work, thread))
+        if self._load.required_depth:
+            self._on_change()
 
     def wait_for(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine for a function that cannot go on without its result. The caller has no lock."""
@@ -123,11 +161,12 @@ class AsyncCalls:
                 del self.awaited[threading.get_ident()]
 
     def stop(self, call: AsyncCall, error: StoppedError) -> None:
-        """Answer a call with an error, and cancel its task."""
+        """Answer a call with an error, and cancel its task if it has one."""
         finish, call.finish = call.finish, None
         if finish is not None:
             call.stopped_at = time.monotonic()
-            self._loop.started().call_soon_threadsafe(lambda: call.task and call.task.cancel())
+            if call.thread is None:
+                self._loop.started().call_soon_threadsafe(lambda: call.task and call.task.cancel())
             if call.request.header.is_ruled:
                 call.answer = partial(finish, Failed(error))
             else:
@@ -139,7 +178,7 @@ class AsyncCalls:
         They get that time back if the other call is stopped. They wait for that up to their own limit again.
         """
         step = self._loop.step
-        calls = [*self.all.copy(), *self._abandoned]
+        calls = [call for call in (*self.all.copy(), *self._abandoned) if call.thread is None]
         blocker = next((call for call in calls if step is not None and call.caller is step.caller), None)
         if step is None or blocker is None:
             return []
@@ -159,11 +198,12 @@ class AsyncCalls:
             call.stopped_at = now
 
     def is_stuck(self, call: AsyncCall, now: float) -> bool:
-        """Return whether a stopped call still runs after its grace period."""
-        return call in self.all and now - call.stopped_at > STOP_S
+        """Return whether a stopped call still runs after its grace period. A thread has none."""
+        is_over = call.thread is not None or now - call.stopped_at > STOP_S
+        return is_over and call in self.all and not call.has_returned
 
     def abandon(self, call: AsyncCall) -> None:
-        """Remove a call whose task goes on. Its `answer` is left to the caller."""
+        """Remove a call that goes on. Its `answer` is left to the caller."""
         self._abandoned.append(call)
         self._remove(call)
 
@@ -172,21 +212,33 @@ class AsyncCalls:
         for call in self.all.copy():
             call.finish = call.answer = None
         self._loop.close()
+        self._threads.clear()
+
+    def _add(self, call: AsyncCall) -> None:
+        self.all[call] = None
+        self._count(call, 1)
+        self._require_depth()
 
     def _remove(self, call: AsyncCall) -> None:
         del self.all[call]
         self._count(call, -1)
+        self._require_depth()
         self._on_change()
 
     def _count(self, call: AsyncCall, added: int) -> None:
-        self._by_depth[call.request.header.depth] += added
-        full = [depth + 1 for depth, number in self._by_depth.items() if number >= self._limit]
+        share = added * -(-WHOLE // call.at_once)
+        if not call.waits_for_reader:
+            self._shares[call.request.header.depth] += share
+        if call.thread is not None and not call.waiting_threads:
+            self._shares[EVERY_DEPTH] += share
+
+    def _require_depth(self) -> None:
+        full = [depth + 1 for depth, shares in self._shares.items() if shares >= WHOLE]
         self._load.require_depth(self, max(full, default=0))
 
     def _context(self) -> tuple[nesting.Caller, contextvars.Context]:
         """Return the caller and the context for a task of the present function."""
-        function = nesting.current() or nesting.Caller(0, nullcontext)
-        caller = replace(function, make_room=self._refuse_blocking, is_async=True)
+        caller = _copy_of_caller(make_room=self._refuse_blocking, is_async=True)
         context = contextvars.copy_context()
         context.run(nesting.caller.set, caller)
         return caller, context
@@ -194,10 +246,25 @@ class AsyncCalls:
     def _refuse_blocking(self) -> AbstractContextManager[None]:
         if self._loop.is_this_thread:
             raise RaySchedError(
-                "an async function must not block while it waits for another call: use await or async for, "
-                "or wait in asyncio.to_thread"
+                "an async function must not block while it waits for another call: use await, async for or "
+                "aenqueue, or wait in asyncio.to_thread"
             )
         return nullcontext()
+
+    def _end(self, call: AsyncCall, result: Any) -> None:
+        if call not in self.all:  # it was abandoned
+            return
+        finish, call.finish = call.finish, None
+        try:
+            if finish is not None:
+                finish(result)
+            elif call.answer is not None:
+                call.answer()
+        finally:
+            self.ended_at = now = time.monotonic()
+            run_s = max((now - call.began) / call.at_once, SHORTEST_RUN_S)
+            self._load.ran(call.request.function, run_s, now)
+            self._remove(call)
 
     # --- in the loop's thread ---
 
@@ -206,22 +273,57 @@ class AsyncCalls:
             self.starting -= 1
             self._on_change()
 
-    def _on_done(self, call: AsyncCall, task: asyncio.Task[Any]) -> None:
-        try:
-            result = task.result()
-        except BaseException as error:
-            result = Failed(error)
+    def _on_task_done(self, call: AsyncCall, task: asyncio.Task[Any]) -> None:
+        result = _result_of(call, task.result)
         with self._lock:
-            if call not in self.all:  # it was abandoned
+            self._end(call, result)
+
+    # --- in the thread of a call ---
+
+    def _run_in_thread(self, call: AsyncCall, work: Callable[[], Any], thread: CallThread) -> None:
+        nesting.caller.set(call.caller)
+        with nesting.lending(call.caller):
+            result = _result_of(call, work)
+        with self._lock:
+            if call in self.all:
+                self._end(call, result)
+                self._threads.release(thread)
+            else:  # `Abandoned` may have left its thread-local objects in any state
+                self._threads.discard(thread)
+
+    @contextmanager
+    def _waiting(self, call: AsyncCall, for_reader: bool = False) -> Iterator[None]:
+        self._count_wait(call, 1, for_reader=for_reader)
+        try:
+            yield
+        finally:
+            self._count_wait(call, -1, for_reader=False)
+        if call in self._abandoned and call.thread == threading.get_ident():
+            raise Abandoned
+
+    def _count_wait(self, call: AsyncCall, added: int, *, for_reader: bool) -> None:
+        with self._lock:
+            if call not in self.all:
                 return
-            finish, call.finish = call.finish, None
-            try:
-                if finish is not None:
-                    finish(result)
-                elif call.answer is not None:
-                    call.answer()
-            finally:
-                self.ended_at = now = time.monotonic()
-                run_s = max((now - call.began) / self._limit, SHORTEST_RUN_S)
-                self._load.ran(call.request.function, run_s, now)
-                self._remove(call)
+            before = self._load.required_depth
+            self._count(call, -1)
+            call.waiting_threads += added
+            call.waits_for_reader = for_reader
+            self._count(call, 1)
+            self._require_depth()
+            if self._load.required_depth != before:
+                self._on_change()
+
+
+def _copy_of_caller(**changes: Any) -> nesting.Caller:
+    """Return a copy of the present caller. The run thread uses the original for its next call."""
+    return replace(nesting.current() or nesting.Caller(0, nullcontext), **changes)
+
+
+def _result_of(call: AsyncCall, work: Callable[[], Any]) -> Any:
+    try:
+        return work()
+    except BaseException as error:
+        return Failed(error)
+    finally:
+        call.has_returned = True

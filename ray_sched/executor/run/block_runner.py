@@ -47,7 +47,7 @@ class BlockRunner:
             function = parts.functions.get(header.name, header.codes[0], header.body)
         except (Exception, CannotShareError):  # it fails again there
             return None
-        return function if is_plain(function) else None
+        return function if is_plain(function) and parts.runner.threads_of(request, function) == 1 else None
 
     def run(
         self, request: RunRequest, function: Callable[..., Any], running: RunningFunction,

@@ -64,10 +64,11 @@ class RunningFunction:
 class CallStack:
     """The functions that run now. Only the thread that holds the executor's lock may change them.
 
-    `set_alarm` gets the `ends_at` of all functions, whenever the alarm may have to change.
+    `set_alarm` gets the `ends_at` of all functions, whenever the alarm may have to change. It returns whether
+    the alarm is set.
     """
 
-    def __init__(self, load: ExecutorLoad, set_alarm: Callable[[list[float]], None]) -> None:
+    def __init__(self, load: ExecutorLoad, set_alarm: Callable[[list[float]], bool]) -> None:
         self.all: list[RunningFunction] = []
         """All running functions, including those that wait. The latest is last."""
         self.abandoned: list[RunningFunction] = []
@@ -124,8 +125,8 @@ class CallStack:
         if not function.has_returned:
             function.on_return()
         self._load.is_late = False
-        if self.all:
-            self.update_alarm()
+        if self._has_alarm:
+            self._on_limit()
         if function.waiting_threads:  # it has started threads that still wait
             self._waiting_depths.remove(function.waiting_depth)
 
@@ -161,6 +162,4 @@ class CallStack:
             self._on_limit()
 
     def _on_limit(self) -> None:
-        limits = [each.ends_at for each in self.all]
-        self._has_alarm = min(limits, default=math.inf) < math.inf
-        self._set_alarm(limits)
+        self._has_alarm = self._set_alarm([each.ends_at for each in self.all])

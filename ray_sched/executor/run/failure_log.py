@@ -78,6 +78,6 @@ def _log(request: RunRequest, error: BaseException) -> None:
 
 
 def _flush_sentry() -> None:
-    """Sentry's SDK sends from a thread, and flushes in an `atexit` hook. Executors end without such hooks."""
+    """Sentry's SDK sends from a thread, and flushes in an `atexit` hook. A forced exit runs no such hook."""
     if (sentry := sys.modules.get("sentry_sdk")) is not None:
         sentry.flush(FLUSH_S)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
@@ -18,6 +18,7 @@ from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import FunctionNotFoundError
+from ray_sched.executor.code.django_tasks import close_connections
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.code.stored_code import MissingCodeError
@@ -47,7 +48,7 @@ from ray_sched.executor.run.typed_calls import of_generator
 from ray_sched.runtime import spans
 
 STARTED: Final = object()
-"""Stands for the result of a call that goes on in the event loop."""
+"""Stands for the result of a call that goes on in the event loop, or in a thread of its own."""
 
 
 class FunctionRunner:
@@ -75,6 +76,8 @@ class FunctionRunner:
         on_start: Callable[[RunRequest], None],
         unlocked: AbstractContextManager[object],
     ) -> None:
+        self.deployed_threads: Mapping[str, int] = {}
+        """`LoadedRelease.threads` on an executor of an app."""
         self._functions = functions
         self._arguments = arguments
         self._endings = endings
@@ -123,7 +126,7 @@ class FunctionRunner:
         return [self._end(request, result, batch_s / len(results), batch_s, now) for request, result in pairs]
 
     def _end(self, request: RunRequest, result: Any, run_s: float, call_s: float, now: float) -> bool:
-        """End a run, unless it goes on in the event loop or has to wait. Return whether it is done."""
+        """End a run, unless it is `STARTED` or has to wait. Return whether it is done."""
         if result is STARTED:
             return True
         if type(result) is Failed and isinstance(result.error, KeysMissingError):
@@ -153,6 +156,9 @@ class FunctionRunner:
         if isinstance(prepared[0], Failed):
             return prepared[0]
         arguments, keywords = prepared[0]
+        if (header.threads or self.deployed_threads) and (threads := self.threads_of(request, function)) > 1:
+            work = partial(self._call_in_thread, request, function, library, arguments, keywords)
+            return self._started_in_thread(request, work, threads)
         with self._unlocked:
             if not request.position and self._shows_arguments:  # those of the call, for a whole chain
                 self._prints.note_arguments(request, in_short(arguments, keywords, header.is_for_job))
@@ -205,7 +211,8 @@ class FunctionRunner:
         except (FunctionNotFoundError, MissingCodeError) as error:
             raise NotRegisteredError(str(error)) from error
         if is_shared:
-            self._occupancy.check_start(request, is_async=_runs_in_loop(request, function))
+            is_async = _runs_in_loop(request, function) or self.threads_of(request, function) > 1
+            self._occupancy.check_start(request, is_async=is_async)
         return function, self._functions.library_of(name)
 
     def _check_later_functions(self, request: RunRequest) -> None:
@@ -224,6 +231,31 @@ class FunctionRunner:
     def _started(self, request: RunRequest, coroutine: Any) -> object:
         self._async_calls.start(request, coroutine, partial(self._end_async, request, time.monotonic()))
         return STARTED
+
+    def threads_of(self, request: RunRequest, function: Callable[..., Any]) -> int:
+        """Return how many calls like this one may run in threads at once. With 1, the run thread runs it."""
+        if request.header.dag or _runs_in_loop(request, function) or _takes_batches(function, request):
+            return 1
+        return request.header.threads or self.deployed_threads.get(request.function, 1)
+
+    def _started_in_thread(self, request: RunRequest, work: Callable[[], Any], threads: int) -> object:
+        finish = partial(self._end_async, request, time.monotonic())
+        try:
+            self._async_calls.start_in_thread(request, work, finish, threads)
+        except RuntimeError as error:
+            return Failed(RuntimeError(f"{error}: use fewer than threads={threads}, or raise ulimit -u"))
+        return STARTED
+
+    def _call_in_thread(
+        self, request: RunRequest, function: Callable[..., Any], library: object, arguments: list[Any],
+        keywords: Sequence[str],
+    ) -> Any:  # fmt: skip
+        if self._shows_arguments:
+            self._prints.note_arguments(request, in_short(arguments, keywords, request.header.is_for_job))
+        try:
+            return self.completed(self._call_in_span(request, function, library, arguments, keywords))
+        finally:
+            close_connections()
 
     def _convert(
         self, run: Run, running: RunningFunction, function: Callable[..., Any], prepared: list[Prepared]

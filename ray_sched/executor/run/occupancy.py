@@ -9,6 +9,7 @@ anything of the present program runs.
 3. A synchronous call with a time limit is stopped by ending the process. So it starts only in an empty one,
    and only nested calls start beside it. These may have time limits, too.
 
+Calls with `threads` count as async here.
 Any other call is refused, and the Ingress finds another process (`core/placement/displaced_calls.py`).
 
 A *bound* call cannot go elsewhere: it comes from an original scheduler, its function is pinned and keeps

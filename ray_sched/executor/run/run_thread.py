@@ -153,6 +153,7 @@ class RunThread:
             load = partial(release.load, parts.kvs, parts.programs, parts.unlocked)
             is_ready = self._as_setup(release.kind, load)
             parts.functions.deploy(release.functions)
+            parts.runner.deployed_threads = release.threads
         if is_ready:
             self._reports.running = not self._queue.departing
             self._reports.status()
@@ -172,6 +173,7 @@ class RunThread:
             self.running.end(setup)
             self._parts.thread_settings.capture()
             self._parts.loop.prepare_again()
+            self._parts.call_threads.clear()
 
     def _count_calls(self, release: LoadedRelease, run: Run) -> bool:
         """Count the calls of an app's executor. If it needs recycling, let it leave and return True."""
@@ -400,7 +402,7 @@ class RunThread:
 
     def _run_batch(self, run: Run, caller: nesting.Caller, is_long: bool) -> bool:
         """Run a request and those that follow it. Return False if the last one waits for something."""
-        parts, running, load = self._parts, self.running, self._load
+        parts, running = self._parts, self.running
         while True:
             first = run.requests[0]
             for request in run.requests:
@@ -428,21 +430,19 @@ class RunThread:
             if first.owner is None or run.batched or not ended[0]:
                 self._handle(Finished(run, ended))
                 return all(ended)
-            if (
-                not self._ready
-                or is_long
-                or needs_recycling
-                or load.is_due
-                or running.all
-                or load.required_depth
-                or self._events
-                or parts.inbox
-                or parts.argument_reader.has_used
-            ):
+            if not self._ready or is_long or needs_recycling or self._has_other_duty():
                 return True
-            if parts.stopping.is_set() or (following := self._queue.next_alike(first)) is None:
+            if (following := self._queue.next_alike(first)) is None:
                 return True
             run = following
+
+    def _has_other_duty(self) -> object:
+        """Return whether the run thread has to do something else before it starts the next queued call."""
+        parts = self._parts
+        has_messages = self._events or parts.inbox
+        has_to_report = self._load.is_due or parts.argument_reader.has_used
+        is_restricted = self.running.all or self._load.required_depth
+        return has_messages or has_to_report or is_restricted or parts.stopping.is_set()
 
     def _refuse(self, run: Run, obstacle: Obstacle) -> None:
         """Return a run that cannot share this process, or let it wait if it cannot go elsewhere."""
@@ -507,5 +507,6 @@ class RunThread:
             self._receive(time.monotonic() + TICK_S / 10)
         with self._parts.unlocked:  # the Ingress has said with its receipt which results it still needs
             self._parts.blobs.wait_until_kept()
+            self._parts.exit_hooks.run()
         self._reports.departed()
         self._on_departed()

@@ -3,7 +3,8 @@
 Python cannot stop a thread that runs user code. So the executor's process ends, and Ray starts a new one.
 Before that, the run gets an error, and the queued ones are returned.
 For functions that hold the GIL, see `process/alarm.py`. An async function is cancelled first (see
-`async_calls.py`). These rules apply to it only if its task goes on.
+`async_calls.py`). These rules apply to it only if its task goes on. A call with `threads` is never
+cancelled first: an exception at any line may break what the threads share, so the process has to end.
 
 A function with a time limit usually has its process to itself (see `occupancy.py`). If the process has other
 calls, it takes no further ones, and ends after them. Until then, the function is *abandoned*:
@@ -29,7 +30,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_log import ALL, CANCELLED
@@ -104,12 +105,16 @@ class TimeLimits:
 
     def on_stop(self) -> None:
         """Interrupt the functions of a local executor that stops. They would go on in the program."""
-        if self._parts.occupancy.can_restart or not self._stack.all:
+        if self._parts.occupancy.can_restart or not self._parts.occupancy.has_calls:
             return
         with self._parts.lock:
             for function in [each for each in self._stack.all if not each.has_returned]:
                 self._stack.abandon(function)
                 _raise_in(function.thread)
+            for call in self._parts.async_calls.all.copy():
+                if call.thread is not None and not call.has_returned:
+                    self._parts.async_calls.abandon(call)
+                    _raise_in(call.thread)
 
     def _check_async(self, now: float) -> None:
         parts = self._parts
@@ -118,12 +123,14 @@ class TimeLimits:
             limit_s = call.request.header.time_limit_s
             if call.request.is_cancelled:
                 error = StoppedError(f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
-            elif call.request.is_unread:
+            elif call.request.is_unread and call.thread is None:  # a thread stops at its next item
                 error = StoppedError(UNREAD, cb.RemoteError.CANCELLED)
             elif now >= call.ends_at and call not in blocked:
                 error = StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT)
             else:
                 continue
+            if call.thread is not None:
+                error = error.with_traceback(traceback_of(call.thread))
             with parts.lock:
                 parts.async_calls.stop(call, error)
                 parts.async_calls.extend_stop_deadline(call, now)
@@ -182,8 +189,7 @@ class TimeLimits:
             self._exit()
 
     def _may_all_wait(self) -> bool:
-        tasks = self._parts.async_calls.all
-        return not self._stack.is_busy and all(call.caller.has_called for call in tasks)
+        return not self._stack.is_busy and all(call.may_wait for call in self._parts.async_calls.all)
 
     def _freeze_if_waiting(self, running: RunningFunction | AsyncCall) -> None:
         if isinstance(running, RunningFunction) and running.waiting_threads:
@@ -191,7 +197,7 @@ class TimeLimits:
 
     def _goes_on(self, function: _AbandonedFunction) -> bool:
         if isinstance(function.running, AsyncCall):
-            return function.running.task is None or not function.running.task.done()
+            return not function.running.has_returned
         return function.running in self._stack.abandoned and not function.running.is_frozen
 
     def _interrupt(self, function: _AbandonedFunction, now: float) -> None:
@@ -199,8 +205,8 @@ class TimeLimits:
         running, tasks = function.running, self._parts.async_calls
         if now - function.raised_at < RAISE_AGAIN_S or not self._goes_on(function):
             return
-        caller = running.caller if isinstance(running, AsyncCall) else tasks.awaited.get(running.thread)
-        thread = running.thread if isinstance(running, RunningFunction) else None
+        thread = running.thread
+        caller = tasks.awaited.get(thread) if thread is not None else cast(AsyncCall, running).caller
         step = self._parts.loop.step
         if (
             step is not None

@@ -67,7 +67,9 @@ def limited(limit_s):
 
 def test_the_alarm_follows_the_functions_that_begin_and_end():
     alarms = []
-    running = CallStack(ExecutorLoad(), alarms.append)
+    running = CallStack(
+        ExecutorLoad(), lambda limits: alarms.append(limits) or min(limits, default=inf) < inf
+    )
     running.end(running.begin(Run((limited(0),), False)))
     outer = running.begin(Run((limited(5),), False))
     running.end(running.begin(Run((limited(0),), False)))
@@ -76,7 +78,7 @@ def test_the_alarm_follows_the_functions_that_begin_and_end():
 
 def test_tasks_get_the_time_back_for_which_a_stopped_one_has_blocked_them():
     loop = MagicMock()
-    tasks = AsyncCalls(threading.Lock(), ExecutorLoad(), loop, 100, MagicMock())
+    tasks = AsyncCalls(threading.Lock(), ExecutorLoad(), loop, MagicMock(), 100, MagicMock())
     blocker, other, urgent = (
         AsyncCall(limited(limit_s), began, MagicMock(), MagicMock())
         for limit_s, began in [(10, 2), (10, 0), (1, 2)]

@@ -1,8 +1,10 @@
 """The tasks and functions that the tests of transactions deploy."""
 
 import os
+import threading
 import time
 
+from asgiref.sync import sync_to_async
 from bank.models import Payment
 from django.db import connection
 from django.utils import timezone, translation
@@ -42,6 +44,26 @@ def session():
 @ray_sched.function(around=fresh_connections)
 def session_of_function():
     return session.func()
+
+
+barrier = threading.Barrier(5, timeout=60)
+
+
+@task
+def meet():
+    pid, _ = session.func()
+    barrier.wait()
+    return pid
+
+
+@task
+async def meet_async():
+    return await sync_to_async(meet.func)()
+
+
+@ray_sched.function(threads=5)
+def meet_in_function():
+    return meet.func()
 
 
 @task
