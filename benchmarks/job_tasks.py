@@ -1,10 +1,12 @@
-"""The task that `benchmarks/jobs.py` gives to Celery."""
+"""The tasks that `jobs.py` and `io_jobs.py` give to Celery."""
 
 from __future__ import annotations
 
 import importlib
 import os
 from typing import Any
+
+from benchmarks import http_task
 
 _url = os.environ["REDIS_URL"]
 app: Any = importlib.import_module("celery").Celery("jobs", broker=_url, backend=_url)
@@ -16,3 +18,4 @@ def _echo(x: int) -> int:
 
 
 echo: Any = app.task(name="echo")(_echo)
+fetch: Any = app.task(name="fetch")(http_task.fetch)

@@ -51,16 +51,23 @@ def ours(folder: str) -> Iterator[Queue]:
 
 @contextlib.contextmanager
 def celery(folder: str, fsync: str) -> Iterator[Queue]:
+    with celery_tasks(folder, fsync, f"-c {WORKERS}") as tasks:
+        yield Queue(tasks.echo.delay, tasks.echo.delay, lambda job: job.get(WAIT_S))
+
+
+@contextlib.contextmanager
+def celery_tasks(folder: str, fsync: str, pool: str) -> Iterator[Any]:
+    """Run Redis, and a worker with the options in `pool`. Yield the module of the tasks."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     os.environ["REDIS_URL"] = f"redis://127.0.0.1:{port}"
     redis = f"redis-server --bind 127.0.0.1 --port {port} --appendonly yes --appendfsync {fsync}".split()
-    worker = f"-m celery -q -A benchmarks.job_tasks worker -c {WORKERS} --without-mingle --without-gossip"
+    worker = f"-m celery -q -A benchmarks.job_tasks worker {pool} --without-mingle --without-gossip"
     with _running(*redis, "--save", "", "--dir", folder), _running(sys.executable, *worker.split()):
         tasks = importlib.import_module("benchmarks.job_tasks")
         with tasks.app.connection() as connection:
             connection.ensure_connection(timeout=WAIT_S)
-        yield Queue(tasks.echo.delay, tasks.echo.delay, lambda job: job.get(WAIT_S))
+        yield tasks
 
 
 @contextlib.contextmanager
