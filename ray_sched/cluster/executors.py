@@ -46,7 +46,7 @@ from ray_sched.core.placement.partners import needed_with_releases
 from ray_sched.core.placement.scaling import Change, Needed, Placed
 from ray_sched.core.runs.load import CACHE_COUNTS
 from ray_sched.errors import RaySchedError
-from ray_sched.wire.kinds import CPU, is_nameless, is_release, of_extra, without_nameless
+from ray_sched.wire.kinds import CPU, app_of, is_nameless, is_release, of_extra, without_nameless
 from ray_sched.wire.ports import FIRST_PLACED, MAX_THREADS
 
 log = logging.getLogger(__name__)
@@ -221,11 +221,14 @@ class Executors:
             self._follow(releases, now)
         new: Supply = {}
         # Nameless releases come first, because they need executors of the other kinds as partners.
-        for group in (filter(is_nameless, self._kinds), filterfalse(is_nameless, self._kinds)):
+        apps_first = sorted(filterfalse(is_nameless, self._kinds), key=is_release, reverse=True)
+        for group in (filter(is_nameless, self._kinds), apps_first):
             placed = self._placed(now)
             new |= {kind: self._scale_kind(kind, placed, new, now) for kind in group}
         new = {
-            kind: each for kind, each in new.items() if each.wanted or each.there or self._is_lasting(kind)
+            kind: new[kind]
+            for kind in self._kinds
+            if new[kind].wanted or new[kind].there or self._is_lasting(kind)
         }
         for kind in self._kinds:
             self._scale_extras(kind, now)
@@ -265,6 +268,9 @@ class Executors:
             needed - others - returning, placed, now, least=least, most=most,
             makes_room=not is_nameless(kind) and self._has_to_make_room(kind, now),
         )  # fmt: skip
+        if change.start and self._yields_to_app(kind, now):
+            has_one = any(each.reserves and each.kind == kind for each in self._watched.values())
+            change = change._replace(start=0 if has_one else 1)
         self._carry_out(kind, change, now)
         present = [e for e in self._watched.values() if e.is_scaled and e.kind == kind and not e.is_leaving]
         starting = [each for each in present if each.info is None]
@@ -277,6 +283,16 @@ class Executors:
             self._why(kind, starting, now),
             "" if returning else self._to_add(kind, present, change.wanted, most),
         )
+
+    def _yields_to_app(self, kind: str, now: float) -> bool:
+        """Return whether a kind must not grow, because an app on it waits for its first executor.
+
+        Ray places waiting actors in any order. After a restart, a backlog would otherwise take all nodes.
+        """
+        of_kind = {name for name, each in (self._releases or {}).items() if each.kind == kind}
+        placed = [each for each in self._watched.values() if each.reserves and each.kind in of_kind]
+        waiting = {app_of(each.kind) for each in placed if now - each.since < START_S}
+        return bool(waiting - {app_of(each.kind) for each in placed if each.info})
 
     def _has_room_for_spare(self, kind: str) -> bool:
         return sum(each.reserves and each.kind != kind for each in self._watched.values()) + 2 <= self._most
