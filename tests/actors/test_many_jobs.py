@@ -6,6 +6,7 @@ import contextlib
 import time
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ import ray_sched
 from ray_sched.cli import job_commands
 from ray_sched.cli.main import main
 from ray_sched.client import jobs
+from ray_sched.wire import jobs_pb2
 from tests.actors.test_around_jobs import client as client
 from tests.waiting import WAIT_S, eventually
 
@@ -114,6 +116,52 @@ def test_failed_jobs_run_again_once_each(
     assert command("retry", "--function", "read")[0] == 1
 
 
+def test_failures_are_counted_found_and_retried_by_their_type(client: Any, command: Command) -> None:
+    @dataclass
+    class Order:
+        id: int
+
+    def charge(order: Order) -> None:
+        raise (KeyError if order.id % 2 else TimeoutError)("card")
+
+    failing = [client.function(charge, name="charge").enqueue(Order(id)) for id in (4710, 4711, 4712)]
+    assert all(job.exception(WAIT_S) for job in failing)
+    groups = client.failures(function="charge")
+    assert [(each.error_type, each.count) for each in groups] == [("TimeoutError", 2), ("KeyError", 1)]
+    _, first, _ = command("failures", "--function", "charge")[1].splitlines()
+    assert first.split()[:3] == ["2", "charge", "TimeoutError"]
+    _, found = command("jobs", "--search", "id=4711")[1].splitlines()
+    assert found.startswith(failing[1].id) and found.endswith("Order(id=4711)")
+    assert command("retry", "--error-type", "TimeoutError") == (0, "Requeued 2 jobs.\n")
+
+
+def test_a_command_runs_a_job_or_a_schedule_now(client: Any, command: Command) -> None:
+    job = client.function(abs).options(delay_s=3600).enqueue(-1)
+    assert command("run-now", job.id) == (0, f"{job.id} is due.\n")
+    assert job.result(WAIT_S) == 1
+    assert (command("run-now", job.id)[0], command("run-now")[0]) == (1, 2)
+    client.schedule("leap day", client.function(abs), "0 0 29 2 *", [-2])
+    assert client.future(command("run-now", "--schedule", "leap day")[1].split()[0]).result(WAIT_S) == 2
+
+
+def test_an_older_group_never_ignores_a_filter(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    ask = jobs.JobRequests._ask
+
+    def ask_older(self: Any, kind: bytes, message: Any, *rest: Any) -> Any:
+        assert isinstance(message, jobs_pb2.ListJobs), "nothing may be cancelled or retried"
+        known = jobs_pb2.ListJobs(state=message.state, function=message.function)
+        return jobs_pb2.JobPage(jobs=ask(self, kind, known, *rest).jobs)
+
+    client.function(abs, name="spared").options(delay_s=3600).enqueue(1)
+    monkeypatch.setattr(jobs.JobRequests, "_ask", ask_older)
+    for act in client.jobs, client.cancel, client.retry, client.failures:
+        for name in "search", "error_type":
+            with pytest.raises(ray_sched.BadMessageError, match="upgrade it"):
+                act(**{name: "KeyError"})
+    assert client.jobs(function="spared", older_than=timedelta(hours=1)) == []
+    assert states(client, "spared") == {"waiting": 1}
+
+
 def test_a_selection_that_makes_no_sense_is_refused(client: Any, command: Command) -> None:
     for act in client.cancel, client.retry:
         for wrong in (
@@ -122,6 +170,9 @@ def test_a_selection_that_makes_no_sense_is_refused(client: Any, command: Comman
             {"id": "1", "state": "failed"},
             {"state": "done"},
             {"older_than": 5},
+            {"search": ""},
+            {"search": 4711},
+            {"error_type": KeyError},
         ):
             with pytest.raises(ray_sched.InvalidArgumentError, match=r"give|must be|either"):
                 act(**wrong)

@@ -18,14 +18,18 @@ export function duration(ms: number | null): string {
 /** Return a latency, which is 0 if nothing ran. */
 export const latency = (ms: number) => duration(ms || null);
 
-export const clock = (unix_s: number) => new Date(unix_s * 1000).toLocaleTimeString("en-GB");
+// Making a format is slow, and a list shows hundreds of times each second.
+const TIME = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+const DAY = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" });
+const LATEST_MS = 8.64e15; // a format throws after this
+
+export const clock = (unix_s: number) => TIME.format(Math.min(unix_s * 1000, LATEST_MS));
 
 /** With the date, unless that is today. 0 is no time. */
 export function moment(unix_s: number): string {
   if (!unix_s) return "–";
-  const day = (date: Date) => date.toLocaleDateString("en-GB", { dateStyle: "medium" });
-  const date = day(new Date(unix_s * 1000));
-  return date === day(new Date()) ? clock(unix_s) : `${date}, ${clock(unix_s)}`;
+  const date = DAY.format(Math.min(unix_s * 1000, LATEST_MS));
+  return date === DAY.format() ? clock(unix_s) : `${date}, ${clock(unix_s)}`;
 }
 
 /** With milliseconds. */

@@ -63,7 +63,7 @@ function ScheduleTable() {
                   <code>{schedule.cron}</code> {schedule.timezone || "UTC"}
                 </td>
                 <td class="wide">{moment(schedule.last_at)}</td>
-                <td>{moment(schedule.next_at)}</td>
+                <td class="time">{moment(schedule.next_at)}</td>
                 <td class="actions">
                   <OnceButton key={schedule.last_job} text="Run now" of={schedule.name} act={() => run(schedule)} />
                 </td>

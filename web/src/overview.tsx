@@ -108,7 +108,8 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
 /** Nothing if there are no rows. */
 function Figures({ title, head, rows }: { title: string; head: string[]; rows: string[][] }) {
   if (!rows.length) return null;
-  const place = (column: number) => (column === head.length - 1 ? "number" : undefined);
+  const isNumeric = (column: number) => column > 0 && rows.every((row) => /^[\d,.]+$/.test(row[column]!));
+  const place = (column: number) => (isNumeric(column) ? "number" : undefined);
   return (
     <section>
       <h2>{title}</h2>
