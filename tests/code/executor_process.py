@@ -34,7 +34,7 @@ _session: Any = SimpleNamespace(
     environment=SentEnvironment(),
     register_program=lambda message: None,
     register_message=lambda message: _bodies.update({message.name: message.body}),
-    calls=SimpleNamespace(renewals=SimpleNamespace(number=0)),
+    router=SimpleNamespace(renewals=SimpleNamespace(number=0)),
 )
 _latest = LatestFunctions(lambda function, captured: Registration(_session, function, None, plain, captured))
 
