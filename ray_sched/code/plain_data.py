@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 import sys
 from collections.abc import Collection
+from importlib.util import find_spec
 from itertools import chain, filterfalse
 from typing import Any, Final
 
@@ -15,8 +16,13 @@ _ITEM_BYTES: Final = 50
 VERSIONED_ITEMS: Final = 10_000
 """A dictionary of this size is compared by its version, which takes constant time."""
 _HAS_VERSIONS: Final = (
-    sys.implementation.name == "cpython" and sys.version_info < (3, 14) and sys.maxsize > 2**32
+    sys.implementation.name == "cpython"
+    and sys.version_info < (3, 14)
+    and sys.maxsize > 2**32
+    and not getattr(sys, "abiflags", "")  # debug and free-threaded builds have other layouts
+    and find_spec("_ctypes") is not None
 )
+"""Whether the place of a dictionary's version is known. Python 3.14 has removed it."""
 
 
 def _version_of(dictionary: dict[Any, Any]) -> int:
