@@ -106,11 +106,15 @@ def version() -> tuple[Any, ...]:
     """Return a value that changes with the folder, the modules and the command line. Each call runs this."""
     if given is not None:
         return given.digest, given.run, given.surroundings
+    return _working_directory(), own_modules.find(), len(_needed), _edits, *sys.argv
+
+
+def _working_directory() -> str:
+    """Return the working directory; "" if it was removed or cannot be read."""
     try:
-        folder = os.getcwd()
-    except FileNotFoundError:  # it was removed
-        folder = ""
-    return folder, own_modules.find(), len(_needed), _edits, *sys.argv
+        return os.getcwd()
+    except OSError:
+        return ""
 
 
 def current() -> Sources:
@@ -288,7 +292,8 @@ def _imported(tree: ast.AST) -> Iterator[str]:
 
 def own_path() -> Iterator[str]:
     """Yield the entries of `Manifest.path`."""
-    for entry in dict.fromkeys(os.path.abspath(entry) for entry in sys.path):
+    entries = sys.path if _working_directory() else [*filter(os.path.isabs, sys.path)]
+    for entry in dict.fromkeys(os.path.abspath(entry) for entry in entries):
         if os.path.isdir(entry) and not os.path.realpath(entry).startswith(_PYTHON):
             yield entry
 

@@ -54,8 +54,9 @@ def test_functions_of_modules_are_sent_without_byte_code(
     own_modules.find()
     price = versions_module.Price()
     assert sent(plain(math.sqrt))(None, 4) == 2
-    assert sent(plain(price.of))(None, 4) == 8
-    assert from_value(to_value(price, by_name=True)).of(1) == 2
+    with pytest.warns(UserWarning, match=r"versions_module\.py has changed since the program started"):
+        assert sent(plain(price.of))(None, 4) == 8
+        assert from_value(to_value(price, by_name=True)).of(1) == 2
 
 
 @pytest.mark.usefixtures("other_python")

@@ -181,6 +181,13 @@ from ray_sched.serialization.values import to_value
 read = "import pickle, sys; sys.modules['ray_sched'] = None; assert pickle.load(sys.stdin.buffer)(2) == 2"
 subprocess.run([sys.executable, "-c", read], input=to_value(settings.scaled, by_name=True).body, check=True)
 """,
+    "a deleted working directory": """
+import os, tempfile
+with tempfile.TemporaryDirectory() as folder:
+    os.chdir(folder)
+    same(os.getcwd)
+same(settings.scaled, 2)
+""",
     "unused variables stay at home": """
 settings.offset = "a password"
 same(lambda: settings.scale), same(settings.scaled, 1)
@@ -192,6 +199,25 @@ from framework.conf import settings as framework
 framework.secret = "a secret key"
 assert call(views.secret) is call(lambda: framework.secret) is call(lambda: views.settings.secret) is None
 assert b"a secret key" not in sent()
+""",
+}
+MODELS = {
+    "django": """
+import django.conf, django.db.models as orm
+django.conf.settings.configure()
+django.setup()
+class Item(orm.Model):
+    size = orm.IntegerField(default=sizes.SMALL + 1)
+    class Meta: app_label = "shop"
+def default(): return Item().size
+""",
+    "sqlalchemy": """
+from sqlalchemy import orm
+class Base(orm.DeclarativeBase): pass
+class Item(Base):
+    __tablename__ = "items"
+    size: orm.Mapped[int] = orm.mapped_column(primary_key=True, default=sizes.SMALL + 1)
+def default(): return Item.size.default.arg
 """,
 }
 
@@ -312,3 +338,29 @@ def test_random_edits_give_the_programs_result_or_a_warning(machine: Machine) ->
 @pytest.mark.parametrize("case", ["unchanged", "changed"])
 def test_the_definitions_of_frameworks_are_verified(machine: Machine, case: str) -> None:
     machine.run(f"import edited_definitions\nedited_definitions.{case}()")
+
+
+@pytest.mark.parametrize("orm", MODELS)
+def test_a_model_counts_as_changed_with_its_file_and_its_imports(machine: Machine, orm: str) -> None:
+    (package := machine.folder / f"{orm}_shop").mkdir()
+    files = {"__init__": "", "views": "", "sizes": "SMALL = 1", "models": "from . import sizes" + MODELS[orm]}
+    for name, text in files.items():
+        (package / f"{name}.py").write_text(text)
+    source = (
+        f"from {package.name} import models, sizes, views"
+        + """
+import importlib, pathlib, warnings
+from executor_process import call
+from ray_sched.code.function_code import build_function
+for module, expected in (views, []), (sizes, [sizes]), (models, [models, sizes]):
+    file = pathlib.Path(module.__file__)
+    file.write_text(file.read_text().replace("1", "2") + "#")
+    importlib.reload(views)
+    with warnings.catch_warnings(record=True) as warned:
+        build_function(lambda library: models.default(), "default")
+    assert [str(each.message).split()[0] for each in warned] == [each.__file__ for each in expected]
+    if not expected:
+        assert call(models.default) == 2
+"""
+    )
+    assert machine.run(source) == ""

@@ -15,8 +15,7 @@ from typing import Any
 
 from ray_sched.code import sources
 from ray_sched.code.captured import MISSING, Place, caches_of, parts_of
-from ray_sched.code.changed_code import CODE, UNIT
-from ray_sched.code.definitions import behavior_of, checksum_of
+from ray_sched.code.changed_code import CODE, UNIT, behavior_of, checksum_of
 from ray_sched.code.hashes import hash_of, shortened
 from ray_sched.code.variables import CHECKSUM, DEFINED, MEMBERS, NOT_SENT, SAME_AS, is_too_large
 from ray_sched.pickling import is_generic

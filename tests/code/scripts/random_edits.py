@@ -2,6 +2,7 @@
 
 import gc
 import importlib
+import inspect
 import itertools
 import os
 import random
@@ -121,15 +122,39 @@ def outcome(function, *args):
         return error
 
 
-def is_as_in_files(notebook):
-    """Return whether the program's results are those of a new import, so its reload has succeeded."""
+def code_of(value):
+    """Return the code that a function or class can run, without any help from ray_sched."""
+    if inspect.isclass(value):
+        return [(cls.__name__, codes_of(vars(cls))) for cls in value.__mro__[:-1]]
+    if inspect.iscode(value):
+        constants = [code_of(each) or each for each in value.co_consts]
+        return value.co_code, value.co_names, value.co_varnames, constants
+    if inspect.isfunction(value):
+        cells = [cell.cell_contents for cell in value.__closure__ or ()]
+        inner = [each if type(each) is int else code_of(each) for each in cells if not inspect.isclass(each)]
+        return code_of(value.__code__), value.__defaults__, value.__kwdefaults__, inner
+    inner = getattr(value, "fget", None) or getattr(value, "__wrapped__", None)
+    return inner and (type(value), code_of(inner))
+
+
+def codes_of(variables):
+    return {name: code for name, value in variables.items() if (code := code_of(value))}
+
+
+def state_after_reload(notebook):
+    """Compare the program with a new import of its files: first the results, and then the code."""
     loaded = {name: sys.modules.pop(name) for name in notebook.names.values()}
     exec(CALLS.format(**notebook.names), fresh := {})
     sys.modules.update(loaded)
+    both = fresh, notebook.shell.user_ns
+    new, present = ([outcome(*each) for each in names["calls"]()] for names in both)
+    if repr(new) != repr(present):
+        return "stale results"
     new, present = (
-        [outcome(*each) for each in names["calls"]()] for names in (fresh, notebook.shell.user_ns)
+        [codes_of(vars(names["lower"])), codes_of(vars(names["upper"])), code_of(type(names["model"]))]
+        for names in both
     )
-    return repr(new) == repr(present)
+    return "successful" if new == present else "stale code"
 
 
 def main(first_seed, steps):
@@ -146,13 +171,14 @@ def main(first_seed, steps):
             notebook.load(way := notebook.random.choice(ways))
             has_warning, differs = notebook.check()
             if way in ("reload", "autoreload"):
-                way += ", successful" if is_as_in_files(notebook) else ", incomplete"
+                way += f", {state_after_reload(notebook)}"
             counts.update({(way, "steps"): 1, (way, "warned"): has_warning, (way, "differed"): differs})
-            if way.endswith("incomplete") and notebook.random.random() < 0.8:
+            if way.endswith("stale results") and notebook.random.random() < 0.8:
                 notebook.restart()
         notebook.close()
     for way in sorted({way for way, _ in counts}):
         print(
             f"{way}:", ", ".join(f"{counts[way, each]:d} {each}" for each in ("steps", "warned", "differed"))
         )
-    assert counts["reload, successful", "warned"] <= 0.05 * counts["reload, successful", "steps"]
+    for way in "reload, successful", "autoreload, successful":
+        assert counts[way, "warned"] <= 0.05 * counts[way, "steps"]

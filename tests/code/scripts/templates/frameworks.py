@@ -6,6 +6,7 @@ import functools
 import threading
 import typing
 
+import attrs
 import pydantic
 
 
@@ -15,11 +16,17 @@ class Color(enum.Enum):
 
 class Order(pydantic.BaseModel):
     count: int = 102
+    _hidden: int = 110
 
     @pydantic.field_validator("count")
     @classmethod
     def check(cls, count):
         return count
+
+
+@attrs.define
+class Basket:
+    items: list = attrs.Factory(lambda: [111])
 
 
 class Point(typing.NamedTuple):
@@ -68,4 +75,4 @@ def scaled():
 def everything():
     with managed() as value:
         made = Color.RED.value, Order().count, Point().x, Box().items, Box().size
-        return made, value, generic(1), cached(), scaled()
+        return made, value, generic(1), cached(), scaled(), Order()._hidden, Basket().items
