@@ -31,6 +31,8 @@ THREADS: Final = 50
 REPLY_S: Final = 0.5
 LIMIT: Final = 1.1
 """For our time divided by Celery's."""
+CELERY_POOL: Final = f"--pool threads -c {THREADS} --prefetch-multiplier {JOBS // THREADS}"
+"""Celery may prefetch all jobs, so that its threads never wait for an acknowledgement."""
 
 
 class _SlowHandler(BaseHTTPRequestHandler):
@@ -76,7 +78,7 @@ def main() -> int:
     given = parser.parse_args()
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(dir=os.path.abspath(given.folder)))
-        tasks = stack.enter_context(celery_tasks(folder, "everysec", f"--pool threads -c {THREADS}"))
+        tasks = stack.enter_context(celery_tasks(folder, "everysec", CELERY_POOL))
         of_celery = _children()
         settings = {"kvs.path": f"{folder}/jobs.db", "executor.max_count": 1}
         client = stack.enter_context(ray_sched.start(settings, executors=1))

@@ -31,6 +31,12 @@ def running_mariadb() -> Iterator[dict[str, Any]]:
         with subprocess.Popen([program, "--no-defaults", *places, *options]) as server:
             try:
                 eventually(lambda: os.path.exists(socket), "MariaDB has started")
-                yield {"ENGINE": "django.db.backends.mysql", "HOST": socket, "USER": "shop", "NAME": "shop"}
+                yield {
+                    "ENGINE": "django.db.backends.mysql",
+                    "HOST": socket,
+                    "USER": "shop",
+                    "NAME": "shop",
+                    "OPTIONS": {"ssl_disabled": True},  # each connection would load all certificates
+                }
             finally:
                 server.kill()
