@@ -192,7 +192,7 @@ class Session:
         is_large = len(body) > PART_BYTES and self.peer.takes_body_from_store and not is_in_callback
         is_archive = self.peer.needs_archive_in_store(name) and not is_in_callback
         if (is_large and is_constant) or is_archive:  # the scheduler would only store it
-            self._kvs.put_expiring(FUNCTIONS + name, body, EXPIRES_S if message.expires else 0)
+            self._upload(name, body, expires=message.expires)
         else:
             timeout_s = self.timeout_or_default(timeout_s)
             if is_large:
@@ -228,10 +228,20 @@ class Session:
                 target=shared_files.offer if self._connection.is_near else None, args=piece
             )
             offer.start()
-            self._kvs.put_expiring(FUNCTIONS + piece.name, piece.content, EXPIRES_S)
+            self._upload(piece.name, piece.content, expires=True)
             offer.join()
             self.router.renewals.code.add(piece.name, piece.content)
             self._on_registered(known, time.monotonic())
+
+    def _upload(self, name: str, body: bytes, *, expires: bool) -> None:
+        """Write code straight to the store. While that is down, the member holds it."""
+        try:
+            self._kvs.put_expiring(FUNCTIONS + name, body, EXPIRES_S if expires else 0)
+        except StoreDownError:
+            raw = cb.Function(name=name, body=body, expires=expires).SerializeToString()
+            if len(raw) >= self.peer.max_message_bytes:
+                raise
+            self._request(ports.FUNCTION_CREATE, raw, f"register function {name!r}", None)
 
     def _on_registered(self, known: tuple[int, str], now: float) -> None:
         self._registered_at[known] = now

@@ -44,8 +44,8 @@ def test_long_lived_clients_survive_each_kind_of_restart(tmp_path, monkeypatch):
                 for each in clients:
                     eventually(lambda each=each, done=each.done: each.done > done + 2, "the client continues")
                     each.check_each(WITHOUT_STORE)
-                members.up(host, "--no-web")
-                members.wait_until_all_are_known()
+            members.up(host, "--no-web")
+            members.wait_until_all_are_known()
             for each in clients:
                 print(f"{each.done} rounds so far, errors: {[kind for kind, _ in each.errors]}")
                 each.check_guarantees()

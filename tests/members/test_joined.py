@@ -251,8 +251,8 @@ def test_clients_continue_through_a_restart_of_the_member_and_the_end_of_the_pri
         backlog = [direct.client.submit(count, str(tmp_path / "backlog"), 0.1) for _ in range(100)]
         with direct, relayed:
             members.stop(MEMBER)
-            members.up(MEMBER)
-            members.wait_until_all_are_known()
+        members.up(MEMBER)
+        members.wait_until_all_are_known()
         assert direct.errors == relayed.errors == []
         assert {each.result(WAIT_S) for each in backlog} == {MEMBER, PRIMARY}
         assert (tmp_path / "backlog").read_text().count("begin") == 100

@@ -10,6 +10,7 @@ import pytest
 
 import ray_sched
 from ray_sched.cluster import names
+from ray_sched.errors import StoreDownError
 from ray_sched.wire import ports
 from tests.addresses import new_address, new_addresses
 from tests.members.groups import Member
@@ -94,3 +95,21 @@ def test_a_load_balancer_may_lead_a_connection_to_the_primary(groups):
         member.add_executor()
         calls = [each(-2) for _ in range(5) for each in (remote, remote.options(lock="one"))]
         assert [each.result(WAIT_S) for each in calls] == [2] * 10
+
+
+def test_a_client_resends_its_code_while_the_store_is_down(groups):
+    primary, member = groups
+    client = member.connect()
+    double = client.function(lambda x: 2 * x, name="double")
+    replaced = client.function(lambda: "old", name="replaced")
+    primary.connect().function(lambda: "new", name="replaced")
+    client.router.on_apps_changed()
+    primary.close()
+    chained, stale = double(double(1)), replaced()
+    member.add_executor()
+    assert chained.result(WAIT_S) == 4
+    assert [*client.map(lambda x: -x, range(100), timeout=WAIT_S)] == [*range(0, -100, -1)]
+    with pytest.raises(StoreDownError, match="other code"):
+        stale.result(WAIT_S)
+    with pytest.raises(StoreDownError):
+        client.put("key", 1)

@@ -360,7 +360,9 @@ class Sender:
         """
         header = header_of(call.header)
         messages = self._renewals.code.messages(error.missing_code, header.name)
-        has_run = error.is_final or header.is_continued
+        inputs_now = call.dependencies.futures.values()
+        awaits_input = not header.is_dag and not all(each.has_ended() for each in inputs_now)
+        has_run = (error.is_final or header.is_continued) and not awaits_input
         is_repeated = (
             bool(messages) and not has_run and call.resends.count(Resend.CODE_RESENT) < MAX_CODE_RESENDS
         )
