@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -82,3 +83,12 @@ def test_what_an_earlier_version_wrote_after_a_rollback_is_found(
     file.close()
     file.open()
     assert found(file, search="4711") == "cdf"
+
+
+def test_a_file_of_version_0_5_opens_whole_and_is_searchable(tmp_path: Path) -> None:
+    path = tmp_path / "old.db"
+    path.write_bytes(gzip.decompress(Path(__file__).with_name("jobs_of_0_5.db.gz").read_bytes()))
+    with closing(JobFile(str(path), is_durable=True)) as file:
+        file.open()
+        assert (found(file), found(file, state="failed")) == ("abcd", "ab")
+        assert (found(file, search="4711"), found(file, error_type="OSError")) == ("a", "bc")
