@@ -46,6 +46,7 @@ from ray_sched.errors import (
     NotRunningError,
     QueueFullError,
     RefusedError,
+    StoreDownError,
     TimedOutError,
 )
 from ray_sched.kvs.client import KvsClient
