@@ -31,6 +31,7 @@ from ray_sched.cluster.launch.policy_check import with_checked_policy
 from ray_sched.cluster.launch.processes import raise_file_limit
 from ray_sched.cluster.local_mode import LAST_VERSION as LAST_VERSION
 from ray_sched.cluster.local_mode import RayLocalRuntime, ThreadRuntime
+from ray_sched.code.served import forget_setups
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
 from ray_sched.journal.runtime_folder import remove_files
@@ -112,6 +113,8 @@ def start(
     runtime = (RayLocalRuntime if uses_ray else ThreadRuntime)(config.group_name)
     with contextlib.ExitStack() as clean_up:
         clean_up.callback(_restore_process)
+        clean_up.callback(forget_setups)
+        forget_setups()
         if not actor_runtime.local:
             _file_limit.callback(
                 resource.setrlimit, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)

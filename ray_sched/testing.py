@@ -7,7 +7,7 @@ import time
 import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import datetime, timedelta, timezone
 from typing import Any, Final
 
 from ray_sched import local
@@ -51,6 +51,25 @@ class EnqueuedJob:
     """Copies of its keyword arguments."""
     due_at: datetime | None
     """The earliest start time, if the job is delayed or in backoff."""
+
+
+class _SkippingClock:
+    """Orders delayed jobs as if the skipped time had passed."""
+
+    def __init__(self) -> None:
+        self._skipped = timedelta()
+        self._skipped_before: dict[tuple[str, int], timedelta] = {}
+        """The time that was skipped before each delay began, by job and attempt."""
+
+    def skip_to_first(self, delayed: list[Job], now: datetime) -> Job:
+        def due_at(job: Job) -> datetime:
+            return (job.due_at or now) + self._skipped_before.setdefault(
+                (job.id, job.attempts), self._skipped
+            )
+
+        first = min(delayed, key=due_at)
+        self._skipped = max(self._skipped, due_at(first) - now)
+        return first
 
 
 class TestGroup:
@@ -100,6 +119,7 @@ class TestGroup:
 
         Whenever nothing else can run, the earliest delay or backoff is skipped. Returns the jobs that have
         ended since the previous `run_jobs`. If jobs were held, they are held again afterwards.
+        If a plain call enqueues a job, wait for that call first.
 
         Args:
             raises: Raise the exception of the first of these jobs that has failed.
@@ -128,6 +148,7 @@ class TestGroup:
         """Return all jobs when they have ended."""
         began = time.monotonic()
         skips = 0
+        clock = _SkippingClock()
         while True:
             pending = self._pending()
             if not pending:
@@ -136,7 +157,9 @@ class TestGroup:
                     return jobs
             elif timeout_s is not None and time.monotonic() - began > timeout_s:
                 raise TimedOutError(f"jobs have not ended within {timeout_s:g} s: {_listed(pending)}")
-            elif self._is_idle() and self._pending() == pending and (job := self._next_delayed(pending)):
+            elif (
+                self._is_idle() and self._pending() == pending and (job := self._next_delayed(pending, clock))
+            ):
                 if skips >= max_skips:
                     raise TimedOutError(
                         f"jobs are still delayed after max_skips = {max_skips}: {_listed(pending)}. Does one "
@@ -151,13 +174,13 @@ class TestGroup:
     def _pending(self) -> list[Job]:
         return [job for state in _OPEN for job in self.client.jobs(state=state)]
 
-    def _next_delayed(self, pending: list[Job]) -> Job | None:
+    def _next_delayed(self, pending: list[Job], clock: _SkippingClock) -> Job | None:
         """Return the job whose delay ends first. Raises RefusedError if there is none, and a pause blocks."""
         now = datetime.now(timezone.utc)
         delayed = [job for job in pending if job.due_at is not None and job.due_at > now]
         if not delayed and (paused := [name for name, held in self.client.pauses().items() if held]):
             raise RefusedError(f"{paused[0]!r} is paused, so jobs cannot end: call client.resume first")
-        return min(delayed, key=lambda job: job.due_at or now, default=None)
+        return clock.skip_to_first(delayed, now) if delayed else None
 
     def _is_idle(self) -> bool:
         """Return whether each running call only waits for another call."""

@@ -17,6 +17,7 @@ import os
 import shutil
 import time
 import zlib
+from builtins import open  # noqa: UP029 (a test with a local group may mock it)
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple

@@ -29,6 +29,7 @@ import sys
 import threading
 import time
 import weakref
+from builtins import open  # noqa: UP029 (a test with a local group may mock it)
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache

@@ -6,6 +6,7 @@ import contextlib
 import os
 import re
 import stat
+from builtins import open  # noqa: UP029 (a test with a local group may mock it)
 from pathlib import Path
 from typing import Final
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import time
+import weakref
 from collections.abc import Callable, Mapping, Sequence, Set
 from functools import cached_property
 from types import CoroutineType, TracebackType
@@ -36,6 +37,17 @@ class _SetupRun:
         self.is_done = is_done
         self.failure: tuple[float, BaseException, TracebackType | None] | None = None
         """When the `setup` may run again, and its latest error."""
+
+
+_finished: Final[weakref.WeakSet[_SetupRun]] = weakref.WeakSet()
+
+
+def forget_setups() -> None:
+    """Let each `setup` run again, as in a new process. The executors of a local group share this one."""
+    while _finished:
+        run = _finished.pop()
+        run.is_done = False
+        run.failure = None
 
 
 class Served:
@@ -74,6 +86,7 @@ class Served:
             return
         if run.failure is not None and time.monotonic() < run.failure[0]:
             raise run.failure[1].with_traceback(run.failure[2])
+        _finished.add(run)
         try:
             _completed(self.setup())
         except BaseException as error:

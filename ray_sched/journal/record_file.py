@@ -11,6 +11,7 @@ import mmap
 import os
 import struct
 import threading
+from builtins import open  # noqa: UP029 (a test with a local group may mock it)
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path

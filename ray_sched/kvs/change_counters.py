@@ -16,6 +16,7 @@ import os
 import random
 import time
 import zlib
+from builtins import open  # noqa: UP029 (a test with a local group may mock it)
 from typing import Final
 
 from ray_sched.blobs.shared_memory import address_path

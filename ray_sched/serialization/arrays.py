@@ -21,6 +21,7 @@ import mmap
 import os
 import pickle
 import sys
+from builtins import open  # noqa: UP029 (a test with a local group may mock it)
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final, NamedTuple

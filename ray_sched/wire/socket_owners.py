@@ -9,6 +9,7 @@ from __future__ import annotations
 import socket
 import struct
 import sys
+from builtins import open  # noqa: UP029 (a test with a local group may mock it)
 from typing import Final
 
 Endpoint = tuple[str, int]
