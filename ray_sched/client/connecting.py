@@ -25,6 +25,7 @@ from ray_sched.code.surroundings import EnvChoice, SentEnvironment
 from ray_sched.config import Config
 from ray_sched.errors import AccessDeniedError, NotRunningError, TimedOutError
 from ray_sched.inside_ray import group_host
+from ray_sched.kvs.circuit_breaker import CircuitBreaker
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime import nesting
 from ray_sched.wire import ports
@@ -127,6 +128,10 @@ def open_contact(
     """Connect to a scheduler and its store. See `connect`, and `Contact.follows_sender`."""
     connection, greeting = open_connection(host, local_ip, own_keys, timeout_s)
     own_keys = connection.keys
+    primary = greeting.membership.primary
+    blocks_executor = (
+        nesting.home is not None and greeting.kvs_address == primary and not connection.route.relay_port
+    )
     try:
         peer = peer_of(greeting.about)
         kvs = KvsClient(
@@ -137,6 +142,7 @@ def open_contact(
             keys=own_keys,
             users=connection.users,
             relay=connection if connection.route.relay_port else None,
+            breaker=CircuitBreaker.of_primary(primary) if blocks_executor else None,
         )
     except BaseException:
         connection.close()

@@ -45,10 +45,14 @@ class CircuitBreaker:
             return None
         host = config.kvs_host
         if config.kvs.host == "embedded":
-            ports = [endpoint(host, KVS_ROUTING), endpoint(host, CONNECT)]
-            return cls(ports, PROBE_S, f"the key-value store of the primary, {host},")
+            return cls.of_primary(host)
         timeout_s = config.kvs.timeout_s * (config.constants.kvs_retries + 1)
         return cls([endpoint(host, KVS_ROUTING)], timeout_s + 1, f"the key-value store at {host}")
+
+    @classmethod
+    def of_primary(cls, host: str) -> CircuitBreaker:
+        ports = [endpoint(host, KVS_ROUTING), endpoint(host, CONNECT)]
+        return cls(ports, PROBE_S, f"the key-value store of the primary, {host},")
 
     def on_request(self, now: float) -> None:
         self.due_at = min(self.due_at, now if self._is_down else now + self._silence_s)
