@@ -68,7 +68,7 @@ def check_layout(page: Page, name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "count", [500, pytest.param(100_000, marks=[pytest.mark.nightly, pytest.mark.timeout(900)])]
+    "count", [1100, pytest.param(100_000, marks=[pytest.mark.nightly, pytest.mark.timeout(900)])]
 )
 def test_one_job_is_found_and_all_with_one_error_are_retried_once(
     page: Page, client: Client, tmp_path: Path, count: int
