@@ -16,6 +16,7 @@ import ast
 import copy
 import importlib.util
 import io
+import re
 import sys
 import zipfile
 from collections import defaultdict
@@ -57,6 +58,9 @@ IsSent = Callable[[Place, Any], bool]
 _MODEL_FIELDS: Final = ("__pydantic_fields__", "model_fields")
 _FIELDS: Final = (*_MODEL_FIELDS, "_member_map_", "__match_args__", "__attrs_attrs__")
 """Where pydantic, enums, dataclasses and attrs keep what a class statement declares."""
+_DECLARATIONS: Final = ("__annotations__", "__pydantic_decorators__")
+"""Members that are compared as text: the annotations, and the arguments of pydantic's validators."""
+_IDENTITIES: Final = re.compile(r" at 0x[0-9a-f]+|cls_ref='[^']*'")
 
 
 class _SourceFile:
@@ -320,6 +324,9 @@ def _parts_of_class(cls: type) -> dict[str, Any]:
                 (key, attribute_of(each, "default"), attribute_of(each, "default_factory"))
                 for key, each in member.items()
             ]
+        elif name in _DECLARATIONS:
+            if member:  # reading the annotations of a class adds an empty dictionary
+                parts[name] = _IDENTITIES.sub("", repr(member))
         elif name in _FIELDS and type(member) is dict:
             parts.update({f"field {key}": each for key, each in member.items()})
         elif name in _FIELDS or is_setting(cls, name, member) or _has_code(member):

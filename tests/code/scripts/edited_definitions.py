@@ -22,7 +22,7 @@ def unchanged():
 
 
 def changed():
-    for number in range(101, 112):
+    for number in range(101, 114):
         module = load(f"changed{number}")
         Path(module.__file__).write_text(SOURCE.replace(str(number), "0"))
         assert call(module.everything) == module.everything() or module.__file__ in "".join(warned), number

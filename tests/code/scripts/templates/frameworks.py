@@ -16,12 +16,13 @@ class Color(enum.Enum):
 
 class Order(pydantic.BaseModel):
     count: int = 102
+    size0: int = 1
     _hidden: int = 110
 
-    @pydantic.field_validator("count")
+    @pydantic.field_validator("count", "size113", check_fields=False)
     @classmethod
     def check(cls, count):
-        return count
+        return -count
 
 
 @attrs.define
@@ -30,7 +31,7 @@ class Basket:
 
 
 class Point(typing.NamedTuple):
-    x: int = 103
+    x: typing.Annotated[int, 112] = 103
 
 
 @dataclasses.dataclass(frozen=True, order=True)
@@ -75,4 +76,5 @@ def scaled():
 def everything():
     with managed() as value:
         made = Color.RED.value, Order().count, Point().x, Box().items, Box().size
+        made += str(Point.__annotations__), Order(size0=1).size0
         return made, value, generic(1), cached(), scaled(), Order()._hidden, Basket().items
