@@ -32,7 +32,7 @@ DOCUMENTED = {"_asdict", "_fields", "_make", "_replace", "_current_frames", "_ex
 """The standard library documents these, despite the underscore."""
 UNDOCUMENTED = {"in_atomic_block", "run_on_commit", "savepoint_ids", "savepoint_state"}
 """Django keeps these for itself, although they have no underscore."""
-NOT_NAMES = {"_NONE", "_raised_as", "_pickled_fingerprint", "_total"}
+NOT_NAMES = {"_NONE", "_RAY_SCHED_NODE_SEED", "_raised_as", "_pickled_fingerprint", "_registered", "_total"}
 """Strings of ray_sched that only look like private names of others."""
 
 

@@ -246,7 +246,7 @@ def _watch(
     "--threads",
     metavar="N",
     type=click.IntRange(1, MAX_CALL_THREADS),
-    help="Number of calls that each executor runs at once, for code that waits for I/O.  [default: 1]",
+    help="Number of calls that each executor runs at once, for code that waits for I/O. Default: 1.",
 )
 @click.option(
     "--max-calls", metavar="N", type=click.IntRange(min=1), help="Recycle an executor after this many calls."
