@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import processes, ray_cluster
 
 QUICK = {
@@ -32,6 +33,14 @@ UNCLOSED = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
 """Ray 2.53 does not close the log files of its nodes."""
 
 
+def _home_in(folder: str) -> dict[str, str]:
+    """Return a HOME with a cluster file. Without one, Ray's head asks the clouds' metadata services."""
+    ray_cluster.use_token()
+    Path(folder, "ray_bootstrap_config.yaml").write_text("{}")
+    Path(folder, ".ray").symlink_to(Path.home() / ".ray")
+    return {"HOME": folder}
+
+
 class Nodes:
     """A cluster to which the test adds nodes; this process is connected to it.
 
@@ -43,14 +52,10 @@ class Nodes:
 
         for name, value in QUICK.items():
             patch.setenv(name, value)
-        self._cluster = Cluster(
-            initialize_head=True,
-            head_node_args={
-                "num_cpus": cpus,
-                "include_dashboard": dashboard,
-                "node_ip_address": "127.0.0.1",
-            },
-        )
+        self._folder = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
+        head = {"num_cpus": cpus, "include_dashboard": dashboard, "node_ip_address": "127.0.0.1"}
+        with ray_environment.variables(_home_in(self._folder.name)):
+            self._cluster = Cluster(initialize_head=True, head_node_args=head)
         self.address: str = self._cluster.address
         self.dashboard = f"http://{self._cluster.webui_url}" if dashboard else ""
         """Address of the dashboard; empty without one."""
@@ -64,6 +69,7 @@ class Nodes:
     ) -> None:
         ray_cluster.disconnect()
         self._cluster.shutdown()
+        self._folder.cleanup()
         del self._cluster
         gc.collect()  # while the warnings of UNCLOSED are ignored
 
@@ -120,7 +126,7 @@ class AutoscaledNodes:
         }
         file = Path(self._folder.name) / "autoscaling.json"
         file.write_text(json.dumps(config))
-        ray_cluster.use_token()
+        home = _home_in(self._folder.name)
         self._mark = f"autoscaled-{os.getpid()}-{port}"
         started = subprocess.run(
             [
@@ -133,6 +139,7 @@ class AutoscaledNodes:
             env={
                 **os.environ,
                 **QUICK,
+                **home,
                 "AUTOSCALER_UPDATE_INTERVAL_S": "1",
                 "RAY_FAKE_CLUSTER": "1",
                 processes.MARK: self._mark,
