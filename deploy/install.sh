@@ -1,15 +1,16 @@
 #!/bin/sh
 # Installs ray_sched and deploy/app-requirements.txt. The cluster files run this on every machine.
 #
-# Each change gets a new environment in ~/venvs, and the symlink ~/venv points to it once it is checked. A running node
-# keeps its environment until it restarts. On a running head, workers.py does the same on all workers, in two steps:
+# Each change gets a new environment in ~/.ray-sched-venvs, and the symlink ~/venv points to it once it is checked.
+# A running node keeps its environment until it restarts.
+# On a running head, workers.py does the same on all workers, in two steps:
 #   install.sh build     builds and checks the environment
 #   install.sh switch    also moves the symlink, unless that would stop the node
 set -eu
 cd "$(dirname "$0")/.."
 step=${1:-all}
 link=~/venv
-environments=~/venvs
+environments=~/.ray-sched-venvs
 
 install() { "$new/bin/python" -I -m pip --quiet --disable-pip-version-check install "$@"; }
 find_built() { grep -lsxF "$wanted" "$environments"/*/installed | sed 's|/installed$||;q'; }

@@ -12,6 +12,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -102,10 +103,23 @@ class Worker:
         return process.returncode == 0
 
 
+def has_standard_setup(cluster: dict[str, Any]) -> bool:
+    """Return whether all workers run install.sh as the shipped cluster files do, without variables."""
+    commands = [each for each in cluster["worker_setup_commands"] if INSTALL.name in each]
+    node_types = cluster.get("available_node_types", {}).values()
+    is_plain = len(commands) == 1 and re.match(r"(until )?sh \S*install\.sh(;|$)", commands[0])
+    return bool(is_plain) and not any("worker_setup_commands" in each for each in node_types)
+
+
 def main() -> None:
     if not (address := head_address()):
         return
     cluster = json.loads(Path("~/ray_bootstrap_config.yaml").expanduser().read_text())
+    if not has_standard_setup(cluster):
+        sys.stderr.write(
+            "The workers have setup commands of their own. Ray updates them after the restart.\n"
+        )
+        return
     workers = [Worker(ip, cluster) for ip in worker_ips(address)]
     with ThreadPoolExecutor(AT_ONCE) as threads:
         if not all([*threads.map(Worker.build, workers)]):

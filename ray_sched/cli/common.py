@@ -39,7 +39,9 @@ OWN_NAME_IP: Final = "127.0.1.1"
 def _host_or_head(ctx: click.Context, _: click.Parameter, host: str | None) -> str | None:
     """Return the value of `--host`. On a head node, no host and the machine's own name mean its group."""
     named = host or os.environ.get("RAY_SCHED_HOST")
-    if sys.platform != "linux" or (not named and ctx.params.get("address")):
+    has_address = ctx.params.get("address") or os.environ.get("RAY_SCHED_RAY_ADDRESS")
+    may_guess = not has_address and ctx.command.name != "down"  # a script's clean-up must not stop a cluster
+    if sys.platform != "linux" or not (named or may_guess):
         return host
     from ray_sched.client.transport.port_probe import greeting_address
     from ray_sched.client.transport.routes import resolve

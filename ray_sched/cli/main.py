@@ -171,6 +171,7 @@ def down(host: str | None, address: str | None, now: bool, timeout_s: float | No
     """Stop a group, and the Ray cluster that `up` started for it.
 
     The shutdown is graceful: running calls have the group's stop_timeout_s to finish.
+    A head node's group is stopped only if you name its host.
     """
     from ray_sched.cli import stopping
 

@@ -20,6 +20,9 @@ _UNSUPPORTED: Final = {
         "a relative path does not exist on the executors' machines; use a URL or an absolute path. The "
         "release already contains the project's own code"
     ),
+    r".*://[^/\s:@]*:(?!\$\{)[^/\s@]+@": (
+        "Ray would log the password in this URL; write ${NAME} instead, and set it on the nodes"
+    ),
 }
 """Patterns for the beginning of a line, and what to do instead."""
 

@@ -31,7 +31,13 @@ def flavoured():
 
 
 def test_a_file_becomes_lines_that_need_no_other_file(tmp_path: Path) -> None:
-    others = ["b @ https://host/b.whl#sha256=1", "git+https://host/c", "-f /wheels", "zope.interface"]
+    others = [
+        "b @ https://host/b.whl#sha256=1",
+        "git+https://host/c",
+        "-f /wheels",
+        "-i https://me:${TOKEN}@host:8/a",
+        "zope.interface",
+    ]
     (tmp_path / "more").mkdir()
     (tmp_path / "more/base.txt").write_text("\n".join(["--requirement=../all.txt", *others]))
     (tmp_path / "all.txt").write_text("# top\na==1 \\\n    --hash=sha256:0  # why\n\n-r more/base.txt\n")
@@ -43,6 +49,7 @@ def test_a_file_becomes_lines_that_need_no_other_file(tmp_path: Path) -> None:
     [
         ("-e .", "line 2: a relative path"),
         ("vendor/a-1-py3-none-any.whl", "line 2: a relative path"),
+        ("--index-url https://me:secret@host/simple", "line 2: Ray would log the password"),
         ("-c pins.txt", "line 2: constraints"),
         ("-r missing.txt", "missing.txt cannot be read"),
     ],

@@ -45,15 +45,20 @@ def test_commands_find_the_group_of_the_head(command: str) -> None:
 def test_no_other_group_is_guessed(hosts: list[str]) -> None:
     for host in hosts:
         claim(host)
+    assert host_of("status") is None
+
+
+def test_down_guesses_no_host() -> None:
+    claim(HEAD)
     assert host_of("down") is None
 
 
 def test_the_users_choice_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
     claim(HEAD)
-    assert host_of("down --host 127.0.0.1") == "127.0.0.1"
-    assert host_of("down --address 192.0.2.2:6379") is None
+    assert host_of("status --host 127.0.0.1") == "127.0.0.1"
+    assert host_of("status --address 192.0.2.2:6379") is None
     monkeypatch.setenv("RAY_SCHED_HOST", "192.0.2.2")
-    assert host_of("down") is None
+    assert host_of("status") is None
 
 
 def test_a_forwarded_port_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -102,3 +102,12 @@ def test_variables_of_the_unit_override_those_of_the_login(
     (node,) = started
     assert [node.variables[name] for name in ("PATH", "LANG", "URL")] == ["login", "unit", "file"]
     assert node.config().stop_timeout_s == 77
+
+
+def test_the_check_before_a_restart_reads_environment_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "env").write_text('# note\nA="b c"\nD=e\n')
+    files = f"{tmp_path}/env (ignore_errors=no)\n{tmp_path}/missing (ignore_errors=yes)"
+    monkeypatch.setattr(systemd, "_property", {"Environment": "D=unit", "EnvironmentFiles": files}.get)
+    assert systemd.unit_variables() == {"A": "b c", "D": "e"}

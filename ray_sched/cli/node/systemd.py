@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pwd
+import re
 import shlex
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -101,11 +102,19 @@ def is_active() -> bool:
 
 
 def unit_variables() -> dict[str, str]:
-    """Return what `Environment=` sets for the service, as after `systemctl edit`."""
+    """Return what `Environment=` and `EnvironmentFile=` set for the service, as after `systemctl edit`."""
     with contextlib.suppress(SystemdError, ValueError):
-        assignments = (word.partition("=") for word in shlex.split(_property("Environment")))
-        return {name: value for name, _, value in assignments}
+        words = shlex.split(_property("Environment"))
+        for line in _property("EnvironmentFiles").splitlines():
+            with contextlib.suppress(OSError, ValueError):  # it may be optional, or only for root
+                lines = Path(line.rpartition(" (ignore_errors=")[0]).read_text().splitlines()
+                words += [each.strip() for each in map(_unquoted, lines) if re.match(r"\s*\w+=", each)]
+        return {name: value for name, _, value in (word.partition("=") for word in words)}
     return {}
+
+
+def _unquoted(assignment: str) -> str:
+    return re.sub(r"""^(\s*\w+=)(["'])(.*)\2\s*$""", r"\1\3", assignment)
 
 
 def without_defaults(environ: Mapping[str, str]) -> dict[str, str]:

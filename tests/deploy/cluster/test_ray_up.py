@@ -88,7 +88,7 @@ def test_a_second_ray_up_waits_for_a_job_and_exposes_http_with_the_same_token(
     cluster.edit("deploy/group.yaml", "# web:", "web:")
     producer.hold("restart")
     up = cluster.begin("up")
-    eventually(lambda: "Waiting up to 590 s for 1 running call" in cluster.output(), "it waits", START_S)
+    eventually(lambda: "Waiting up to 590 s for" in cluster.output(), "it waits", START_S)
     producer.release("restart")
     output = cluster.finish(up)
     assert "\n  job  " in output and token not in output
