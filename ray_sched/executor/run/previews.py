@@ -29,9 +29,13 @@ MAX_ARGUMENTS: Final = 16
 HIDDEN: Final = "<hidden>"
 
 _SECRET: Final = re.compile(
-    r"passw|passphrase|secret|token(?!s|iz)|credential|authorization|cookie"
-    r"|(api|access|private|session).?key"
+    r"passw|passphrase|pwd|secret|token(?!iz)|credential|auth(?!or)|authori[sz]ation|cookie|bearer|jwt"
+    r"|(api|access|private|session|sign|signing|crypt|cryption|hmac|master|ssh|license).?key"
 )
+_URL_USER: Final = re.compile(r"(?:[^/:\s]*:(?!\d+/)\S*|[^/\s]*)@")
+"""The user and the password after "://". The user may be a token, and the password may have a slash."""
+_MAX_URL: Final = 4096
+_SECRET_IN_TEXT: Final = re.compile(rf"(?:{_SECRET.pattern})\w*=|\bbearer ", re.IGNORECASE)
 _NUMBERS: Final = (float, bool, type(None))
 _BRACKETS: Final[dict[type, str]] = {list: "[]", tuple: "()", set: "{}", frozenset: "{}"}
 _AS_TEXT: Final = {("uuid", "UUID"), ("decimal", "Decimal"), ("numpy", "int64"), ("numpy", "float64")}
@@ -69,7 +73,7 @@ class _Preview:
             if len(shown) == most or characters <= 0:
                 shown.append("...")
                 break
-            if label and _SECRET.search(label.lower()):
+            if label and _is_secret(label, value):
                 text = HIDDEN
             else:  # a large value leaves half of the characters to those after it
                 text = _scalar(value) or self._of_object(value, levels, characters // 2)
@@ -89,6 +93,8 @@ class _Preview:
         kind = type(value)
         items: Items
         if brackets := _BRACKETS.get(kind):
+            if kind in (list, tuple) and len(value) == 2 and _is_secret(name := _scalar(value[0]), value[1]):
+                return f"{brackets[0]}{name}, {HIDDEN}{brackets[1]}"  # such as an HTTP header
             items = zip(repeat(""), value)
             opening = brackets[0]
             closing = ",)" if kind is tuple and len(value) == 1 else brackets[1]
@@ -119,8 +125,29 @@ def _scalar(value: Any) -> str:
     if (kind is int and value.bit_length() <= 128) or kind in _NUMBERS:
         return repr(value)
     if kind in (str, bytes):
+        text = value if kind is str else value[:_MAX_URL].decode("latin-1")
+        start = text[:MAX_TEXT]
+        if "://" in start or "=" in start or "earer " in start:
+            text = _without_secrets(text[:_MAX_URL])
+            value = text if kind is str else text.encode("latin-1")
         return repr(value[:MAX_TEXT]) + "..." * (len(value) > MAX_TEXT)
     return ""
+
+
+def _is_secret(name: str, value: Any) -> bool:
+    name = name.lower()
+    if type(value) is int:  # a count, such as max_tokens
+        name = name.replace("tokens", "")
+    return _SECRET.search(name) is not None
+
+
+def _without_secrets(text: str) -> str:
+    """Hide the credentials of a URL, and all that follows a mark such as "password=" or "Bearer "."""
+    scheme, _, rest = text.partition("://")
+    if user := _URL_USER.match(rest):
+        text = f"{scheme}://{HIDDEN}@{rest[user.end() :]}"
+    mark = _SECRET_IN_TEXT.search(text, 0, MAX_TEXT)
+    return text[: mark.end()] + HIDDEN if mark else text
 
 
 def _standard_value(value: Any) -> str:

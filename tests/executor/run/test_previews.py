@@ -88,6 +88,29 @@ def test_secrets_stay_hidden() -> None:
     assert shown == "{'X-Api-Key': <hidden>}, password=<hidden>, max_tokens=5"
 
 
+@pytest.mark.parametrize(
+    "value",
+    [
+        [("Authorization", "Basic hunter2")],
+        [[b"cookie", b"hunter2"]],
+        "Bearer hunter2",
+        "postgres://ada:hunter2" + "x" * 100 + "@db/shop",
+        b"redis://:a/b@hunter2@db",
+        "https://hunter2@example.org",
+        "https://example.org?token=hunter2",
+        *({name: ["hunter2"]} for name in ("pwd", "auth", "signing_key", "refresh_tokens")),
+    ],
+)
+def test_secrets_in_pairs_texts_and_fields_are_hidden(value: Any) -> None:
+    assert "<hidden>" in of_job(value)
+    assert "hunter2" not in of_job(value)
+
+
+def test_what_only_resembles_a_secret_is_shown() -> None:
+    value = {"author": ("Accept", "ada"), "cache_key": "http://example.org:80/@ada?id=1"}
+    assert of_job(value) == repr(value)
+
+
 def test_odd_objects_neither_run_nor_fail() -> None:
     zone = type("Zone", (tzinfo,), {"utcoffset": lambda *_: pytest.fail("the user's code ran")})()
     shown = of_job(Lazy(), Order.__new__(Order), datetime(2026, 3, 1, tzinfo=zone), **{"\ud800": 1})
