@@ -112,6 +112,7 @@ class JobFile:
         self.is_durable = is_durable
         self._connections: list[SharedConnection] = []
         self._log = -1
+        self._has_index = False
         self.stamps: tuple[Stamp, ...] = (Stamp(),)
         """The file's stamp. Until the first commit, a second stamp follows it: that of this start."""
 
@@ -131,7 +132,7 @@ class JobFile:
                     with self._writer.transaction():
                         for statement in TABLES:
                             self._writer.execute(statement)
-                complete_index(self._writer)
+                self._has_index = complete_index(self._writer, self._lister, ROOM_BYTES)
                 if self.is_durable:
                     self._log = os.open(f"{self.path}-wal", os.O_RDONLY | os.O_CLOEXEC)
                     os.fdatasync(self._log)  # the process before may have died between a commit and its sync
@@ -273,7 +274,7 @@ class JobFile:
                 writer.execute("INSERT OR REPLACE INTO job_stamp VALUES (0, ?, ?)", (start, commits + 1))
             if changes.removed:
                 writer.executemany("DELETE FROM jobs WHERE id = ?", [(id,) for id in changes.removed])
-            _write_rows(writer, changes)
+            _write_rows(writer, changes, has_index=self._has_index)
             for name, row in changes.schedules.items():
                 if row is None:
                     writer.execute("DELETE FROM schedules WHERE name = ?", (name,))
@@ -392,7 +393,7 @@ _EXPIRED: Final = (
 )
 
 
-def _write_rows(writer: sqlite3.Connection, changes: Commit) -> None:
+def _write_rows(writer: sqlite3.Connection, changes: Commit, *, has_index: bool) -> None:
     """Write the rows of a commit, and the jobs that follow new failures."""
     for id in changes.promoted:  # no trigger counts this change
         state = "SELECT state FROM jobs WHERE id = ? AND NOT is_job"
@@ -402,7 +403,8 @@ def _write_rows(writer: sqlite3.Connection, changes: Commit) -> None:
     failing = [id for id in changes.after_failures if not writer.execute(failed, (id,)).fetchall()]
     for rows in in_slices(changes.rows, ROWS_AT_ONCE):
         writer.execute(_upsert(len(rows)), [*chain.from_iterable(rows)])
-        index_rows(writer, rows)
+        if has_index:
+            index_rows(writer, rows)
     for id in failing:
         [fields] = writer.execute(failed, (id,))  # with the times that only the earlier row had
         writer.execute(_upsert(1), failure_job(Row._make(fields), changes.after_failures[id]))

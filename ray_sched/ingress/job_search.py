@@ -5,11 +5,12 @@ table `job_errors` repeats what a search needs. SQLite scans it without the GIL,
 
 That table is only an index, and no part of the store's format. Triggers add and remove its rows, even while
 an earlier version has the file. Two columns need Python: `index_rows` fills them in the same commit, and
-`complete_index` for the rows of earlier versions.
+`complete_index` for the rows of earlier versions. On a full disk, a slower view serves until the next start.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
 import sqlite3
 from collections.abc import Sequence
@@ -26,9 +27,8 @@ MAX_ERROR_TYPE: Final = 100
 _SHARED: Final = "number, function, state, accepted_at, ended_at, expires_at"
 _HAS_ERROR: Final = "{0}.is_job AND ({0}.error != '' OR {0}.state = 'failed')"
 _NEW, _OLD = _HAS_ERROR.format("new"), _HAS_ERROR.format("old")
-_ADD_ALL: Final = (
-    f"INSERT INTO job_errors ({_SHARED}) SELECT {_SHARED} FROM jobs WHERE {_HAS_ERROR.format('jobs')}"
-)
+_WITH_ERRORS: Final = f"FROM jobs WHERE {_HAS_ERROR.format('jobs')}"
+_ADD_ALL: Final = f"INSERT INTO job_errors ({_SHARED}) SELECT {_SHARED} {_WITH_ERRORS}"
 _ADD: Final = f"{_ADD_ALL} AND number = new.number;"
 _REMOVE: Final = "DELETE FROM job_errors WHERE number = old.number;"
 _CREATE: Final = (
@@ -39,6 +39,11 @@ _CREATE: Final = (
     f"CREATE TRIGGER error_changed AFTER UPDATE ON jobs WHEN {_OLD} OR {_NEW} BEGIN {_REMOVE} {_ADD} END",
     _ADD_ALL,
 )
+_VIEW: Final = (
+    f"CREATE TEMP VIEW job_errors AS SELECT {_SHARED}, type_of_error(error) AS error_type, "
+    f"searched_text(error, answer) AS text {_WITH_ERRORS}"
+)
+_ESTIMATED_BYTES: Final = f"SELECT total(200 + length(error) + min(length(answer), 1000)) {_WITH_ERRORS}"
 _TITLE: Final = f"substr(function, 1, instr(function || '{GENERATED_MARK}', '{GENERATED_MARK}') - 1)"
 
 
@@ -52,13 +57,27 @@ def _searched_text(error: str, answer: bytes) -> str:
     return f"{error}\n{remote_error(answer).arguments}".casefold()
 
 
-def complete_index(writer: SharedConnection) -> None:
-    """Create the index, and add the rows of earlier versions. A complete index needs no disk space."""
-    exists = writer.execute("SELECT 1 FROM sqlite_master WHERE name = 'job_errors'").fetchall()
+def complete_index(writer: SharedConnection, reader: sqlite3.Connection, spare_bytes: int) -> bool:
+    """Create the index, and add the rows of earlier versions. A complete index needs no disk space.
+
+    Return False if that would not leave `spare_bytes` on the disk. Then `reader` gets a view in its place.
+    """
+    exists = bool(writer.execute("SELECT 1 FROM sqlite_master WHERE name = 'job_errors'").fetchall())
     if exists and not writer.execute("SELECT 1 FROM job_errors WHERE text IS NULL LIMIT 1").fetchall():
-        return
-    writer.create_function("type_of_error", 1, error_type)
-    writer.create_function("searched_text", 2, _searched_text)
+        return True
+    for connection in writer, reader:
+        connection.create_function("type_of_error", 1, error_type)
+        connection.create_function("searched_text", 2, _searched_text)
+    [(size,)] = writer.execute(_ESTIMATED_BYTES)
+    if writer.free_bytes() >= spare_bytes + 2 * size:  # in the log, and in the file
+        with contextlib.suppress(sqlite3.OperationalError):  # such as a quota
+            _write_index(writer, exists=exists)
+            return True
+    reader.execute(_VIEW)
+    return False
+
+
+def _write_index(writer: SharedConnection, *, exists: bool) -> None:
     with writer.transaction():
         for statement in () if exists else _CREATE:
             writer.execute(statement)

@@ -13,6 +13,7 @@ import pytest
 from ray_sched.core.jobs.rows import Commit, Row
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.job_search import error_type
+from ray_sched.kvs.shared_file import SharedConnection
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.jobs_pb2 import ListJobs
 
@@ -92,3 +93,32 @@ def test_a_file_of_version_0_5_opens_whole_and_is_searchable(tmp_path: Path) -> 
         file.open()
         assert (found(file), found(file, state="failed")) == ("abcd", "ab")
         assert (found(file, search="4711"), found(file, error_type="OSError")) == ("a", "bc")
+
+
+@pytest.mark.parametrize("is_foreseen", [True, False])
+def test_a_file_without_space_for_its_index_is_searchable_and_gets_it_later(
+    file: JobFile, monkeypatch: pytest.MonkeyPatch, is_foreseen: bool
+) -> None:
+    def connect_with_quota() -> SharedConnection:
+        connection = JobFile._connect(file)
+        connection.execute("PRAGMA max_page_count=1")  # it cannot grow
+        return connection
+
+    summary = file.summary(ListJobs(), 10.0)
+    for event in "added", "removed", "changed":
+        file._writer.execute(f"DROP TRIGGER error_{event}")
+    file._writer.executescript("DROP TABLE job_errors; VACUUM")
+    file.close()
+    with monkeypatch.context() as patch:
+        if is_foreseen:
+            patch.setattr(SharedConnection, "free_bytes", lambda _: 0)
+        else:
+            patch.setattr(file, "_connect", connect_with_quota)
+        file.open()
+    assert not file._read("SELECT 1 FROM sqlite_master WHERE name = 'job_errors'")
+    assert file.summary(ListJobs(), 10.0) == summary
+    file.commit(Commit(rows=[job("f", "OSError", "4711")]))
+    assert found(file, search="4711") == "acf"
+    file.close()
+    file.open()
+    assert file._read("SELECT count(text) FROM job_errors") == [(5,)]
