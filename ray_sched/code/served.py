@@ -7,6 +7,7 @@ has the same result in whichever way it comes.
 from __future__ import annotations
 
 import inspect
+import threading
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence, Set
@@ -39,13 +40,14 @@ class _SetupRun:
         """When the `setup` may run again, and its latest error."""
 
 
-_finished: Final[weakref.WeakSet[_SetupRun]] = weakref.WeakSet()
+_started: Final[weakref.WeakKeyDictionary[_SetupRun, threading.RLock]] = weakref.WeakKeyDictionary()
+"""The locks are no attributes, because `functools.wraps` copies those to functions that are pickled."""
 
 
 def forget_setups() -> None:
     """Let each `setup` run again, as in a new process. The executors of a local group share this one."""
-    while _finished:
-        run = _finished.pop()
+    while _started:
+        run, _ = _started.popitem()
         run.is_done = False
         run.failure = None
 
@@ -84,15 +86,17 @@ class Served:
         run = self._run
         if run.is_done or self.setup is None:
             return
-        if run.failure is not None and time.monotonic() < run.failure[0]:
-            raise run.failure[1].with_traceback(run.failure[2])
-        _finished.add(run)
-        try:
-            _completed(self.setup())
-        except BaseException as error:
-            run.failure = time.monotonic() + SETUP_PAUSE_S, error, error.__traceback__
-            raise
-        run.is_done, run.failure = True, None
+        with _started.setdefault(run, threading.RLock()):
+            if self.is_set_up:  # by another thread
+                return
+            if run.failure is not None and time.monotonic() < run.failure[0]:
+                raise run.failure[1].with_traceback(run.failure[2])
+            try:
+                _completed(self.setup())
+            except BaseException as error:
+                run.failure = time.monotonic() + SETUP_PAUSE_S, error, error.__traceback__
+                raise
+            run.is_done, run.failure = True, None
 
     def share_setup(self, other: Served | None) -> bool:
         """If another function has the same `setup`, let it run only once for both, and return True."""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import pickle
+import time
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 
@@ -100,3 +103,16 @@ def test_settings_are_read_back_from_names_and_from_the_store() -> None:
     for wrong in b"[]", b"\xff", b'{"g": {}}':
         with pytest.raises(BadMessageError):
             function_settings.from_stored(wrong)
+
+
+def test_threads_run_a_setup_once_and_wait_for_it() -> None:
+    runs: list[None] = []
+
+    def setup() -> None:
+        time.sleep(0.05)  # the other threads arrive meanwhile
+        runs.append(None)
+
+    function = with_settings(len, setup=setup)
+    with ThreadPoolExecutor(4) as threads:
+        assert [*threads.map(function, [runs] * 4)] == [1] * 4
+    assert copy.deepcopy(vars(function)).keys() == vars(function).keys()  # a lock would raise
