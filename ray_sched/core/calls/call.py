@@ -77,9 +77,13 @@ class AttemptNotes:
 
     work: cb.WorkDone | None = None
     arguments: str = ""
-    """A short text of a job's arguments."""
+    """A short text of a job's arguments. Later attempts inherit it."""
     prints: deque[str] = field(default_factory=lambda: deque(maxlen=KEPT_PRINTS))
     """The last lines that a job has printed."""
+
+    @classmethod
+    def of_arguments(cls, arguments: str) -> AttemptNotes | None:
+        return cls(arguments=arguments) if arguments else None
 
     def add(self, progress: cb.Progress) -> None:
         if progress.HasField("work"):

@@ -282,7 +282,8 @@ class CallTable:
                 self._set_results(calls, event, results)
             elif event in (RETRY, REMAKE):
                 for call in calls:
-                    call.failures, call.result, call.notes = call.failures + 1, NO_RESULT, None
+                    call.failures, call.result = call.failures + 1, NO_RESULT
+                    call.notes = call.notes and call.notes.of_arguments(call.notes.arguments)
         if self.held.calls or state.phase is HELD or is_followed:
             self._tell_others(calls, event, state, now)
 

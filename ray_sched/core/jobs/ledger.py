@@ -41,7 +41,14 @@ from ray_sched.core.clock import STEP_S
 from ray_sched.core.jobs import durability
 from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.kept_inputs import KeptInputs
-from ray_sched.core.jobs.row_states import end_of, failures_of, is_as_accepted, longest_pause_s, row_of
+from ray_sched.core.jobs.row_states import (
+    end_of,
+    failures_of,
+    is_as_accepted,
+    longest_pause_s,
+    notes_of,
+    row_of,
+)
 from ray_sched.core.jobs.rows import Commit, Row, Rows
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Address
@@ -448,6 +455,7 @@ class Ledger:
             result = Result(row.answer or answer_forms.stored_at(header.key_of(row.id)))
             self._table.load_ended(call, failures_of(row), ended, result, row.ended_at - offset, now)
         else:
+            call.notes = notes_of(row)
             self._table.load_paused(call, failures_of(row), self._pause_of(row, header, now), now)
         if self._has_key(row, now) and not self._keys.is_taken(header):
             self._keys.add(call, now)
@@ -581,6 +589,8 @@ class Ledger:
                 self._remove_refused_predecessor(call)
         else:
             self._track(call, durability.LOAD)
+        if row is not None and not call.has_ended:
+            call.notes = call.notes or notes_of(row)
         if row is not None and call.inputs:
             self._inputs.resume(call, row.inputs)
         if row is None or not is_as_accepted(call, row):

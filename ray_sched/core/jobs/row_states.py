@@ -6,7 +6,7 @@ import math
 from typing import Final, NamedTuple
 
 from ray_sched.config import Config
-from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.call import AttemptNotes, Call, Header
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.states import MARKS, SEND, SENT, STORE, Ended, Paused, Queued
 from ray_sched.core.jobs import rows as states
@@ -58,6 +58,11 @@ def failures_of(row: Row) -> int:
     return max(0, row.attempts - (row.state != states.WAITING))
 
 
+def notes_of(row: Row) -> AttemptNotes | None:
+    """Return what a pending row retains of earlier attempts."""
+    return AttemptNotes.of_arguments(states.remote_error(row.answer).arguments) if row.answer else None
+
+
 def row_of(call: Call, owner: CallOwner, inputs: KeptInputs, config: Config) -> Row:
     header, offset = call.header, owner.sessions.unix_offset_s
     state = call.state
@@ -92,12 +97,15 @@ def row_of(call: Call, owner: CallOwner, inputs: KeptInputs, config: Config) -> 
 
 def _state_of(call: Call, owner: CallOwner) -> RowState:
     """Return what the row of a pending call says."""
+    answer = b""
+    if call.failures and call.notes is not None:  # for searches
+        answer = AttemptNotes(arguments=call.notes.arguments).for_error()
     if owner.dag_runs.phase_of(call) == SENT or call.is_provisional:
-        return RowState(states.RUNNING, call.failures + 1, call.last_error)
+        return RowState(states.RUNNING, call.failures + 1, call.last_error, answer)
     state = call.state
     if not isinstance(state, Paused) or state.until <= call.changed_at:
-        return RowState(states.WAITING, call.failures, call.last_error)
-    answer = naming_pause(state.until - call.changed_at) if call.failures else b""
+        return RowState(states.WAITING, call.failures, call.last_error, answer)
+    answer += naming_pause(state.until - call.changed_at) if call.failures else b""
     return RowState(states.WAITING, call.failures, call.last_error, answer, due_at=state.until)
 
 

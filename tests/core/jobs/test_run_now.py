@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from ray_sched.core.calls.call import AttemptNotes
 from ray_sched.wire import jobs_pb2 as pb
 from tests.world.head import DAY, HOUR, Head
 from tests.world.messages import arguments, header
@@ -105,3 +106,18 @@ def test_the_additional_job_survives_an_outage_and_overlaps_with_no_other(
     head.later(HOUR)
     set_paused(head, False)
     assert head.finish_all() == [id]
+
+
+@pytest.mark.parametrize("outage", OUTAGES)
+@pytest.mark.parametrize("backoff_s", [20, HOUR])
+def test_a_job_is_found_by_its_arguments_in_and_after_its_backoff(
+    head: Head, backoff_s: float, outage: Callable[[Head], None]
+) -> None:
+    head.submit("a", retries=1)
+    head.owner.table.calls["a"].notes = AttemptNotes(arguments="order=4711")
+    head.fail(after_s=backoff_s)
+    assert head.jobs(search="4711", state="waiting")
+    outage(head)
+    assert head.jobs(search="4711", state="waiting")
+    run_now(head, "a")
+    assert head.jobs(search="4711", state="running")
