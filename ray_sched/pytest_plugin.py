@@ -15,7 +15,7 @@ import pytest
 if TYPE_CHECKING:
     from ray_sched.testing import TestGroup
 
-_GROUP: Final = pytest.StashKey["TestGroup"]()
+_groups: Final[dict[pytest.Item, TestGroup]] = {}  # pytest 6 has no stash
 
 
 class _WithoutRewriting:
@@ -44,9 +44,9 @@ def ray_sched_group(
     from ray_sched.testing import local_group
 
     with local_group(ray_sched_settings) as group:
-        request.node.stash[_GROUP] = group
+        _groups[request.node] = group
         yield group
-        del request.node.stash[_GROUP]
+        del _groups[request.node]
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -65,5 +65,5 @@ def _ray_sched_between_tests(pytestconfig: pytest.Config) -> Iterator[None]:
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, None]:
     """Let running calls end before any fixture does. They may need its mocks, or its database."""
     yield
-    if _GROUP in item.stash:
-        item.stash[_GROUP].settle()
+    if item in _groups:
+        _groups[item].end_test()

@@ -204,6 +204,22 @@ class TestGroup:
             time.sleep(POLL_S)
         return []
 
+    def end_test(self) -> None:
+        """Internal: settle. Unless the test holds its jobs, drop them, and let those of finalizers run."""
+        was_held = ALL_JOBS in self.client.pauses()
+        self._settle_by = deadline = time.monotonic() + SETTLE_S
+        self.settle()
+        if not was_held:
+            while self._pending():  # a job that waits for a cancelled one goes on, and may be retried
+                with contextlib.suppress(RefusedError):  # none is waiting
+                    self.client.cancel(state="waiting")
+                if time.monotonic() > deadline:
+                    break
+                time.sleep(POLL_S)
+            self.client.resume(ALL_JOBS)
+        if time.monotonic() < deadline:  # the calls of finalizers get their own time
+            self._settle_by = None
+
     def _ask(self, role: str, method: str, *args: Any) -> Any:
         timeout_s = self._group.config.constants.request_timeout_s
         return ActorClient(self._group.name, role).get(method, *args, timeout_s=timeout_s)

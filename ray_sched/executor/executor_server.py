@@ -12,7 +12,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import os
 import threading
 import time
@@ -30,7 +29,6 @@ from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.io.io_thread import IoThread
 from ray_sched.executor.parts import DIED, Components
 from ray_sched.executor.run.call_history import History
-from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.observe.logs import entry_logger
@@ -130,10 +128,12 @@ class ExecutorServer:
         """Return its address, its functions, what it is doing, and its counters."""
         parts, run_thread = self._parts, self._run_thread
         now = time.monotonic()
-        tasks = [
-            RunningFunction(
-                call.request.function, (call.request,), call.request.header.depth, call.began, math.inf
-            )
+        waits = parts.async_calls.waits_for_a_call
+        doing = [
+            (each.function, each.requests, each.began, waits(each)) for each in (*run_thread.running.all,)
+        ]
+        doing += [
+            (call.request.function, (call.request,), call.began, waits(call))
             for call in parts.async_calls.all.copy()
         ]
         return {
@@ -146,14 +146,14 @@ class ExecutorServer:
             "running": parts.reports.running,
             "doing": [
                 {
-                    "function": function.function,
-                    "id": (id := function.requests[0].id if function.requests else ""),
-                    "arguments": function.requests[0].shown if function.requests else "",
+                    "function": function,
+                    "id": (id := requests[0].id if requests else ""),
+                    "arguments": requests[0].shown if requests else "",
                     "program": program_of(id),
-                    "seconds": round(now - function.began, 3),
-                    "waits_for_a_call": function.waiting_threads > 0,
+                    "seconds": round(now - began, 3),
+                    "waits_for_a_call": is_waiting,
                 }
-                for function in (*run_thread.running.all, *tasks)
+                for function, requests, began, is_waiting in doing
             ],
             "queued": parts.queue.queued,
             "waiting": parts.queue.waiting,

@@ -76,6 +76,8 @@ class Caller:
     """Whether it runs in the executor's event loop, beside other calls."""
     has_called: bool = field(default=False, init=False)
     """Whether it has made a call or asked for one, so that it may wait for calls."""
+    open_waits: int = field(default=0, init=False)
+    """How many tasks and threads of an async function wait for calls."""
     read_variables: frozenset[str] = field(default=frozenset(), init=False)
     """The environment variables that it has read, and that were reported to its program."""
     polled_at: float = field(default=math.inf, init=False)
@@ -89,6 +91,14 @@ class Caller:
         """
         programs = {program_of(request.id) for request in self.requests}
         return programs.pop() if len(programs) == 1 else ""
+
+    @contextmanager
+    def counting_wait(self) -> Iterator[None]:
+        self.open_waits += 1
+        try:
+            yield
+        finally:
+            self.open_waits -= 1
 
 
 caller: ContextVar[Caller | None] = ContextVar("caller", default=None)
@@ -317,7 +327,8 @@ class Awaited(Generic[T]):
     def __await__(self) -> Generator[Any, None, T]:
         function = current()
         if function is None or function.is_async:
-            return (yield from self._work.__await__())
+            with nullcontext() if function is None else function.counting_wait():
+                return (yield from self._work.__await__())
         with ExitStack() as room:
             room.enter_context(function.make_room())
             _awaiting.add(room)

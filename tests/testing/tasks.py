@@ -58,3 +58,16 @@ async def double(x: Any) -> Any:
 @ray_sched.function
 def nested(x: int) -> int:
     return int(double(x).result())
+
+
+@ray_sched.function(threads=2)
+def threaded_parent() -> None:
+    parent.function(True)
+
+
+@ray_sched.function
+async def async_parent(in_thread: bool) -> None:
+    child = await note.options(delay_s=3600).aenqueue("child")
+    await asyncio.sleep(0.1)  # time in which the delay must not be skipped
+    seen.append("parent")
+    await (asyncio.to_thread(child.result) if in_thread else child)

@@ -8,6 +8,7 @@ import logging
 import os
 import pydoc
 import resource
+import runpy
 import signal
 import sys
 import threading
@@ -111,6 +112,44 @@ def test_jobs_run_in_the_order_of_their_times_and_are_held_again(group: TestGrou
     assert tasks.seen == ["now", "child", "tomorrow"]
     tasks.note.enqueue()
     assert len(group.enqueued()) == 1
+
+
+def test_a_delay_is_skipped_for_a_threaded_parent(group: TestGroup) -> None:
+    tasks.threaded_parent.enqueue()
+    group.run_jobs(timeout_s=WAIT_S)
+    assert tasks.seen == ["child"]
+
+
+@pytest.mark.parametrize(("is_step", "in_thread"), [(False, False), (False, True), (True, False)])
+def test_a_delay_is_skipped_only_when_async_code_waits_for_a_call(
+    group: TestGroup, is_step: bool, in_thread: bool
+) -> None:
+    dag = group.client.dag(lambda x: tasks.async_parent(tasks.double(x)))
+    (dag if is_step else tasks.async_parent).enqueue(in_thread)
+    group.run_jobs(timeout_s=WAIT_S)
+    assert tasks.seen == ["parent", "child"]
+
+
+def test_after_a_test_only_the_jobs_of_finalizers_run(group: TestGroup) -> None:
+    tasks.parent.options(retries=3).enqueue(True)
+    eventually(lambda: len(group.client.jobs()) == 2, "the child exists")
+    group.end_test()
+    tasks.note.enqueue("cleanup").result(WAIT_S)
+    group.run_jobs(raises=False)
+    assert tasks.seen == ["cleanup"]
+
+
+def test_finalizers_see_the_jobs_that_the_test_has_held(group: TestGroup) -> None:
+    group.hold_jobs()
+    tasks.note.enqueue()
+    group.end_test()
+    assert len(group.enqueued()) == 1
+
+
+def test_the_plugin_loads_without_the_names_of_pytest_7(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "meta_path", sys.meta_path[:])
+    monkeypatch.setitem(sys.modules, "pytest", mock.Mock(spec=["fixture", "hookimpl"]))
+    assert "ray_sched_group" in runpy.run_path(f"{ray_sched.__path__[0]}/pytest_plugin.py")
 
 
 def test_the_last_error_of_a_job_is_raised_once_after_its_handler(group: TestGroup) -> None:

@@ -22,13 +22,13 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from ray_sched.core.placement.executor import NO_CALLS
 from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
-from ray_sched.executor.run.call_stack import Abandoned
+from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.executor.run.call_threads import CallThread, CallThreads
 from ray_sched.executor.run.event_loop import EventLoop
 from ray_sched.executor.run.invocation import Failed, StoppedError
@@ -116,6 +116,16 @@ class AsyncCalls:
     def are_running(self) -> bool:
         """Whether the loop or a thread works for a call. Any thread may read it."""
         return bool(self.all or self.awaited)
+
+    def waits_for_a_call(self, running: AsyncCall | RunningFunction) -> bool:
+        """Return whether a function waits for another call, and not for its own coroutine. Needs no lock."""
+        caller = (
+            cast(AsyncCall, running).caller if running.thread is None else self.awaited.get(running.thread)
+        )
+        if caller is None:
+            return running.waiting_threads > 0
+        step = self._loop.step
+        return caller.open_waits > 0 and (step is None or step.caller is not caller)
 
     def start(
         self, request: RunRequest, work: Coroutine[Any, Any, Any], finish: Callable[[Any], None]
@@ -249,7 +259,8 @@ class AsyncCalls:
                 "an async function must not block while it waits for another call: use await, async for or "
                 "aenqueue, or wait in asyncio.to_thread"
             )
-        return nullcontext()
+        caller = nesting.current()
+        return nullcontext() if caller is None else caller.counting_wait()
 
     def _end(self, call: AsyncCall, result: Any) -> None:
         if call not in self.all:  # it was abandoned

@@ -28,6 +28,7 @@ def wide():
 def database():
     yield
     assert "late" in ended, "the job has outlasted a fixture"
+    work.enqueue("cleanup").result(30)
 
 
 def test_a_running_job_ends_before_the_fixtures(wide, database):
