@@ -170,13 +170,18 @@ class JobRequests:
         message = Cancellation(ids=names, scope=Cancellation.RUNNING if is_forced else Cancellation.WAITING)
         return self._ask(message_types.CANCELLATION, message, cb.GenericResponse, f"cancel {names[0]!r}")
 
-    def cancel_all(self, wanted: pb.ListJobs, *, force: bool) -> list[pb.Job]:
+    def cancel_all(
+        self, wanted: pb.ListJobs, *, force: bool, check_count: Callable[[int], None] | None = None
+    ) -> list[pb.Job]:
         """Cancel the selected jobs, and return those that are cancelled or being terminated.
 
         The last job is cancelled first. Otherwise later jobs would take the executors of earlier ones.
+        `check_count` gets the number of selected jobs. If it raises, none is cancelled.
         """
         # A job may begin or end an attempt between the lists, so the short one is read twice.
         ids = self._ids_of(wanted, "running", "waiting", "running")
+        if check_count is not None:
+            check_count(len(ids))
         is_forced = force and wanted.state != "waiting"
         for some in _parts(ids[::-1]):
             self.cancel(some, is_forced=is_forced)
@@ -199,12 +204,16 @@ class JobRequests:
         if wanted.state not in ("", *states):
             allowed = " or ".join(sorted({*states}))
             raise InvalidArgumentError(f"state must be {allowed} for this operation, got {wanted.state!r}")
+        # Without a state, a job that has started since `until` already matched while it waited.
+        started_by = wanted.until if wanted.until and wanted.state == "running" else math.inf
         found: dict[str, float] = {}
         for state in [wanted.state] if wanted.state else states:
             in_state = copy.copy(wanted)
             in_state.state = state
             in_state.is_brief = True
-            found.update({job.id: job.accepted_at for job in self.listed(in_state)})
+            found.update(
+                {job.id: job.accepted_at for job in self.listed(in_state) if job.started_at <= started_by}
+            )
         return sorted(found, key=found.__getitem__)
 
     def retry(self, id: str) -> None:

@@ -64,7 +64,17 @@ class JobRoutes:
             return {"count": len(self._calls.jobs.retry_all(wanted))}
 
     def _cancel(self, request: Request) -> dict[str, Any]:
-        return {"count": len(self._calls.jobs.cancel_all(_strict_selection(request), force=True))}
+        wanted = _strict_selection(request, "count")
+        counts = request.query_params.getlist("count")
+        confirmed = min((number_in(each, "count", 0, 2**53, is_whole=True) for each in counts), default=None)
+
+        def check_count(count: int) -> None:
+            if confirmed is not None and count > confirmed:
+                raise ProblemError(
+                    409, f"count is {confirmed}, but {count} jobs match now: none was cancelled"
+                )
+
+        return {"count": len(self._calls.jobs.cancel_all(wanted, force=True, check_count=check_count))}
 
 
 def _route(method: str, path: str, answer: Callable[[Request], dict[str, Any]]) -> Route:
@@ -84,10 +94,10 @@ def _selection(request: Request) -> jobs_pb2.ListJobs:
     return jobs_pb2.ListJobs(**filters)
 
 
-def _strict_selection(request: Request) -> jobs_pb2.ListJobs:
+def _strict_selection(request: Request, *other_parameters: str) -> jobs_pb2.ListJobs:
     """Return the filters of a bulk operation. Raises ProblemError for any that would be ignored."""
     wanted, query = _selection(request), request.query_params
-    names = sorted(query.keys() - {"token"})
+    names = sorted(query.keys() - {"token", *other_parameters})
     has_body = request.headers.get("content-length", "0") != "0" or "transfer-encoding" in request.headers
     if has_body or not names:
         raise ProblemError(422, f"pass filters in the query string, and no body: {', '.join(_FILTERS)}")

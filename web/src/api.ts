@@ -209,6 +209,7 @@ export class Problem extends Error {
     readonly title: string,
     readonly detail = "",
     readonly traceback = "",
+    readonly status = 0,
   ) {
     super(title);
   }
@@ -221,7 +222,7 @@ export async function request(path: string, options?: RequestInit): Promise<Resp
   });
   if (response.ok) return response;
   const { title, detail, traceback } = await response.json().catch(() => ({}));
-  throw new Problem(title ?? `${response.status} ${response.statusText}`, detail, traceback);
+  throw new Problem(title ?? `${response.status} ${response.statusText}`, detail, traceback, response.status);
 }
 
 export const cancel = (id: string) => request(`calls/${encodeURIComponent(id)}`, { method: "DELETE" });

@@ -127,6 +127,7 @@ const ACTIONS = [
     verb: "Retry",
     doing: "Retrying",
     done: "Requeued",
+    path: (query: string) => `api/jobs/retry?${query}`,
     count: (summary: JobSummary) => summary.failed,
     effect: () => "Each failed job runs again, with all its retries.",
   },
@@ -134,6 +135,7 @@ const ACTIONS = [
     verb: "Cancel",
     doing: "Cancelling",
     done: "Cancelled",
+    path: (query: string, count: number) => `api/jobs/cancel?${query}&count=${count}`,
     count: (summary: JobSummary) => summary.waiting + summary.running,
     effect: ({ waiting, running }: JobSummary) =>
       `${number(waiting)} waiting, ${number(running)} running. A cancelled job cannot be retried.`,
@@ -155,8 +157,14 @@ function BulkActions({ filter, isEnabled }: { filter: Filter; isEnabled: boolean
   const act = async ({ action, summary }: Question) => {
     setOutcome({ isBusy: true, text: `${action.doing} ${jobs(action.count(summary))}…` });
     const query = queryOf({ ...filter, until: `${summary.time}` }); // later jobs were not counted
-    const response = await request(`api/jobs/${action.verb.toLowerCase()}?${query}`, { method: "POST" });
-    setOutcome({ text: `${action.done} ${jobs((await response.json()).count)}.` });
+    try {
+      const response = await request(action.path(query, action.count(summary)), { method: "POST" });
+      setOutcome({ text: `${action.done} ${jobs((await response.json()).count)}.` });
+    } catch (problem) {
+      if ((problem as Problem).status !== 409) throw problem;
+      setOutcome({ text: "More jobs match now, so none was cancelled." });
+      await ask(action);
+    }
   };
   const states = (["failed", "waiting", "running"] as const).filter((state) => summary?.[state]);
   return (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from benchmarks.failed_jobs import copy_failed_job
 from ray_sched import local
 from ray_sched.client.client import Client
 from tests.system.web_page.navigation import open_tab, wait_for_tab
+from tests.testing import tasks
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.slow
@@ -117,7 +119,15 @@ def test_cancel_all_takes_only_the_jobs_that_were_counted(page: Page, client: Cl
     counted = [mail.enqueue(number).id for number in range(2)]
     other.enqueue(1)
     open_tab(page, "Jobs")
-    for query in "", "funtion=mail", "search=", "until=0", "state=failed", "function=a&function=other":
+    for query in (
+        "",
+        "funtion=mail",
+        "search=",
+        "until=0",
+        "count=3",
+        "state=failed",
+        "function=a&function=other",
+    ):
         assert post(page, f"cancel?{query}").status == 422, query
     assert post(page, "cancel?state=waiting", "function=mail").status == 422
     page.get_by_role("button", name="Cancel all").click()
@@ -153,3 +163,29 @@ def test_a_delay_a_schedule_and_a_backoff_end_now(page: Page, client: Client, tm
     file.write_text("paid")
     page.get_by_role("button", name="Retry read").click()
     expect(page.get_by_text("✓ done")).to_be_visible()
+
+
+def test_cancel_all_asks_again_if_an_older_job_has_begun_to_match(
+    page: Page, client: Client, tmp_path: Path
+) -> None:
+    failing = client.function(charge).options(retries=1, retry_delay_s=3600)
+    failing.enqueue("no reply", tmp_path / "4711")
+    later = failing.options(delay_s=3600).enqueue("no reply", tmp_path / "4711")
+    open_tab(page, "Jobs")
+    search(page, "Text", "4711")
+    page.get_by_role("button", name="Cancel all").click()
+    expect(page.get_by_role("dialog")).to_contain_text("Cancel 1 job?")
+    client.run_now(later.id)
+    eventually(lambda: len(client.jobs(search="4711")) == 2, "both are in backoff")
+    page.get_by_role("button", name="Cancel 1 job").click()
+    expect(page.get_by_role("dialog")).to_contain_text("Cancel 2 jobs?")
+    assert not client.jobs(state="cancelled")
+    page.get_by_role("button", name="Cancel 2 jobs").click()
+    expect(page.get_by_text("Cancelled 2 jobs.")).to_be_visible()
+
+    spinning = tasks.spin.options(delay_s=3600).enqueue()
+    until = time.time()
+    client.run_now(spinning.id)
+    eventually(lambda: client.jobs(state="running"), "it has started")
+    assert post(page, f"cancel?state=running&until={until}").json() == {"count": 0}
+    assert post(page, f"cancel?until={until}&count=1").json() == {"count": 1}
