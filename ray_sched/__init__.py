@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any
 
 from ray_sched.errors import *  # noqa: F403
 from ray_sched.moved import FormerNames as _FormerNames
+from ray_sched.runtime.import_log import ImportLog as _ImportLog
 
-sys.meta_path.insert(0, _FormerNames())
+sys.meta_path[:0] = _FormerNames(), _ImportLog()
 
 if TYPE_CHECKING:
     from ray_sched.client.client import Client as Client

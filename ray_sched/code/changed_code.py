@@ -18,9 +18,10 @@ import importlib.util
 import io
 import re
 import sys
+import threading
 import zipfile
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import cached_property, lru_cache
@@ -47,6 +48,7 @@ from ray_sched.code.captured import (
 )
 from ray_sched.code.hashes import describe_code, short_hash_of, shortened
 from ray_sched.code.served import Served
+from ray_sched.runtime.import_log import import_of
 from ray_sched.runtime.program_warnings import warn
 from ray_sched.serialization.own_modules import is_own
 
@@ -60,6 +62,7 @@ _FIELDS: Final = (*_MODEL_FIELDS, "_member_map_", "__match_args__", "__attrs_att
 """Where pydantic, enums, dataclasses and attrs keep what a class statement declares."""
 _DECLARATIONS: Final = ("__annotations__", "__pydantic_decorators__")
 """Members that are compared as text: the annotations, and the arguments of pydantic's validators."""
+_LOCKS: Final = (type(threading.Lock()), type(threading.RLock()))
 _IDENTITIES: Final = re.compile(r" at 0x[0-9a-f]+|cls_ref='[^']*'")
 
 
@@ -147,11 +150,44 @@ def _edited_sources(modules: set[str], files: sources.Sources) -> set[str]:
         if (module := left.pop()) in seen or module not in sys.modules or not is_own(module):
             continue
         seen.add(module)
-        source = _source_of(module, files)
-        for name in source.imports if source else ():
-            with suppress(ImportError):  # a relative import outside of a package
-                left.append(importlib.util.resolve_name(name, sys.modules[module].__package__))
+        left += _imported_by(module, files)
     return {module for module in seen if _path_of(module) in files.edited}
+
+
+def _imported_by(module: str, files: sources.Sources) -> Iterator[str]:
+    source = _source_of(module, files)
+    for name in source.imports if source else ():
+        with suppress(ImportError):  # a relative import outside of a package
+            yield importlib.util.resolve_name(name, sys.modules[module].__package__)
+
+
+def warn_of_unpicklable(variables: Mapping[Place, Any]) -> None:
+    """Warn if executors create these variables from other files than the program did."""
+    if not variables or not (files := sources.current()).edited:
+        return
+    # A lock has only its type, which executors check.
+    places = {place.module: place for place, value in variables.items() if type(value) not in _LOCKS}
+    for place in places.values():
+        for module in _edited_since_import(place.module, files):
+            warn(
+                f"{sys.modules[module].__file__} has changed since it was imported, and {place} cannot be "
+                "pickled, so calls may see another value: use importlib.reload on the module and those that "
+                "import it, or restart the program"
+            )
+
+
+def _edited_since_import(first: str, files: sources.Sources) -> list[str]:
+    """Like `_edited_sources`, without the edits that a module and all its importers have loaded."""
+    read_ns: dict[str, int] = {}
+    left = [(import_of(first).time_ns, first)]
+    while left:
+        importer_ns, module = left.pop()
+        since_ns = min(importer_ns, import_of(module).time_ns)
+        if module in sys.modules and is_own(module) and since_ns < read_ns.get(module, since_ns + 1):
+            read_ns[module] = since_ns
+            left += [(since_ns, name) for name in _imported_by(module, files)]
+    edited = [module for module in sorted(read_ns) if _path_of(module) in files.edited]
+    return [module for module in edited if sources.written_ns(module) > read_ns[module]]
 
 
 def _is_opaque(cls: Any) -> bool:

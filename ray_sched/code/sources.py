@@ -29,6 +29,7 @@ from ray_sched.code.byte_code import UNKNOWN_MODULE
 from ray_sched.core.catalog.registry import GENERATED_MARK, LASTING_PROGRAM, PROGRAM
 from ray_sched.errors import BadMessageError
 from ray_sched.runtime import notebook
+from ray_sched.runtime.import_log import import_of, working_directory
 from ray_sched.serialization import own_modules
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.versions import PYTHON
@@ -43,6 +44,8 @@ MAX_ARCHIVES: Final = 100
 
 MANIFEST: Final = "manifest.json"
 """The name of the manifest in the archive. No module can have it, because a package is a folder."""
+IMPORT_FOLDERS: Final = "import-folders.json"
+"""The file with the result of `_import_folders`, if any. Executors up to 0.5 reject new manifest fields."""
 
 
 class Manifest(NamedTuple):
@@ -106,15 +109,7 @@ def version() -> tuple[Any, ...]:
     """Return a value that changes with the folder, the modules and the command line. Each call runs this."""
     if given is not None:
         return given.digest, given.run, given.surroundings
-    return _working_directory(), own_modules.find(), len(_needed), _edits, *sys.argv
-
-
-def _working_directory() -> str:
-    """Return the working directory; "" if it was removed or cannot be read."""
-    try:
-        return os.getcwd()
-    except OSError:
-        return ""
+    return working_directory(), own_modules.find(), len(_needed), _edits, *sys.argv
 
 
 def current() -> Sources:
@@ -149,6 +144,11 @@ def _stamp_of(file: Path) -> tuple[int, int]:
     except OSError:
         return 0, 0
     return max(status.st_mtime_ns, status.st_ctime_ns), status.st_size
+
+
+def written_ns(module: str) -> int:
+    """Return when the file of a loaded module has last changed."""
+    return _stamp_of(Path(sys.modules[module].__file__ or ""))[0]
 
 
 def message_of(name: str) -> cb.Function:
@@ -212,14 +212,22 @@ def _collect(folder: str) -> Sources:
         origins = {UNKNOWN_MODULE: folder}
     _collected.clear()
     _collected.update({file: _stamp_of(file) for file in files.values() if file.suffix == ".py"})
-    packed = pack(Manifest(folder, origins, [*own_path()], PYTHON), files)
     is_release = own_modules.copy_of is not Path  # its files are new, but never change
+    manifest = Manifest(folder, origins, [*own_path()], PYTHON)
+    packed = pack(manifest, files, None if is_release else _import_folders(manifest))
     edited = frozenset(
         name
         for name, file in files.items()
         if file in _collected and _collected[file][0] > _PROCESS_BEGAN_NS and not is_release
     )
     return packed._replace(left_out=tuple(sorted(left_out)), edited=edited)
+
+
+def _import_folders(manifest: Manifest) -> dict[str, str]:
+    """Return the working directory at each loaded module's import; nothing if all had the present one."""
+    names = sorted(name for name in sys.modules.copy() if name.partition(".")[0] in manifest.origins)
+    folders = {name: import_of(name).folder for name in names}
+    return folders if {*folders.values()} != {manifest.folder} else {}
 
 
 def _files_of_modules(tops: Iterable[str]) -> tuple[dict[str, Path], dict[str, str], list[str]]:
@@ -292,13 +300,13 @@ def _imported(tree: ast.AST) -> Iterator[str]:
 
 def own_path() -> Iterator[str]:
     """Yield the entries of `Manifest.path`."""
-    entries = sys.path if _working_directory() else [*filter(os.path.isabs, sys.path)]
+    entries = sys.path if working_directory() else [*filter(os.path.isabs, sys.path)]
     for entry in dict.fromkeys(os.path.abspath(entry) for entry in entries):
         if os.path.isdir(entry) and not os.path.realpath(entry).startswith(_PYTHON):
             yield entry
 
 
-def pack(manifest: Manifest, files: dict[str, Path]) -> Sources:
+def pack(manifest: Manifest, files: dict[str, Path], import_folders: dict[str, str] | None = None) -> Sources:
     """Return the archive of files, given by their names in it. Raises BadMessageError, OSError."""
     buffer, digest = io.BytesIO(), hashlib.sha256()
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
@@ -309,6 +317,7 @@ def pack(manifest: Manifest, files: dict[str, Path]) -> Sources:
         digest.update(archive.comment)
         for name, content in [
             (MANIFEST, json.dumps(manifest._asdict()).encode()),
+            *([(IMPORT_FOLDERS, json.dumps(import_folders).encode())] if import_folders else []),
             *((name, files[name].read_bytes()) for name in sorted(files)),
         ]:
             digest.update(b"%d %d " % (len(name), len(content)) + name.encode() + content)

@@ -18,7 +18,7 @@ from ray_sched import pickling
 from ray_sched.blobs.shared_files import digest
 from ray_sched.code import sources
 from ray_sched.code.captured import CONSTANTS, Captured, Place, is_code, is_defined_at
-from ray_sched.code.changed_code import UNIT, with_changed_code
+from ray_sched.code.changed_code import UNIT, warn_of_unpicklable, with_changed_code
 from ray_sched.code.hashes import hash_of
 from ray_sched.code.large_variables import Piece, Pieces
 from ray_sched.code.plain_data import PlainData
@@ -105,6 +105,8 @@ def pickle_variables(
             sent[place] = DEFINED
         else:
             sent[place] = _pickled(value, large, max_bytes)
+    unpicklable = [place for place, each in sent.items() if each[:1] == NOT_SENT and not is_too_large(each)]
+    warn_of_unpicklable({place: captured.variables[place] for place in unpicklable})
     for cached in captured.cached:
         owner, _, name = getattr(cached, "__qualname__", "").rpartition(".")
         where = Place(cached.__module__, owner, name)

@@ -188,6 +188,44 @@ with tempfile.TemporaryDirectory() as folder:
     same(os.getcwd)
 same(settings.scaled, 2)
 """,
+    "modules keep the folder of their import": """
+import os, pathlib, sys, tempfile
+sys.path.insert(0, os.getcwd())
+pathlib.Path("opened.py").write_text("import os\\nfolder = (each for each in [os.getcwd()] * 2)")
+import opened
+def read(): return next(opened.folder, "used up"), os.getcwd()
+for _ in range(3):
+    os.chdir(tempfile.mkdtemp(dir="."))
+    same(read)
+importlib.reload(opened)
+same(read)
+""",
+    "a module changes the folder for its importer": """
+import os, pathlib, sys
+sys.path.insert(0, os.getcwd())
+os.mkdir("inner")
+pathlib.Path("enters.py").write_text("import os\\nos.chdir('inner')\\ndef one(): return 1")
+pathlib.Path("relies.py").write_text("import enters, os\\nfolder = (each for each in [os.getcwd()])")
+import relies, enters
+same(enters.one), same(lambda: next(relies.folder))
+""",
+    "an edit of a variable that cannot be pickled": """
+import os, pathlib, time, warnings
+file = pathlib.Path("guarded.py")
+file.write_text("import threading\\nlock = threading.Lock()\\nstate = [lock, 1]")
+import guarded
+file.write_text(file.read_text().replace("1", "22"))
+os.utime(file, ns=(time.time_ns(),) * 2)  # the clock of files is coarse
+with warnings.catch_warnings(record=True) as caught:
+    warnings.simplefilter("always", UserWarning)
+    same(lambda: guarded.lock.locked())
+    assert not caught
+    call(lambda: guarded.state[1])
+    assert guarded.__file__ in str(caught.pop().message)
+    importlib.reload(guarded)
+    same(lambda: guarded.state[1])
+    assert not caught
+""",
     "unused variables stay at home": """
 settings.offset = "a password"
 same(lambda: settings.scale), same(settings.scaled, 1)

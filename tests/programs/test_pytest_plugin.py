@@ -19,7 +19,8 @@ UNUSED = """
 import sys
 def test_imports():
     loaded = {name for name in sys.modules if name.startswith(("ray", "zmq", "cloudpickle"))}
-    assert loaded == {"ray_sched", "ray_sched.errors", "ray_sched.moved", "ray_sched.pytest_plugin"}
+    parts = "errors", "moved", "pytest_plugin", "runtime", "runtime.import_log"
+    assert loaded == {"ray_sched", *(f"ray_sched.{part}" for part in parts)}
 """
 
 

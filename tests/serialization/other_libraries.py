@@ -44,7 +44,9 @@ def snapshot():
         "random": random.getstate(),
         "imports": ([*sys.path], [*sys.path_hooks]),
         # The finder of ray_sched answers only for former names of its own modules.
-        "finders": [each for each in sys.meta_path if type(each).__module__ != "ray_sched.moved"],
+        "finders": [
+            each for each in sys.meta_path if type(each).__name__ not in ("FormerNames", "ImportLog")
+        ],
         "by value": cloudpickle.list_registry_pickle_by_value(),
         "reducers": dict(cloudpickle.Pickler.dispatch_table),
         "pickle": cloudpickle.dumps(prices.net),

@@ -18,8 +18,8 @@ import re
 import sys
 import tempfile
 import zipfile
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from enum import Enum, auto
 from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -30,12 +30,13 @@ from weakref import WeakValueDictionary
 
 from ray_sched import reference
 from ray_sched.code import sources, variables
-from ray_sched.code.sources import MANIFEST, Manifest, Sources
+from ray_sched.code.sources import IMPORT_FOLDERS, MANIFEST, Manifest, Sources
 from ray_sched.code.surroundings import ProcessSurroundings
 from ray_sched.executor.code.module_variables import ModuleVariables
 from ray_sched.executor.code.release_finder import ReleaseFinder
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.journal.runtime_folder import make_again
+from ray_sched.runtime.import_log import working_directory
 from ray_sched.serialization import cloudpickle_internals, own_modules, unpickling
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.versions import PYTHON
@@ -71,6 +72,10 @@ class _Imports:
         """The program's top-level modules that its archive lacks, and that it has imported from this disk."""
         self.modules: dict[str, ModuleType] = {}
         """The program's modules, while another program has `sys.modules`."""
+        self.folders: dict[str, str] = {}
+        """For each imported module: the program's working directory at its import."""
+        self.left_folders: set[str] = set()
+        """The folders that a module has left with `os.chdir` during its import."""
         self.variables = ModuleVariables()
         self.settings: ProgramSettings | None = None
         """The settings of the version that has had the process last."""
@@ -92,11 +97,15 @@ class LoadedProgram:
         self.surroundings = ProcessSurroundings.parse(files.surroundings)
         self.settings = ProgramSettings(self.surroundings)
         self.manifest = Manifest(**json.loads((folder / MANIFEST).read_text()))
+        listed = folder / IMPORT_FOLDERS
+        self._import_folders: dict[str, str] = json.loads(listed.read_text()) if listed.exists() else {}
+        self._return_folders: list[str] = []
+        """One stack for all threads, so that the import that ends last restores the first folder."""
         self.tops = frozenset(self.manifest.origins)
         self.files = files._replace(has_modules=bool(self.tops))
         has_versions = self.tops and files.run
-        self.lineage = (files.run, files.surroundings, self.manifest.folder) if has_versions else object()
-        """Equal for the versions of a running program, which differ only in their files."""
+        self.lineage = (files.run, files.surroundings) if has_versions else object()
+        """Equal for the versions of a running program, which differ only in their files and folders."""
         self.imports = _Imports(self._contents())
         self.variables = self.imports.variables
         self.copies = self._copies_by_original()
@@ -121,11 +130,37 @@ class LoadedProgram:
         """Use the modules that another version has imported, if there is one with the same files for them."""
         for other in others:
             imports = other.imports
-            if other.lineage == self.lineage and imports.settings and imports.agrees_with(self.imports):
+            if other.lineage == self.lineage and imports.settings and self._can_use(imports):
                 imports.contents.update(self.imports.contents)
                 self.imports = imports
                 self.variables = imports.variables
                 return
+
+    def _can_use(self, imports: _Imports) -> bool:
+        own = self._import_folders or dict.fromkeys(imports.folders, self.manifest.folder)
+        has_same_folders = all(imports.folders.get(name, folder) == folder for name, folder in own.items())
+        return has_same_folders and imports.agrees_with(self.imports)
+
+    @contextmanager
+    def importing(self, module: str) -> Iterator[None]:
+        """Enter the folder in which the program has imported a module, if this machine has it."""
+        self.imports.folders[module] = self._import_folders.get(module, self.manifest.folder)
+        folder, before = self._import_folders.get(module), working_directory()
+        # This module may rely on the `os.chdir` of one that it imports, which does not run again.
+        if not folder or folder == before or folder in self.imports.left_folders:
+            yield
+            return
+        self._return_folders.append(before)
+        with suppress(OSError):
+            os.chdir(folder)
+        entered = working_directory()
+        try:
+            yield
+        finally:
+            if working_directory() != entered:
+                self.imports.left_folders.add(folder)
+            with suppress(OSError):
+                os.chdir(self._return_folders.pop())
 
     def _copies_by_original(self) -> dict[str, str]:
         with zipfile.ZipFile(io.BytesIO(self.files.archive)) as archive:
@@ -386,7 +421,7 @@ class LoadedPrograms:
             copy = Path(program.copies.get(spec.loader.path, spec.loader.path))
             if copy.is_relative_to(program.folder):  # a package may add other folders to its `__path__`
                 original = program.original_of(PurePosixPath(copy.relative_to(program.folder)))
-                spec.loader = _Loader(name, spec.loader.path, original)
+                spec.loader = _Loader(name, spec.loader.path, original, program)
         return spec
 
 
@@ -419,9 +454,10 @@ def _warn_if_unsent(top: str, program: LoadedProgram) -> None:
 class _Loader(SourceFileLoader):
     """Loads a module of the program. Its tracebacks name the program's file, also on other machines."""
 
-    def __init__(self, name: str, path: str, original: str) -> None:
+    def __init__(self, name: str, path: str, original: str, program: LoadedProgram) -> None:
         super().__init__(name, path)
         self._original = original
+        self._program: LoadedProgram | None = program
 
     def get_code(self, fullname: str) -> CodeType | None:
         source = self.get_source(fullname) or ""  # the finder reads it from the copy
@@ -430,7 +466,9 @@ class _Loader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         if "." not in module.__name__:
             own_modules.add(module)
-        super().exec_module(module)
+        program, self._program = self._program, None  # the module may outlive this version
+        with program.importing(self.name) if program else nullcontext():
+            super().exec_module(module)
 
 
 def _take(imports: _Imports) -> dict[str, ModuleType]:

@@ -56,7 +56,8 @@ class ProgramSettings:
 
     def inherit(self, other: ProgramSettings) -> None:
         """Take over the settings of a program whose modules this one uses. Imports may have changed them."""
-        self._of_process = {name: value for name, value in other._of_process.items() if name != "sys.path"}
+        own = "sys.path", "working directory"
+        self._of_process = {name: value for name, value in other._of_process.items() if name not in own}
         self._of_context = _get_all(_OF_CONTEXT) if _context_owner.get() is other else other._of_context
 
     def save(self) -> None:
