@@ -30,7 +30,7 @@ HIDDEN: Final = "<hidden>"
 
 _SECRET: Final = re.compile(
     r"passw|passphrase|pwd|secret|token(?!iz)|credential|auth(?!or)|authori[sz]ation|cookie|bearer|jwt"
-    r"|(api|access|private|session|sign|signing|crypt|cryption|hmac|master|ssh|license).?key"
+    r"|(api|access|private|session|sign|signing|crypt|cryption|hmac|master|ssh|license).?key|(?<![a-z])pass\b"
 )
 _URL_USER: Final = re.compile(r"(?:[^/:\s]*:(?!\d+/)\S*|[^/\s]*)@")
 """The user and the password after "://". The user may be a token, and the password may have a slash."""
@@ -116,7 +116,7 @@ _OF_JOBS: Final = _Preview(16)
 
 
 def _label(name: str) -> str:
-    return f"{name[:MAX_TEXT]}="
+    return name[:MAX_TEXT] + "..." * (len(name) > MAX_TEXT) + "="
 
 
 def _scalar(value: Any) -> str:
@@ -135,6 +135,8 @@ def _scalar(value: Any) -> str:
 
 
 def _is_secret(name: str, value: Any) -> bool:
+    if "..." in name and type(value) in (str, bytes):  # the rest of the name is unknown
+        return True
     name = name.lower()
     if type(value) is int:  # a count, such as max_tokens
         name = name.replace("tokens", "")
@@ -195,7 +197,8 @@ def _fields_in_repr(kind: Any) -> list[str]:
     if "__attrs_attrs__" in vars(owner) and method.__code__.co_filename.startswith("<attrs"):
         return [field.name for field in owner.__attrs_attrs__ if field.repr is True]
     if owner.__module__ == "pydantic.main" and kind.__repr_args__ is owner.__repr_args__:
-        return [name for name, field in kind.model_fields.items() if field.repr and not field.exclude]
+        shown = {name: field for name, field in kind.model_fields.items() if field.repr and not field.exclude}
+        return [name for name in shown if _is_secret(name, "") or not _is_secret(shown[name].alias or "", "")]
     return []
 
 

@@ -165,3 +165,8 @@ def test_a_deferred_django_row_shows_its_key_without_a_query() -> None:
     pytest.importorskip("django")
     shown = subprocess.check_output([sys.executable, "-c", DJANGO], text=True)
     assert shown == "ContentType(id=4711), <QuerySet>\n"
+
+
+@pytest.mark.parametrize("name", ["SOCIAL_AZUREAD_TENANT_OF_THE_SECOND_CLIENT_SECRET", "db_pass"])
+def test_long_and_abbreviated_names_hide_their_secrets(name):
+    assert "hunter2" not in in_short([{name: "hunter2"}, "hunter2"], [name], is_for_job=True)
