@@ -18,6 +18,7 @@ MAY_UNPICKLE = {
     "runtime/": "raises remote errors in clients",
     "kvs/objects.py": "reads values for clients and functions",
     "cli/": "runs as a client",
+    "testing.py": "reads the arguments of a test's own jobs, as a client",
     "django/": "runs in clients and executors",
     "serialization/values.py": "defines it for executors and clients",
     "serialization/unpickling.py": "does it for values.py",

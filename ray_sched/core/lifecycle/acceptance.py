@@ -83,8 +83,8 @@ class Acceptance:
                 return []
             if not inputs:
                 return self._submit_batch(header, [id], [arguments], now, turn, may_send=False)
-            if self._mode.is_draining and (refusal := self._refusal_of_drain(header)) is not None:
-                return [(id, refusal)]
+            if self._mode.is_draining and self._mode.drain.sends_away(header):
+                raise StoppingError(f"{header.name!r} {STOPS}")
             self._validation.check_inputs(header, inputs, now)
             is_held = not all(self._table.calls[name].is_over for name in inputs)
             if not self._limits.fitting(header, [arguments], now, is_held=is_held):
