@@ -196,12 +196,22 @@ def _is_opaque(cls: Any) -> bool:
         return False
     members = {name: each for name, each in members_of(cls).items() if not is_special(name)}
     if any(
-        hasattr(type(each), "__get__") and _has_installed_type(each) and not _has_code(each)
-        for each in members.values()
+        hasattr(type(each), "__get__")
+        and _has_installed_type(each)
+        and not _has_code(each)
+        and not _is_generated_method(cls, name)
+        for name, each in members.items()
     ):
         return True  # the pickle of a field may have only its name
     is_model = any(name in vars(cls) for name in _MODEL_FIELDS)
     return _has_installed_type(cls) and not is_model and bool(members.keys() - _parts_of_class(cls).keys())
+
+
+def _is_generated_method(cls: type, name: str) -> bool:
+    """Return whether a descriptor only stands for a method, as scikit-learn's `set_fit_request` does."""
+    with suppress(Exception):
+        return type(getattr(cls, name)) is FunctionType
+    return False
 
 
 def _has_installed_type(value: Any) -> bool:
