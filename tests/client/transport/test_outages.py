@@ -64,7 +64,7 @@ def test_only_the_first_enqueue_waits_for_a_scheduler_that_has_stopped(kvs: KvsC
 def test_a_declared_function_tries_to_connect_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     attempts = []
 
-    def connect() -> None:
+    def connect(host: str | None) -> None:
         attempts.append(1)
         ray_sched.connect(timeout_s=0.05)
 
