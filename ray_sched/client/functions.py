@@ -350,7 +350,12 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         client = remote._client
         client.warn_unless_durable(stacklevel=3)
         # A function with a library gets the items of a tuple as arguments, so their number is not known.
-        in_position = remote._in_position(args, keywords) if keywords or remote.is_plain else ()
+        try:
+            in_position = remote._in_position(args, keywords) if keywords or remote.is_plain else ()
+        except TypeError:
+            if keywords or not remote._has_known_key():  # it may be that of a job of earlier code
+                raise
+            in_position = ()
         with client.router.unless_primary_down():
             name = remote._registered()
             options = remote._for_call(remote._options.of_job)
@@ -371,6 +376,10 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         If the awaiting task is cancelled, the job may still be enqueued.
         """
         return await asyncio.to_thread(self.enqueue, *args, **keywords)
+
+    def _has_known_key(self) -> bool:
+        key, client = self._options.key, self._client
+        return bool(key and client.router.primary().channel.state_of(key, client.timeout_or_default(None)))
 
     def for_schedule(
         self, client: Session, args: Sequence[Any], keywords: dict[str, Any]
