@@ -44,7 +44,8 @@ def prepare() -> None:
     def before() -> None:
         # A signal that arrives before the new process has its handlers must not get lost.
         forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-        if os.getpid() == executor:
+        forking.is_executor = os.getpid() == executor  # it may have died before its child runs
+        if forking.is_executor:
             _remember(sys._getframe())
         if numpy := sys.modules.get("numpy.random"):
             forking.seed = numpy.randint(2**32, dtype="u8")
@@ -54,7 +55,7 @@ def prepare() -> None:
 
     def in_child() -> None:
         forks.mark_as_child()
-        if os.getppid() == executor:
+        if forking.is_executor:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             for descriptor, identity in _sockets():
                 if identity & sockets:
