@@ -12,6 +12,7 @@ import importlib.util
 import io
 import json
 import os
+import select
 import sys
 import sysconfig
 import threading
@@ -77,11 +78,13 @@ class Sources(NamedTuple):
 
 def _process_began() -> float:
     """Return when this process started, as `time.time` does; 0 if that is not known."""
-    with suppress(OSError, AttributeError):
-        ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19]) + 1
-        return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
-    with suppress(Exception):  # psutil may be missing
-        return float(importlib.import_module("psutil").Process().create_time())
+    if hasattr(select, "epoll"):  # Linux
+        with suppress(OSError):
+            ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19]) + 1
+            return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
+    if sys.platform != "linux":
+        with suppress(Exception):  # psutil may be missing
+            return float(importlib.import_module("psutil").Process().create_time())
     return 0.0
 
 
