@@ -62,6 +62,9 @@ class _Connection(sqlite3.Connection):
     def __del__(self) -> None:
         self.close()
 
+    def free_bytes(self) -> int:
+        return 1 << 40
+
 
 class JobsInMemory(JobFile):
     """The real `JobFile`, on a database in memory."""

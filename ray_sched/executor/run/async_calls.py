@@ -22,7 +22,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from ray_sched.core.placement.executor import NO_CALLS
 from ray_sched.core.runs.load import ExecutorLoad
@@ -119,9 +119,7 @@ class AsyncCalls:
 
     def waits_for_a_call(self, running: AsyncCall | RunningFunction) -> bool:
         """Return whether a function waits for another call, and not for its own coroutine. Needs no lock."""
-        caller = (
-            cast(AsyncCall, running).caller if running.thread is None else self.awaited.get(running.thread)
-        )
+        caller = running.caller if running.thread is None else self.awaited.get(running.thread)
         if caller is None:
             return running.waiting_threads > 0
         step = self._loop.step
