@@ -26,7 +26,7 @@ class Block(PendingBlock):
         items = [arguments_of(work, False).SerializeToString() for work in works]
         super().__init__(
             RealFuture(first.name, root, None, ""), header.SerializeToString(), items, TIMEOUT_S, None,
-            program.calls.table, self._future_of_item,
+            program.calls.table,
         )  # fmt: skip
         self.options = first.options
         program.world.named.update(
@@ -35,8 +35,8 @@ class Block(PendingBlock):
         program.blocks.append(self)
         self.future.add_done_callback(lambda _: self._check())
 
-    def _future_of_item(self, id: str) -> Any:
-        return Future(self.program, self.works[blocks.place_of(id)[1]], id, True)
+    def future_of(self, position: int) -> Any:
+        return Future(self.program, self.works[position], blocks.item_id(self.future.id, position), True)
 
     def as_call(self, position: int) -> PendingCall | None:
         call: Any = super().as_call(position)
