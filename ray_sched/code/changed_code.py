@@ -364,7 +364,15 @@ def _take_apart(value: Any) -> tuple[object, dict[str, Any]]:
 
 def _parts_of_class(cls: type) -> dict[str, Any]:
     parts: dict[str, Any] = {f"base {index}": base for index, base in enumerate((type(cls), *cls.__bases__))}
-    for name, member in members_of(cls).items():
+    members = members_of(cls)
+    if sys.version_info >= (3, 14):  # annotations are no longer a member
+        import annotationlib
+
+        with suppress(Exception):
+            members["__annotations__"] = annotationlib.get_annotations(
+                cls, format=annotationlib.Format.STRING
+            )
+    for name, member in members.items():
         if name == "__private_attributes__":  # pydantic also caches something in them
             parts[name] = [
                 (key, attribute_of(each, "default"), attribute_of(each, "default_factory"))
