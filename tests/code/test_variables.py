@@ -380,6 +380,7 @@ def test_the_definitions_of_frameworks_are_verified(machine: Machine, case: str)
 
 @pytest.mark.parametrize("orm", MODELS)
 def test_a_model_counts_as_changed_with_its_file_and_its_imports(machine: Machine, orm: str) -> None:
+    pytest.importorskip(orm)
     (package := machine.folder / f"{orm}_shop").mkdir()
     files = {"__init__": "", "views": "", "sizes": "SMALL = 1", "models": "from . import sizes" + MODELS[orm]}
     for name, text in files.items():
