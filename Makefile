@@ -132,7 +132,7 @@ test: $(VENV)/.installed-dev $(if $(ARGS),$(PACKAGES)/.installed,$(FOR_TESTS))
 ifeq ($(ARGS),)
 	$(BIN)/python -m pytest $(SUITE) -m "$(if $(SLOW),,not slow and )not nightly"
 	$(BIN)/python -m pytest -q $(PLUGINS) $(BUDGET_TESTS)
-	$(MAKE) --no-print-directory --jobs=2 --output-sync=target test-local $(if $(SLOW),test-metrics)
+	$(MAKE) --no-print-directory test-local $(if $(SLOW),test-metrics)
 else
 	$(BIN)/python -m pytest $(ARGS)
 endif
