@@ -34,7 +34,7 @@ def test_groups_that_share_executors_keep_apps_of_the_same_name_apart(tmp_path, 
             (tmp_path / host).mkdir()
             (tmp_path / host / "shop.py").write_text(APP.format(host))
             monkeypatch.chdir(tmp_path / host)
-            deployed = run("deploy", "shop.py", "--host", host)
+            deployed = run("deploy", "shop", "--host", host)
             assert deployed.returncode == 0, deployed.stderr
         for host in hosts:
             with closing(ray_sched.connect(host, timeout_s=WAIT_S)) as client:
