@@ -49,6 +49,9 @@ def extract(commit: str, folder: Path) -> None:
     (folder / "build/packages").symlink_to(ROOT / "build/packages")
     (folder / "ray_sched").symlink_to(ROOT / "ray_sched")  # some tests read the package's files
     shutil.copy(HERE / "plugin.py", folder / "tests/released_plugin.py")
+    # This module has no test. It builds a group from internal parts, which have changed.
+    for old in folder.glob("tests/*/in_process.py"):
+        shutil.copy(ROOT / "tests/actors/in_process.py", old)
 
 
 def main() -> None:
