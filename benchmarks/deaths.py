@@ -33,7 +33,7 @@ from ray_sched.config import Config
 HOST: Final = "127.0.6.21"
 NODES: Final = [f"127.0.6.{last}" for last in range(22, 99)]
 THREADS: Final = 16
-PAUSE_S: Final = 0.05
+INTERVAL_S: Final = 0.05
 """Of each thread between two calls, so that some of them call at every moment, whoever waits in vain."""
 ACCEPT_S: Final = 1.0
 RESULT_S: Final = 5.0
@@ -83,7 +83,7 @@ class Load:
             self.calls.append(call)
             call.outcome = self._call()
             call.ended = time.monotonic()
-            time.sleep(PAUSE_S)
+            time.sleep(INTERVAL_S)
 
     def _call(self) -> str:
         try:

@@ -15,7 +15,7 @@ from typing import Final
 from benchmarks import payloads
 from ray_sched.config import Config, PolicyConfig
 from ray_sched.core.catalog.dag_plans import plan_of
-from ray_sched.core.cloudburst.original_messages import OriginalCall, split
+from ray_sched.core.cloudburst.cloudburst_messages import CloudburstCall, split
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor import Status
 from ray_sched.core.placement.executor_table import ExecutorTable
@@ -31,14 +31,14 @@ CALLS: Final = 200
 RUNS: Final = 60
 
 
-def group(is_ours: bool) -> CallOwner:
+def group(is_native: bool) -> CallOwner:
     """Return an owner whose executors have room for all calls of a run."""
     config = Config(policy=PolicyConfig(max_recent_calls=0))
     table = ExecutorTable(config, places_calls=True)
     owner = CallOwner(config, table, load_policy(config.policy), random.Random(1), 1, 1.6e9)
     for tid in range(EXECUTORS):
-        table.on_status(Status("10.0.0.1", tid, tuple(NAMES), takes_runs=is_ours), 1.0)
-        if is_ours:
+        table.on_status(Status("10.0.0.1", tid, tuple(NAMES), takes_runs=is_native), 1.0)
+        if is_native:
             owner.on_status(("10.0.0.1", tid), ThreadStatus(running=True, session=1), 1.0)
     for length in LENGTHS:
         owner.plans[f"{length}"] = plan_of(payloads.chain_of(f"{length}", NAMES[:length]))
@@ -47,9 +47,9 @@ def group(is_ours: bool) -> CallOwner:
     return owner
 
 
-def measure(message: OriginalCall, is_ours: bool) -> float:
+def measure(message: CloudburstCall, is_native: bool) -> float:
     """Return the seconds for `CALLS` calls."""
-    owner, body, kind = group(is_ours), message.SerializeToString(), type(message)
+    owner, body, kind = group(is_native), message.SerializeToString(), type(message)
 
     def call() -> bytes:
         id = owner.new_id()
@@ -64,7 +64,7 @@ def measure(message: OriginalCall, is_ours: bool) -> float:
 
 
 def main() -> None:
-    kinds: dict[str, tuple[OriginalCall, bool]] = {"one-shot": (cb.FunctionCall(name="f0"), True)}
+    kinds: dict[str, tuple[CloudburstCall, bool]] = {"one-shot": (cb.FunctionCall(name="f0"), True)}
     for length in LENGTHS:
         kinds[f"chain of {length}"] = cb.DagCall(name=f"{length}"), True
         kinds[f"chain of {length}, original"] = cb.DagCall(name=f"{length}"), False

@@ -112,7 +112,7 @@ class Nodes:
 
 
 def measure(run: str, submit: Submit, nodes: Nodes) -> Measured:
-    calls, run_s, pause_s = RUNS[run]
+    calls, run_s, interval_s = RUNS[run]
     nodes.reset()
     nodes.await_none()
     nodes.reset()
@@ -122,7 +122,7 @@ def measure(run: str, submit: Submit, nodes: Nodes) -> Measured:
     for _ in range(calls):
         futures.append(submit(function_of(run), run_s))
         futures[-1].add_done_callback(lambda _: ended.append(time.monotonic()))
-        time.sleep(pause_s)
+        time.sleep(interval_s)
     for future in futures:
         future.result(GONE_S)  # raises an error if the call was refused or lost
     # A call without a pause before it ends at the earliest one run time after the node has come.

@@ -35,7 +35,7 @@ from ray_sched.wire.sockets import Channels, new_context
 log = logging.getLogger(__name__)
 
 MGMT_TIMEOUT_S: Final = 0.5
-PAUSE_S: Final = 0.02
+POLL_S: Final = 0.02
 """The least time between two updates. Changes within it share one."""
 STARTING_S: Final = 0.2
 """The period until the Scheduler has answered for the first time."""
@@ -169,7 +169,7 @@ class GossipActor:
         context = new_context()
         out = Channels(context, MAX_PEERS, keys=Keys.of_group(self._config.security.curve))
         due_at = 0.0
-        while not self._stopping.wait(PAUSE_S):
+        while not self._stopping.wait(POLL_S):
             self._has_news.wait(max(0.0, due_at - time.monotonic()))
             self._has_news.clear()
             try:

@@ -11,7 +11,7 @@ from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.shared_file import remove_store
 from ray_sched.kvs.store import Store
-from ray_sched.kvs.store_file import keep_room_to_open
+from ray_sched.kvs.store_file import reserve_space_to_open
 from ray_sched.wire.curve import Keys
 
 
@@ -56,4 +56,4 @@ class KvsActor:
         if self._temporary is not None:
             remove_store(self._temporary)
         else:
-            keep_room_to_open(self._store.path)
+            reserve_space_to_open(self._store.path)

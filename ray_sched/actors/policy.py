@@ -171,16 +171,16 @@ class PolicyActor:
             self._waiters[transaction] = done
             self._carry_out(effects)
             self._report_demand()
-        waits_for_room = False
+        waits_for_capacity = False
         try:
             finished = done.result(timeout_s)
         except FutureTimeoutError:
             reason = f"its functions were not pinned within {timeout_s:g} s"
             with serving(request), self._lock:
-                waits_for_room = self._pinning.waits_for_room(transaction)
+                waits_for_capacity = self._pinning.waits_for_capacity(transaction)
                 self._carry_out(self._pinning.cancel(transaction, reason, time.monotonic()))
             finished = done.result(timeout_s)  # set by the cancellation
-        return PinResult(finished.pins, finished.reason, waits_for_room and not finished.pins)
+        return PinResult(finished.pins, finished.reason, waits_for_capacity and not finished.pins)
 
     @ray.method(concurrency_group="pins")
     def release_dag(self, dag: str, request: str = "", unused: Sequence[str] = ()) -> None:

@@ -80,7 +80,7 @@ class MachineCache:
         ):
             return False
         mark_used(path)
-        self.make_room()
+        self.make_space()
         return os.path.exists(path)
 
     def constant(
@@ -116,11 +116,11 @@ class MachineCache:
                 os.rename(beginning, path)
             mark_used(path)
             content = shared_files.Content(path)
-        self.make_room()
+        self.make_space()
         self._has_constants = True
         return content
 
-    def make_room(self, wanted_bytes: int = 0) -> None:
+    def make_space(self, wanted_bytes: int = 0) -> None:
         """Remove files until the cache is within its size, and `wanted_bytes` were freed.
 
         If the cache is smaller than `wanted_bytes`, removing files would not help, so they stay.

@@ -102,7 +102,7 @@ class ResultFolder:
     def add(self, name: str, size: int, write: Callable[[int], None]) -> None:
         """Let `write` fill a new file, which it gets as a descriptor. Raises OSError."""
         path = self._file(name)
-        if self._make_room(size):
+        if self._make_space(size):
             try:
                 with shared_files.new_file(path, reuses=shared_files.spares_for(size)) as (file, _):
                     if os.fstat(file).st_size > shared_files.MAX_OVERSIZE * size:  # it was a spare file
@@ -151,13 +151,13 @@ class ResultFolder:
             shutil.rmtree(removed)
         os.close(users)
 
-    def _make_room(self, size: int) -> bool:
+    def _make_space(self, size: int) -> bool:
         """Return whether shared memory has room for a result."""
         if not self._missing_bytes(size):
             return True
         shared_files.free_spare()
         if self._cache is not None:
-            self._cache.make_room(self._missing_bytes(size))
+            self._cache.make_space(self._missing_bytes(size))
         return not self._missing_bytes(size)
 
     def _missing_bytes(self, size: int) -> int:

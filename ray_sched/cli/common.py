@@ -43,8 +43,8 @@ def _host_or_head(ctx: click.Context, _: click.Parameter, host: str | None) -> s
     may_guess = not has_address and ctx.command.name != "down"  # a script's clean-up must not stop a cluster
     if sys.platform != "linux" or not (named or may_guess):
         return host
+    from ray_sched.client.transport.addresses import resolve
     from ray_sched.client.transport.port_probe import greeting_address
-    from ray_sched.client.transport.routes import resolve
     from ray_sched.cluster.launch import running_groups
 
     if named and resolve([named]) != [OWN_NAME_IP]:

@@ -18,8 +18,8 @@ import click
 from ray_sched.cli import group_status
 from ray_sched.cli.common import CONNECT_S, given_host, load_config
 from ray_sched.client.connecting import open_connection
+from ray_sched.client.transport.addresses import hosts_in, resolve
 from ray_sched.client.transport.port_probe import greeting_address
-from ray_sched.client.transport.routes import hosts_in, resolve
 from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.cluster.remote_group import RemoteGroup

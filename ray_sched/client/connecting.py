@@ -18,9 +18,9 @@ from ray_sched.client.peers.follower import Follower
 from ray_sched.client.peers.greeting import Greeting, greet
 from ray_sched.client.peers.older import peer_of
 from ray_sched.client.peers.peer import Peer
+from ray_sched.client.transport.addresses import GroupAddress, hosts_in, local_ip_for, resolve
 from ray_sched.client.transport.connection import Connection, primary_is_down
 from ray_sched.client.transport.port_probe import find_ports, greeting_address
-from ray_sched.client.transport.routes import GroupRoute, hosts_in, local_ip_for, resolve
 from ray_sched.code.surroundings import EnvChoice, SentEnvironment
 from ray_sched.config import Config
 from ray_sched.errors import AccessDeniedError, NotRunningError, TimedOutError
@@ -36,7 +36,7 @@ from ray_sched.wire.versions import PYTHON, Versions
 CONNECT_S: Final = 5.0
 REACH_S: Final = 0.2
 """How long the group may take to connect to this client, on top of the network's delay."""
-PAUSE_S: Final = 0.1
+POLL_S: Final = 0.1
 HOW_TO_START: Final = (
     "To start a group, run `ray-sched up` in a terminal, or use ray_sched.start() instead of connect()."
 )
@@ -130,7 +130,9 @@ def open_contact(
     own_keys = connection.keys
     primary = greeting.membership.primary
     blocks_executor = (
-        nesting.home is not None and greeting.kvs_address == primary and not connection.route.relay_port
+        nesting.home is not None
+        and greeting.kvs_address == primary
+        and not connection.group_address.relay_port
     )
     try:
         peer = peer_of(greeting.about)
@@ -141,7 +143,7 @@ def open_contact(
             routing_ports=kvs_ports,
             keys=own_keys,
             users=connection.users,
-            relay=connection if connection.route.relay_port else None,
+            relay=connection if connection.group_address.relay_port else None,
             breaker=CircuitBreaker.of_primary(primary) if blocks_executor else None,
         )
     except BaseException:
@@ -156,7 +158,7 @@ def open_contact(
         connection,
         kvs,
         peer,
-        open_ip=connection.local_ip if own_keys is None and not connection.route.relay_port else "",
+        open_ip=connection.local_ip if own_keys is None and not connection.group_address.relay_port else "",
         is_program=is_program,
         again=partial(
             open_contact,
@@ -196,14 +198,16 @@ def _open_other(
     timeout_s: float,
     member: Contact,
     address: str,
-    route: GroupRoute | None,
+    group_address: GroupAddress | None,
 ) -> Contact:
     """See `Contact.open_other`."""
     own = member.connection
-    host = address or member.joined or str(route or own.route)
-    is_relayed = bool(own.route.relay_port)
-    route = route or (own.route if is_relayed else GroupRoute((resolve([host]) or [host])[0]))
-    connection = own.other(route, host, to_primary=not address)
+    host = address or member.joined or str(group_address or own.group_address)
+    is_relayed = bool(own.group_address.relay_port)
+    group_address = group_address or (
+        own.group_address if is_relayed else GroupAddress((resolve([host]) or [host])[0])
+    )
+    connection = own.other(group_address, host, to_primary=not address)
     try:
         greeting = greet(connection, timeout_s)
         peer = peer_of(greeting.about)
@@ -223,7 +227,7 @@ def _open_other(
         is_program=member.is_program,
         again=partial(
             open_contact,
-            host=str(route) if is_relayed else host,
+            host=str(group_address) if is_relayed else host,
             local_ip=own.local_ip,
             kvs_ports=kvs_ports,
             own_keys=own_keys,
@@ -254,7 +258,7 @@ def open_connection(
                 failure = error
         if time.monotonic() >= deadline or isinstance(failure, AccessDeniedError):
             raise failure
-        time.sleep(PAUSE_S)
+        time.sleep(POLL_S)
 
 
 def _open_with_keys(
@@ -274,33 +278,35 @@ def _open_at(
     address: str, name: str, local_ip: str, own_keys: Keys | None, timeout_s: float
 ) -> tuple[Connection, Greeting]:
     """Connect to the scheduler at an address, over the best route that works."""
-    local_ip = local_ip or local_ip_for(GroupRoute.parse(address).host)
-    route = GroupRoute.parse(find_ports(address))
-    connection = Connection(route.host, local_ip, own_keys, route.relay_port, name=name)
+    local_ip = local_ip or local_ip_for(GroupAddress.parse(address).host)
+    group_address = GroupAddress.parse(find_ports(address))
+    connection = Connection(group_address.host, local_ip, own_keys, group_address.relay_port, name=name)
 
-    def reconnect_to(other: GroupRoute) -> tuple[Greeting, float]:
+    def reconnect_to(other: GroupAddress) -> tuple[Greeting, float]:
         nonlocal connection
-        if other != connection.route:
+        if other != connection.group_address:
             connection.close()
             connection = connection.other(other)
         began = time.monotonic()
         return greet(connection, timeout_s), time.monotonic() - began
 
     try:
-        greeting, took_s = reconnect_to(route)
+        greeting, took_s = reconnect_to(group_address)
         # A relay listens before its scheduler does, and while that restarts. Now the scheduler has answered.
-        if route.relay_port and (direct := GroupRoute.parse(find_ports(address))) != route:
-            greeting, took_s = reconnect_to(route := direct)
+        if group_address.relay_port and (direct := GroupAddress.parse(find_ports(address))) != group_address:
+            greeting, took_s = reconnect_to(group_address := direct)
         member = greeting.membership
-        if member.others and not route.relay_port and route.host != member.address:
+        if member.others and not group_address.relay_port and group_address.host != member.address:
             # A load balancer would lead each port to another member.
             is_direct = greeting_address(member.address) == member.address
             greeting, took_s = reconnect_to(
-                route := GroupRoute(member.address) if is_direct else route.through_relay
+                group_address := GroupAddress(member.address) if is_direct else group_address.through_relay
             )
-        is_open = route.relay_port or nesting.home is not None or connection.is_near or not greeting.about
+        is_open = (
+            group_address.relay_port or nesting.home is not None or connection.is_near or not greeting.about
+        )
         if not is_open and not _is_reached(connection, took_s):
-            greeting, _ = reconnect_to(route.through_relay)
+            greeting, _ = reconnect_to(group_address.through_relay)
         connection.admit_only(greeting.users)
     except TimedOutError as error:
         connection.close()

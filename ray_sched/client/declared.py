@@ -35,9 +35,9 @@ from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, open_sessions
+from ray_sched.client.transport.addresses import GroupAddress, hosts_in, resolve
 from ray_sched.client.transport.port_probe import greeting_address, unless_down
 from ray_sched.client.transport.refusals import check_access
-from ray_sched.client.transport.routes import GroupRoute, hosts_in, resolve
 from ray_sched.client.uploads.function_maker import (
     AnyResult,
     BatchDecorator,
@@ -549,7 +549,7 @@ def check_default_access() -> None:
         return
     for address in resolve(hosts_in(default_host() if home is None else home.host)):
         if found := greeting_address(address):
-            check_access(GroupRoute.parse(found), default_keys(found))
+            check_access(GroupAddress.parse(found), default_keys(found))
             return
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from ray_sched.blobs.shared_memory import keys_folder_at
-from ray_sched.client.transport.routes import GroupRoute
+from ray_sched.client.transport.addresses import GroupAddress
 from ray_sched.errors import ConfigError
 from ray_sched.runtime import nesting
 from ray_sched.wire import ports
@@ -34,9 +34,9 @@ def default_keys(address: str) -> Keys | None:
 
 def _folder_of_own_group(address: str) -> str | None:
     """Return `security.curve` of the group at an address; None unless this user runs it on this machine."""
-    route = GroupRoute.parse(address)
-    if route.relay_port:
-        return keys_folder_at(ports.tcp(*route))
+    group_address = GroupAddress.parse(address)
+    if group_address.relay_port:
+        return keys_folder_at(ports.tcp(*group_address))
     hosts = [address] if ":" in address else [layout.address(address) for layout in ports.LAYOUTS.values()]
     folders = (
         keys_folder_at(ports.tcp(host, port)) for host in hosts for port in (ports.FUNCTION_CALL, ports.RELAY)

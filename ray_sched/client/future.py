@@ -201,7 +201,7 @@ class Future(CompactFuture[R], Generic[R]):
     def done(self, timeout_s: float = 0.0) -> bool:
         """Return whether the call has finished. Wait up to `timeout_s` seconds for that."""
         if timeout_s <= 0 and not self.has_ended():
-            timeout_s = nesting.pause_for_polling()
+            timeout_s = nesting.polling_wait_s()
         if timeout_s > 0:
             concurrent.futures.wait([self], timeout_s)
         return self.has_ended()

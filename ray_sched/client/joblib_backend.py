@@ -201,7 +201,7 @@ class _Loop:
         """Wait until a batch may be sent, and send it. Return False if the loop has ended."""
         present = self._count_present() if self._bytes >= MOST_BYTES else 0
         with self._changed:
-            self._changed.wait_for(lambda: self._is_closed or (self._waiting and self._has_room(present)))
+            self._changed.wait_for(lambda: self._is_closed or (self._waiting and self._has_capacity(present)))
             if self._is_closed:
                 return False
             batch, callback = self._waiting.popleft()
@@ -220,7 +220,7 @@ class _Loop:
             return self._client.count_executors().present or LEAST_AHEAD  # earlier versions name none
         return 0
 
-    def _has_room(self, executors: int) -> bool:
+    def _has_capacity(self, executors: int) -> bool:
         """One batch may always wait for an executor, so that the group starts further ones."""
         count = len(self._in_flight)
         return count < self._most and (self._bytes < MOST_BYTES or count <= executors)

@@ -403,7 +403,7 @@ class Session:
 
     def check_access(self) -> None:
         """Internal: raise AccessDeniedError if the group refuses this client now."""
-        check_access(self._connection.route, self._connection.keys)
+        check_access(self._connection.group_address, self._connection.keys)
 
     def timeout_or_default(self, timeout_s: float | None) -> float:
         return self._timeout_s if timeout_s is None else timeout_s

@@ -19,8 +19,8 @@ from ray_sched.client.peers.contact import Contact
 from ray_sched.client.request_builders import DagFunction, build_dag
 from ray_sched.errors import KeyMissingError
 from ray_sched.reference import CloudburstReference
-from ray_sched.runtime.anna_client import AnnaClient, put_as_original
-from ray_sched.serialization.values import dumps_as_original
+from ray_sched.runtime.anna_client import AnnaClient, put_as_cloudburst
+from ray_sched.serialization.values import dumps_as_cloudburst
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.codec import check_name, parse
@@ -84,7 +84,7 @@ class CloudburstConnection:
 
     def register(self, function: Any, name: str) -> CloudburstFunction:
         """Register a function, or a class as `(cls, arguments)`. Raises RuntimeError if that is refused."""
-        message = cb.Function(name=name, body=dumps_as_original(function))
+        message = cb.Function(name=name, body=dumps_as_cloudburst(function))
         response, reason = self._request(ports.FUNCTION_CREATE, message.SerializeToString(), name)
         if not response.success:
             raise RuntimeError(f"function {name!r} was not registered: {reason}")
@@ -203,7 +203,7 @@ class CloudburstConnection:
 
     def put_object(self, key: str, value: Any) -> dict[str, bool]:
         """Store a value, and return `{key: True}`. A set is merged with the stored set."""
-        put_as_original(self._contact.kvs, check_name("a store key", key), _as_sent(value))
+        put_as_cloudburst(self._contact.kvs, check_name("a store key", key), _as_sent(value))
         return {key: True}
 
     # --- requests ---
@@ -232,7 +232,7 @@ def _as_sent(value: Any) -> Any:
 
 
 def _arguments(given: Iterable[Any]) -> cb.Arguments:
-    return cb.Arguments(values=[cb.Value.FromString(dumps_as_original(_as_sent(each))) for each in given])
+    return cb.Arguments(values=[cb.Value.FromString(dumps_as_cloudburst(_as_sent(each))) for each in given])
 
 
 def _set_response_address(call: cb.DagCall, address: str) -> None:

@@ -18,9 +18,9 @@ from ray_sched.wire.kinds import CPU, GPU, is_nameless
 
 MAX_CRASHES: Final = 2
 """If so many executors in a row end while they load a nameless release, its waiting calls fail."""
-CRASH_PAUSE_S: Final = 5.0
+CRASH_BACKOFF_S: Final = 5.0
 """How long the calls of a nameless release fail after `MAX_CRASHES`. The next call tries again."""
-LONGEST_PAUSE_S: Final = 30.0
+LONGEST_BACKOFF_S: Final = 30.0
 EXTRA: Final = "extra"
 """Takes the place of the kind when extra executors are scaled."""
 EXTRA_IDLE_S: Final = 30.0
@@ -46,7 +46,7 @@ class KindState:
     """Whether the kind's settings were the reason, so that calls need not wait for the next try."""
     start_at: float = 0.0
     """When the next executor may start."""
-    pause_s: float = FIRST_RETRY_S
+    backoff_s: float = FIRST_RETRY_S
     release: WantedRelease | None = None
     crashes: int = 0
     """How many executors in a row have ended, or have run out of time, while they loaded the release."""
@@ -65,19 +65,19 @@ class KindState:
         return self.release is not None and self.release.is_spare
 
     def on_ready(self) -> None:
-        self.pause_s, self.error, self.crashes = FIRST_RETRY_S, "", 0
+        self.backoff_s, self.error, self.crashes = FIRST_RETRY_S, "", 0
 
     def on_failed(self, error: str, now: float, *, is_broken: bool = False) -> None:
         """Note that an executor could not start, and delay the next one."""
         self.error, self.is_broken = error, is_broken
-        self.start_at = now + (LONGEST_PAUSE_S if is_broken else self.pause_s)
-        self.pause_s = min(2 * self.pause_s, LONGEST_PAUSE_S)
+        self.start_at = now + (LONGEST_BACKOFF_S if is_broken else self.backoff_s)
+        self.backoff_s = min(2 * self.backoff_s, LONGEST_BACKOFF_S)
 
     def on_crashed(self, now: float) -> None:
         """Note that the failed executor of a nameless release has no error to show to its callers."""
         self.crashes += 1
         if self.crashes >= MAX_CRASHES:
-            self.is_broken, self.start_at = True, now + CRASH_PAUSE_S
+            self.is_broken, self.start_at = True, now + CRASH_BACKOFF_S
             self.error = (
                 f"its setup has killed {MAX_CRASHES} or more executors in a row: it crashes, runs out of "
                 "memory, or exceeds executor.load_timeout_s"

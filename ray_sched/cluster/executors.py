@@ -259,14 +259,14 @@ class Executors:
         least, most = state.least, state.most
         if not is_nameless(kind):
             most = min(most, self._most - sum(e.reserves and e.kind != kind for e in self._watched.values()))
-            if state.awaits_packages or (state.is_spare and not self._has_room_for_spare(kind)):
+            if state.awaits_packages or (state.is_spare and not self._has_capacity_for_spare(kind)):
                 most = 0
         elif not self._watched.ready(kind):
             least, most = state.bounds_while_loading()
             needed = int(min(needed, most))
         change = state.scaling.change(
             needed - others - returning, placed, now, least=least, most=most,
-            makes_room=not is_nameless(kind) and self._has_to_make_room(kind, now),
+            frees_capacity=not is_nameless(kind) and self._must_free_capacity(kind, now),
         )  # fmt: skip
         if change.start and self._yields_to_app(kind, now):
             has_one = any(each.reserves and each.kind == kind for each in self._watched.values())
@@ -294,7 +294,7 @@ class Executors:
         waiting = {app_of(each.kind) for each in placed if now - each.since < START_S}
         return bool(waiting - {app_of(each.kind) for each in placed if each.info})
 
-    def _has_room_for_spare(self, kind: str) -> bool:
+    def _has_capacity_for_spare(self, kind: str) -> bool:
         return sum(each.reserves and each.kind != kind for each in self._watched.values()) + 2 <= self._most
 
     def _scale_extras(self, kind: str, now: float) -> None:
@@ -319,10 +319,10 @@ class Executors:
         restarting = [each for each in self._watched.values() if not each.is_placed and each.info is None]
         return sum(now - each.since < START_S and each.kind == kind for each in restarting)
 
-    def _has_to_make_room(self, kind: str, now: float) -> bool:
+    def _must_free_capacity(self, kind: str, now: float) -> bool:
         """Return whether another kind has no executor, and no capacity for one."""
         return any(
-            other != kind and supply.wanted and not supply.there and self._lacks_room(other, now)
+            other != kind and supply.wanted and not supply.there and self._lacks_capacity(other, now)
             for other, supply in (self._supply or {}).items()
             if other in self._kinds and not is_nameless(other)
         )
@@ -357,7 +357,7 @@ class Executors:
             return f"raise executor.{f'kinds.{kind}.' if most == state.most else ''}max_count"
         return state.to_add
 
-    def _lacks_room(self, kind: str, now: float) -> bool:
+    def _lacks_capacity(self, kind: str, now: float) -> bool:
         """Return whether executors of other kinds may have taken the capacity for this one."""
         placed = [each for each in self._watched.values() if each.reserves]
         is_slow = any(each.kind == kind and now - each.since >= SLOW_S for each in placed)
@@ -436,7 +436,7 @@ class Executors:
                 ready[watched.kind] += 1
 
     def _check_loading(self, name: str, watched: Watched, wanted: WantedRelease | None, now: float) -> None:
-        if wanted is None or (wanted.is_spare and not self._has_room_for_spare(watched.kind)):
+        if wanted is None or (wanted.is_spare and not self._has_capacity_for_spare(watched.kind)):
             self._kill(name)
         elif wanted.is_spare:
             watched.since = now
@@ -462,12 +462,14 @@ class Executors:
             return ReleaseSupply(error=state.installation.error, is_installing=True)
         if own:
             is_waiting = all(each.address is None and now - each.since >= SLOW_S for each in own)
-            lacks_room = is_waiting and ray_nodes.may_be_full(state.settings, not self._config.ray_address)
+            lacks_capacity = is_waiting and ray_nodes.may_be_full(
+                state.settings, not self._config.ray_address
+            )
         else:
-            lacks_room = len(placed) >= self._most and not any(each.is_leaving for each in placed)
+            lacks_capacity = len(placed) >= self._most and not any(each.is_leaving for each in placed)
         error = f"no executor can start: {state.to_add}" if state.to_add else state.error
         load = ready[0] if ready else ReleaseLoad()
-        return ReleaseSupply(len(ready), load.functions, error, lacks_room, django=load.django)
+        return ReleaseSupply(len(ready), load.functions, error, lacks_capacity, django=load.django)
 
     # --- nameless releases ---
 
@@ -589,9 +591,9 @@ class Executors:
                 log.info("executor=%s:%d has died: %s", *watched.info.address, type(error).__name__)
                 self._on_died(watched.info.address, True, watched.info.pid)
                 watched.info, watched.since = None, time.monotonic()
-            watched.pause_s = min(2 * watched.pause_s, MAX_RETRY_S)
+            watched.backoff_s = min(2 * watched.backoff_s, MAX_RETRY_S)
             timer = threading.Timer(
-                watched.pause_s, lambda: self._calls.put(lambda: self._call(name, watched, 0.0))
+                watched.backoff_s, lambda: self._calls.put(lambda: self._call(name, watched, 0.0))
             )
             timer.daemon = True
             timer.start()
@@ -637,7 +639,7 @@ class Executors:
         watched.since = time.monotonic() if info.release else watched.since
         if watched.address not in (None, info.address):  # Ray has restarted it on another node
             self._on_died(watched.address, False, 0)
-        watched.address, watched.kind, watched.pause_s = info.address, info.kind, FIRST_RETRY_S / 2
+        watched.address, watched.kind, watched.backoff_s = info.address, info.kind, FIRST_RETRY_S / 2
         watched.is_leaving, watched.partner, watched.told = False, info.partner, None
         watched.is_extra = info.is_extra
         self._on_started(info)

@@ -135,7 +135,7 @@ class ReleaseSupply(NamedTuple):
     """The release's functions, as in `ReleaseLoad`."""
     error: str = ""
     """Why the latest executor did not get ready."""
-    lacks_room: bool = False
+    lacks_capacity: bool = False
     idle_s: float = 0.0
     """The time since the release last had calls."""
     django: bytes | None = None
@@ -151,7 +151,7 @@ class PinResult(NamedTuple):
 
     pins: tuple[Pin, ...]
     reason: str = ""
-    waits_for_room: bool = False
+    waits_for_capacity: bool = False
     """True if nothing is pinned yet, because executors have to start."""
 
 

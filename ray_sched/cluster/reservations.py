@@ -25,7 +25,7 @@ PREFIX: Final = "pin/"
 PIN_SIZE: Final = 0.001
 MAKING: Final = ("PENDING", "PREPARED")
 """The states of a placement group that Ray is making."""
-PAUSE_S: Final = 0.05
+POLL_S: Final = 0.05
 """Time in which changes are collected."""
 
 
@@ -115,7 +115,7 @@ class Reservations:
         return {group_name(pin, self._group): node for pin, node in pins if node}
 
     def _run(self) -> None:
-        while not self._stopping.wait(PAUSE_S):
+        while not self._stopping.wait(POLL_S):
             self._changed.wait(self._period_s)
             self._changed.clear()
             try:

@@ -30,7 +30,7 @@ class Watched:
     has_begun: bool = False
     """Whether the present process of a placed executor was told to begin."""
     is_leaving: bool = False
-    pause_s: float = FIRST_RETRY_S / 2
+    backoff_s: float = FIRST_RETRY_S / 2
     """Time before the last retry."""
     asked_at: float = -math.inf
     """When the Ingress was last asked whether the executor may leave."""

@@ -25,7 +25,7 @@ from ray_sched.errors import BadMessageError, InvalidArgumentError
 from ray_sched.runtime import nesting
 from ray_sched.serialization.lazy_annotations import read_signature
 
-SETUP_PAUSE_S: Final = 5.0
+SETUP_BACKOFF_S: Final = 5.0
 """After an error in `setup`, calls get that error for this time. The next one runs `setup` again."""
 _NAMES: Final = ("__module__", "__name__", "__qualname__", "__doc__")
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
@@ -94,7 +94,7 @@ class Served:
             try:
                 _completed(self.setup())
             except BaseException as error:
-                run.failure = time.monotonic() + SETUP_PAUSE_S, error, error.__traceback__
+                run.failure = time.monotonic() + SETUP_BACKOFF_S, error, error.__traceback__
                 raise
             run.is_done, run.failure = True, None
 

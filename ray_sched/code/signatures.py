@@ -25,7 +25,12 @@ from ray_sched.code.annotations import (
     result_of,
 )
 from ray_sched.code.type_outlines import OutlineReader, OutlineWriter, is_json_constant
-from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_CLASS, OUR_FUNCTION, Traits
+from ray_sched.core.catalog.function_settings import (
+    CLOUDBURST_FUNCTION,
+    NATIVE_CLASS,
+    NATIVE_FUNCTION,
+    Traits,
+)
 from ray_sched.serialization.values import is_sent_as_bytes
 
 SIGNATURES: Final = "ray_sched/signatures/"
@@ -92,11 +97,11 @@ def with_schemas(described: dict[str, Any]) -> dict[str, Any]:
 def traits_in(signature: bytes) -> Traits:
     """Return the traits of a function by the signature that came with it. Original clients send none."""
     if not signature:
-        return ORIGINAL_FUNCTION
+        return CLOUDBURST_FUNCTION
     try:
-        return OUR_CLASS if "is_class" in json.loads(signature) else OUR_FUNCTION
+        return NATIVE_CLASS if "is_class" in json.loads(signature) else NATIVE_FUNCTION
     except (ValueError, TypeError, RecursionError):
-        return ORIGINAL_FUNCTION
+        return CLOUDBURST_FUNCTION
 
 
 def first_takes_bytes(described: Mapping[str, Any]) -> bool:

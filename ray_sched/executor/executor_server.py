@@ -160,7 +160,7 @@ class ExecutorServer:
             **run_thread.counts,
             **parts.endings.counts,
             **self.cache_counts(),
-            "lost_results": parts.original_answers.lost,
+            "lost_results": parts.cloudburst_answers.lost,
             "bad_messages": parts.receiver.bad_messages,
         }
 

@@ -17,7 +17,7 @@ from ray_sched.core.runs.events import Event, PinArrived
 from ray_sched.core.runs.load import CacheLog, ExecutorLoad
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.errors import FunctionNotFoundError
-from ray_sched.executor.cloudburst.original_answers import OriginalAnswers
+from ray_sched.executor.cloudburst.cloudburst_answers import CloudburstAnswers
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import LoadedPrograms
@@ -45,7 +45,7 @@ from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.run.occupancy import Occupancy, threads_left_running
 from ray_sched.executor.state.loaded_objects import LoadedObjects
 from ray_sched.executor.state.machine_blobs import MachineBlobs
-from ray_sched.executor.state.user_library import OriginalLibrary, UserLibrary
+from ray_sched.executor.state.user_library import CloudburstLibrary, UserLibrary
 from ray_sched.executor.state.value_cache import ValueCache
 from ray_sched.journal.journal_file import Journal
 from ray_sched.journal.record_file import PendingRecords
@@ -60,7 +60,7 @@ from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.codec import parse
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import STATUS, tcp
-from ray_sched.wire.sockets import make_room, new_context
+from ray_sched.wire.sockets import new_context, raise_socket_limit
 
 MAX_WAITING: Final = 100_000
 """How many schedules and triggers may wait for each other."""
@@ -150,7 +150,7 @@ class Components:
         self.load = ExecutorLoad(CacheLog(threading.Lock()))
         self.inbox: deque[bytes] = deque(maxlen=MAX_USER_MESSAGES)
         self._context = new_context()
-        self.outbox = Outbox(self._context, make_room(self._context), keys)
+        self.outbox = Outbox(self._context, raise_socket_limit(self._context), keys)
         self.events = EventQueue()
         self.kvs = KvsClient(
             config.kvs_host,
@@ -206,7 +206,7 @@ class Components:
             self.prints.capture()
         self.recovered = self.reports.begin(self.previous_end, has_ended=has_ended)
         self.reports.running = release is None  # it gets no calls until the release is loaded
-        self.original_answers = OriginalAnswers(
+        self.cloudburst_answers = CloudburstAnswers(
             config, self.kvs, self.outbox, self.reports, self.unfinished, history, self.place, self.events.add
         )
         max_age_s = 0.0 if config.kvs.host == "embedded" else config.kvs.cache_age_s
@@ -237,7 +237,7 @@ class Components:
             nesting.home = self._home
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
         self.programs = LoadedPrograms(folder, self._stored_program) if owns_process else None
-        self.functions = Functions(code.read, self.library, self.programs, OriginalLibrary(self.library))
+        self.functions = Functions(code.read, self.library, self.programs, CloudburstLibrary(self.library))
         self.notices = ProgramNotices(self.reports, self.programs, self.functions)
         self.prints.source_at = self.functions.source_at
         self.functions.on_stateless = self.reports.set_stateless
@@ -287,7 +287,7 @@ class Components:
             copies_for_cloudburst=executor.copy_references,
         )
         self.endings = Endings(
-            self.functions, self.reports, self.original_answers, self.blobs, self.prints, history,
+            self.functions, self.reports, self.cloudburst_answers, self.blobs, self.prints, history,
             self.unlocked, constants.remembered,
         )  # fmt: skip
         self.runner = FunctionRunner(

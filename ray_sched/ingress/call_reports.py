@@ -18,13 +18,13 @@ from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.queue import DeferredQueue
 from ray_sched.core.calls.states import (
     SENT,
+    Delayed,
     Ended,
     HandedOver,
     Held,
     NeedsArguments,
     NeedsInputs,
     NeedsRules,
-    Paused,
     Queued,
     Sent,
     Transition,
@@ -112,9 +112,9 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
                 "id": call.id,
                 "name": call.header.name,
                 "attempts": call.failures,
-                "next_attempt_in_s": round(max(0.0, pause.until - now), 3),
+                "next_attempt_in_s": round(max(0.0, delay.until - now), 3),
             }
-            for call, pause in itertools.islice(held.retrying.items(), MAX_RETRIES_SHOWN)
+            for call, delay in itertools.islice(held.retrying.items(), MAX_RETRIES_SHOWN)
         ],
         "results": [
             {"machine": ip or "store", "results": count, "bytes": size}
@@ -207,7 +207,7 @@ def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> Call
         call.failures + has_begun,
         tuple(dict.fromkeys(name for each in steps or [call] for name in _executors_of(each))),
         error,
-        call.state.until + offset if isinstance(call.state, Paused) else 0.0,
+        call.state.until + offset if isinstance(call.state, Delayed) else 0.0,
         call.header.is_dag,
         call.header.fields.as_json,
         call.header.key_of(call.id) if is_awaited else "",
@@ -380,8 +380,8 @@ def _why_in_state(owner: CallOwner, call: Call, now: float) -> str:
             return f"{waited}; {owner.dispatcher.waiting.count} calls are queued in total"
         case Sent():
             return f"{_executors_of(call)[0]} has had it for {now - (call.sent_at() or now):.3f} s"
-        case Paused(until):
-            return _why_paused(owner, call, until, now)
+        case Delayed(until):
+            return _why_delayed(owner, call, until, now)
         case NeedsArguments():
             return "it waits for its arguments"
         case Held():
@@ -407,7 +407,7 @@ def _rule(name: str) -> str:
     return f" (rule: {name})" if name else ""
 
 
-def _why_paused(owner: CallOwner, call: Call, until: float, now: float) -> str:
+def _why_delayed(owner: CallOwner, call: Call, until: float, now: float) -> str:
     left_s = max(0.0, until - now)
     if call.failures:
         return f"attempt {call.failures + 1} of {call.header.retries + 1} begins in {left_s:.1f} s"
@@ -444,7 +444,7 @@ def _lines(owner: CallOwner, call: Call, policy: str, executors: ExecutorTable) 
             if at > since:
                 yield at, f"it waited for {at - since:.3f} s until its executor had capacity"
             yield from _picks(each, owner.plans.functions_of(header.target), policy, executors)
-        elif event == events.RETRY and isinstance(state, Paused):
+        elif event == events.RETRY and isinstance(state, Delayed):
             attempts += 1
             yield at, f"attempt {attempts} has failed: {_without_text(state.error or '')}"
         elif event == events.END and isinstance(state, Ended) and not header.is_step:

@@ -16,9 +16,9 @@ from typing import Any, Final
 from ray_sched.core.calls.call import Call, Header, header_of
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.programs import Programs, is_program
-from ray_sched.core.calls.states import Ended, Paused
+from ray_sched.core.calls.states import Delayed, Ended
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.cloudburst.original_messages import OriginalCall, split
+from ray_sched.core.cloudburst.cloudburst_messages import CloudburstCall, split
 from ray_sched.core.jobs.input_aliases import NamedInputs
 from ray_sched.core.lifecycle.admission import Refusals
 from ray_sched.core.lifecycle.options import check_options
@@ -107,7 +107,7 @@ class CallRequests:
         self._link = link
         self.accepted: dict[tuple[Any, bytes], list[bytes]] = {}
         """The numbers of accepted requests that have no reply yet, by socket and client."""
-        self.paused: list[tuple[Call, Peer, Reply]] = []
+        self.delayed: list[tuple[Call, Peer, Reply]] = []
         """Paused calls with a direct response, and their replies.
 
         An original client waits for such a response for one second after the reply. It takes a later one for
@@ -119,10 +119,10 @@ class CallRequests:
         requests, self.accepted = self.accepted, {}
         for (socket, client), numbers in requests.items():
             self._reply((socket, [client, ACCEPTED, b""], False), Reply(b"".join(numbers)))
-        paused, self.paused = self.paused, []
-        for call, peer, reply in paused:
-            if isinstance(call.state, Paused):
-                self.paused.append((call, peer, reply))
+        delayed, self.delayed = self.delayed, []
+        for call, peer, reply in delayed:
+            if isinstance(call.state, Delayed):
+                self.delayed.append((call, peer, reply))
             else:
                 self._reply(peer, reply)
 
@@ -249,7 +249,7 @@ class CallRequests:
         if new and header.is_delayed and header.is_dag and header.name not in owner.plans:
             raise NoSuchDagError(f"no DAG {header.name!r} exists: create it first")
         if new and owner.mode.is_durable and not (header.key and owner.results.keys.is_taken(header)):
-            self._jobs.file.check_room(size)
+            self._jobs.file.check_space(size)
         return new
 
     def _check_stored(self, header: Header, arguments: list[bytes]) -> None:
@@ -371,26 +371,26 @@ class CallRequests:
             self._ledger.find(call.id, now)
             return cb.GenericResponse(success=self._owner.cancel(call.id, scope, now)).SerializeToString()
         if call.name or not call.calls:
-            return self._on_original(call, body, "calls", peer, now)
+            return self._on_cloudburst(call, body, "calls", peer, now)
         if len(call.calls) > BATCH_CALLS:
             raise BadMessageError(f"{len(call.calls)} calls in one message: the limit is {BATCH_CALLS}")
         refusals: Refusals = []
         for each in [parse(cb.FunctionCall, each) for each in call.calls]:
             id = each.id
             try:
-                self._submit_original(each, b"", "calls", peer[1][0], now)
+                self._submit_cloudburst(each, b"", "calls", peer[1][0], now)
             except RaySchedError as error:
                 refusals.append((id, error))
         return self._refuse(refusals) if refusals else self._accept_later(peer, "")
 
     def on_dag_call(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
-        return self._on_original(parse(cb.DagCall, body), body, "dag_calls", peer, now)
+        return self._on_cloudburst(parse(cb.DagCall, body), body, "dag_calls", peer, now)
 
     def on_queued_call(self, body: bytes, now: float) -> None:
         """Accept a call from a push port. Such a port has no reply, so a refusal is stored as the result."""
         call = parse(cb.FunctionCall, body)
         try:
-            self._submit_original(call, body, "queued_calls", b"", now)
+            self._submit_cloudburst(call, body, "queued_calls", b"", now)
         except RaySchedError as error:
             if 0 < len(call.response_key) <= self._max_name_bytes:
                 self._owner.results.refuse(split(call)[0], failure(str(error), code_of(error)))
@@ -412,19 +412,19 @@ class CallRequests:
         unfinished = [name for name, call in found.items() if call is not None and not call.has_ended]
         return shared_pb2.StringSet(keys=unfinished).SerializeToString()
 
-    def _on_original(
-        self, call: OriginalCall, body: bytes, counter: str, peer: Peer, now: float
+    def _on_cloudburst(
+        self, call: CloudburstCall, body: bytes, counter: str, peer: Peer, now: float
     ) -> AnyReply | None:
-        response_id, made = self._submit_original(call, body, counter, peer[1][0], now)
+        response_id, made = self._submit_cloudburst(call, body, counter, peer[1][0], now)
         if made is None and call.reply_to:
             return self._accept_later(peer, response_id)
-        if made is not None and isinstance(made.state, Paused) and made.header.to.address:
-            self.paused.append((made, peer, Reply(accepted(response_id))))
+        if made is not None and isinstance(made.state, Delayed) and made.header.to.address:
+            self.delayed.append((made, peer, Reply(accepted(response_id))))
             return None
         return accepted(response_id)
 
-    def _submit_original(
-        self, call: OriginalCall, body: bytes, counter: str, turn: bytes, now: float
+    def _submit_cloudburst(
+        self, call: CloudburstCall, body: bytes, counter: str, turn: bytes, now: float
     ) -> tuple[str, Call | None]:
         """Accept a call. Return the id for the reply, and the call of an original client.
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from ray_sched.cluster.messages import HandedOverResults
 from ray_sched.core.calls.call import Call
-from ray_sched.core.calls.states import GIVE_UP, Ended, Forgotten, HandedOver, Paused
+from ray_sched.core.calls.states import GIVE_UP, Delayed, Ended, Forgotten, HandedOver
 from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.cloudburst.handed_over_calls import LATEST_CALLS
 from ray_sched.core.jobs.ledger import Ledger
@@ -21,7 +21,7 @@ from ray_sched.wire.calls_pb2 import Outcome
 
 SKIPPING_COST: Final = 25
 """Skipping a slice of other calls counts as dealing with this many calls."""
-LONGEST_PAUSE_S: Final = 60.0
+LONGEST_DELAY_S: Final = 60.0
 """A call that would wait longer for its time fails, because it would block its DAG's pins."""
 BUSY_S: Final = 7.5
 """An original executor that is silent for this time runs a function. An idle one reports every 5 s."""
@@ -40,7 +40,7 @@ class DrainSearch:
         self._dags = self._owner.plans.draining.keys() & dags
         self._drained = {*self._dags}
         self._keys: dict[DagId, deque[str]] = defaultdict(lambda: deque(maxlen=LATEST_CALLS))
-        self._originals: dict[DagId, set[Address]] = defaultdict(set)
+        self._cloudburst_executors: dict[DagId, set[Address]] = defaultdict(set)
 
     def run(self) -> Work[dict[DagId, HandedOverResults]]:
         """Return the DAGs whose only pending calls are with original executors. Raises KvsError."""
@@ -58,7 +58,9 @@ class DrainSearch:
             last = rows[-1][0]
             yield SKIPPING_COST
         return {
-            dag: HandedOverResults({*self._keys[dag]}, any(map(self._is_busy, self._originals[dag])))
+            dag: HandedOverResults(
+                {*self._keys[dag]}, any(map(self._is_busy, self._cloudburst_executors[dag]))
+            )
             for dag in self._drained
         }
 
@@ -71,13 +73,13 @@ class DrainSearch:
                 case HandedOver(executors):
                     if not header.to.address and GIVE_UP not in call.marks:
                         self._keys[dag].append(header.key_of(call.id))
-                        self._originals[dag].update(executors)
-                case Paused(until) if until > now + LONGEST_PAUSE_S:
+                        self._cloudburst_executors[dag].update(executors)
+                case Delayed(until) if until > now + LONGEST_DELAY_S:
                     reason = f"DAG {dag.name!r} was deleted before this call was due"
                     self._owner.interrupt(call, Outcome.NOT_RUN, reason, failure(reason, cb.NO_SUCH_DAG), now)
                 case _:
                     self._drained.discard(dag)
 
-    def _is_busy(self, original: Address) -> bool:
-        executor = self._executors.get(original)
+    def _is_busy(self, address: Address) -> bool:
+        executor = self._executors.get(address)
         return executor is None or self._work.now - executor.last_seen >= BUSY_S

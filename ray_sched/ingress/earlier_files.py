@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from ray_sched.core.calls.destination import Destination
+from ray_sched.core.cloudburst.cloudburst_messages import split
 from ray_sched.core.cloudburst.handed_over_calls import INGRESS_ENDED, LAST_SENDS_S
-from ray_sched.core.cloudburst.original_messages import split
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.journal.record_file import read, restored
 from ray_sched.serialization.values import failure

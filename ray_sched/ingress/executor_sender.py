@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 import zmq
 
-from ray_sched.core.cloudburst.original_messages import CALL, SCHEDULE, TRIGGER
+from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE, TRIGGER
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.errors import BadMessageError
 from ray_sched.ingress.port_watch import PortWatch
@@ -27,7 +27,7 @@ from ray_sched.ingress.request_ports import Drop
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.ports import Layout, tcp
-from ray_sched.wire.sockets import Channels, make_room
+from ray_sched.wire.sockets import Channels, raise_socket_limit
 
 HELD: Final = (CALL, SCHEDULE, TRIGGER)
 """Kinds of message that are held, in the order in which they are sent. Pins are not held: the Policy notices
@@ -56,7 +56,7 @@ EXECUTOR_PORTS: Final = ("pin", "call", "schedule", "trigger")
 class SendOutcome(Enum):
     FULL = auto()
     """The first message is held for the executor."""
-    ROOM = auto()
+    HAS_CAPACITY = auto()
     """None is held any more, and there is room again."""
     UNSENDABLE = auto()
     """The executor does not take messages that cannot be held."""
@@ -75,7 +75,7 @@ class ExecutorSender:
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], layout: Layout, drop: Drop, keys: Keys | None = None
     ) -> None:
-        most = make_room(context)
+        most = raise_socket_limit(context)
         # No host names, because looking one up would block the loop.
         self._sockets = Channels(context, most, host_names=False, keys=keys)
         # An unpin that waits in a socket for a lost executor would reach its successor, after the new pin.
@@ -186,9 +186,9 @@ class ExecutorSender:
 
     def _hold(self, address: Address, kind: str, messages: list[bytes], now: float) -> None:
         of_executor = self._held[address]
-        room = max(0, MAX_HELD - sum(map(len, of_executor.values())))
-        of_executor[kind].extend([(now, message) for message in messages[:room]])
-        self._drop_all(address, kind, messages[room:])
+        capacity = max(0, MAX_HELD - sum(map(len, of_executor.values())))
+        of_executor[kind].extend([(now, message) for message in messages[:capacity]])
+        self._drop_all(address, kind, messages[capacity:])
 
     def _drop_all(self, address: Address, kind: str, messages: Iterable[bytes]) -> None:
         for message in messages:
@@ -213,15 +213,15 @@ class ExecutorSender:
                     self._drop_all(address, kind, (messages.popleft()[1],))
                 if kind == SCHEDULE:
                     schedules_left = bool(left)
-            if any(of_executor.values()) or not self._has_room(address, of_executor):
+            if any(of_executor.values()) or not self._has_capacity(address, of_executor):
                 held[address] = of_executor
             else:
-                self._reports.append(SendReport(SendOutcome.ROOM, address))
+                self._reports.append(SendReport(SendOutcome.HAS_CAPACITY, address))
 
-    def _has_room(self, address: Address, kinds: Iterable[str]) -> bool:
+    def _has_capacity(self, address: Address, kinds: Iterable[str]) -> bool:
         """Return whether the executor's sockets take more. They may not, if the held messages were
         dropped."""
-        return all([self._sockets.has_room(self._place(address, kind)) for kind in kinds])
+        return all([self._sockets.has_capacity(self._place(address, kind)) for kind in kinds])
 
     def give_up(self, address: Address, linger_ms: int = 0) -> None:
         """Drop all messages for an executor that left, so that its successor does not get them.

@@ -24,7 +24,7 @@ from ray_sched.cluster.messages import (
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.catalog.members import is_same_store
-from ray_sched.core.cloudburst.original_messages import CALL, SCHEDULE
+from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.pins.events import parse_answer_name
 from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Executor, Status
@@ -109,28 +109,28 @@ class ExecutorUpdates:
             self._on_state(address, message, len(body), now)
 
     def _on_state(self, address: Address, message: internal_pb2.ThreadStatus, size: int, now: float) -> None:
-        kind, is_ours = kinds.of_status(message), bool(message.session)
-        if not is_ours and size > self._config.constants.max_control_bytes:
+        kind, is_native = kinds.of_status(message), bool(message.session)
+        if not is_native and size > self._config.constants.max_control_bytes:
             raise BadMessageError(f"a status of {size} bytes is too large")
-        if is_ours and self._owner.sessions.is_outdated(address, message):
+        if is_native and self._owner.sessions.is_outdated(address, message):
             return
         # Only a shared executor names its store. It is not used while either store is unknown.
         if message.HasField("store") and (self._config.join or not is_same_store(message.store, self.store)):
             self._warn_not_shared(address, message.store)
             return
         running = message.running or message.serves_ours
-        if running and not is_ours:
+        if running and not is_native:
             self._look_for_restart(address, message, now)
         if self._table.on_unchanged_status(
-            address, message.functions, message.utilization, running, kind, message.process, now, is_ours,
+            address, message.functions, message.utilization, running, kind, message.process, now, is_native,
             message.labels,
         ):  # fmt: skip
             self._counts["statuses"] += 1
         elif not self._apply_status(self._status_of(message, size), now):
             return
-        if is_ours and self._startup.is_restored:
+        if is_native and self._startup.is_restored:
             self._owner.on_status(address, message, now)
-        if running and not is_ours:
+        if running and not is_native:
             self._out.ports.on_status(address)
         else:
             self._forget_port(address)
@@ -294,7 +294,7 @@ class ExecutorUpdates:
         for outcome, address, kind, message in self._out.flush(now):
             if outcome is SendOutcome.DROPPED:
                 self._on_unsent(kind, message)
-            elif outcome is SendOutcome.ROOM:
+            elif outcome is SendOutcome.HAS_CAPACITY:
                 self._table.relieve(address)
                 self._events.add(SendsResumed(address))
             else:

@@ -61,7 +61,7 @@ class _PortRequests:
         self.unanswered = 0
         self.bytes = 0
 
-    def has_room(self, size: int) -> bool:
+    def has_capacity(self, size: int) -> bool:
         return self.unanswered < MAX_FORWARDED and (
             self.bytes + size <= MAX_FORWARDED_BYTES or not self.unanswered
         )
@@ -99,7 +99,7 @@ class RequestForwarding:
     def forward(self, port: int, body: bytes, peer: Peer, now: float) -> None:
         """Forward a request; the reply goes out later. Raises NoResourcesError if too many are unanswered."""
         kind, size = self._kinds[port], len(body)
-        if not kind.has_room(size):
+        if not kind.has_capacity(size):
             raise NoResourcesError(
                 f"the scheduler has {kind.unanswered} pending requests of this type: try again"
             )

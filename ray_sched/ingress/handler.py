@@ -36,7 +36,7 @@ from ray_sched.core.calls.programs import Program, Programs, detached, program_o
 from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.catalog.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.clock import SteadyClock
-from ray_sched.core.cloudburst.original_messages import CALL
+from ray_sched.core.cloudburst.cloudburst_messages import CALL
 from ray_sched.core.jobs.ledger import SHELVED_S
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement import release_switch
@@ -209,7 +209,7 @@ class CallHandler:
         )  # fmt: skip
         self._pending: Final = (
             self.work.begun, *owner.pending, owner.table.changed, owner.table.with_files,
-            owner.rules.limits.new_starts, owner.blobs.to_remove, effects.to_originals, *self._for_outside,
+            owner.rules.limits.new_starts, owner.blobs.to_remove, effects.to_cloudburst, *self._for_outside,
         )  # fmt: skip
         """A part says that it has work by filling one of these. A plain call leaves all of them empty."""
 
@@ -222,7 +222,7 @@ class CallHandler:
     def is_due(self) -> object:
         """True if there is something to do soon, even if no messages come."""
         requests = self.requests
-        return requests.accepted or requests.paused or self.startup.deferred or self._waiting.count
+        return requests.accepted or requests.delayed or self.startup.deferred or self._waiting.count
 
     def due_at(self) -> float:
         """Return when `flush` has something to do."""
@@ -268,8 +268,8 @@ class CallHandler:
         """Save, and send the new calls. Original clients poll for a result from their reply on."""
         if self.startup.phase is not RESTORING:
             self._journal.save()
-            if self._effects.to_originals:
-                self._send_to_originals(time.monotonic())
+            if self._effects.to_cloudburst:
+                self._send_to_cloudburst(time.monotonic())
             elif self._effects.to_executors and not any(self._pending):  # else `flush` has to decide first
                 self._send(time.monotonic())
 
@@ -286,17 +286,17 @@ class CallHandler:
                 self._out.send_typed(*message)
             to_executors.clear()
 
-    def _send_to_originals(self, now: float) -> None:
-        sends = self.owner.effects.to_originals
+    def _send_to_cloudburst(self, now: float) -> None:
+        sends = self.owner.effects.to_cloudburst
         self._out.put_calls(sends)
         if CALL in map(_port_of, sends):
-            for address in [original.address for original, port, _ in sends if port == CALL]:
+            for address in [executor.address for executor, port, _ in sends if port == CALL]:
                 self._events.add(ExecutorBusy(address, now))
         sends.clear()
 
     def _follow_up(self, now: float) -> None:
-        if self._effects.to_originals:
-            self._send_to_originals(now)
+        if self._effects.to_cloudburst:
+            self._send_to_cloudburst(now)
         if self._out.has_work:
             self.executors.flush(now)
         if now >= self.jobs.due_at:
@@ -474,7 +474,7 @@ class CallHandler:
         if outcome is not UpdateOutcome.APPLIED:
             return
         self.owner.stats.update()
-        self._dispatcher.routes.clear()
+        self._dispatcher.targets.clear()
         if update.is_snapshot:
             plans.clear()
         plans.learn(update.dags, update.draining)
@@ -500,7 +500,7 @@ class CallHandler:
         before_us = max(self._registered_us, self._functions.codes.get(function, 0))
         self._registered_us = max(time.time_ns() // 1000, before_us + 1)
         self._functions.codes[function] = self._registered_us
-        self._dispatcher.routes.clear()
+        self._dispatcher.targets.clear()
 
     def learn_executors(self, known: Known, now: float) -> None:
         """Start with the executors that the Policy knows."""

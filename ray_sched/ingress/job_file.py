@@ -83,7 +83,7 @@ EXPIRED_AT_ONCE: Final = 2000
 MAX_PAGE: Final = 1000
 MAX_PAGE_BYTES: Final = 1 << 23
 USES_KEPT_S: Final = 86_400.0
-ROOM_BYTES: Final = RESERVE_BYTES + (1 << 20)
+MIN_FREE_BYTES: Final = RESERVE_BYTES + (1 << 20)
 """The disk space that new jobs must leave free for accepted jobs and their results."""
 
 
@@ -132,7 +132,7 @@ class JobFile:
                     with self._writer.transaction():
                         for statement in TABLES:
                             self._writer.execute(statement)
-                self._has_index = complete_index(self._writer, self._lister, ROOM_BYTES)
+                self._has_index = complete_index(self._writer, self._lister, MIN_FREE_BYTES)
                 if self.is_durable:
                     self._log = os.open(f"{self.path}-wal", os.O_RDONLY | os.O_CLOEXEC)
                     os.fdatasync(self._log)  # the process before may have died between a commit and its sync
@@ -250,13 +250,13 @@ class JobFile:
         """Return whether the store that shares this file has a store key."""
         return bool(self._read("SELECT 1 FROM parts WHERE key = ? LIMIT 1", key))
 
-    def check_room(self, size: int) -> None:
+    def check_space(self, size: int) -> None:
         """Raise KvsError unless the disk, or the file itself, has room for new jobs of this size."""
         with self._as_kvs_error():
             disk = os.statvfs(self.path)
-        if disk.f_bavail * disk.f_frsize < ROOM_BYTES + 2 * size:
+        if disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES + 2 * size:
             [(free_pages,)] = self._read("PRAGMA freelist_count")
-            if free_pages * PAGE_BYTES < ROOM_BYTES - RESERVE_BYTES + 2 * size:
+            if free_pages * PAGE_BYTES < MIN_FREE_BYTES - RESERVE_BYTES + 2 * size:
                 raise self._full()
 
     # --- for the thread that commits ---

@@ -408,7 +408,7 @@ class JobHandler:
         check_texts(parse(CallHeader, message.header), self._max_name_bytes)
         row = self.schedules.row_of(message, now)
         if self.file.is_durable and row != self.schedules.by_name.get(row.name):
-            self.file.check_room(message.ByteSize())
+            self.file.check_space(message.ByteSize())
         self._set_schedule(row.name, row, peer, listed(row).SerializeToString())
 
     def on_unschedule(self, body: bytes, peer: Peer, now: float) -> None:

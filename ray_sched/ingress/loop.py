@@ -69,7 +69,7 @@ from ray_sched.wire.membership import Membership
 from ray_sched.wire.readiness import Readiness, Socket, has_message
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import KEEP_ALIVE, bind, greets, new_context, refuses, take_request
-from ray_sched.wire.versions import ONLY_OURS, Versions
+from ray_sched.wire.versions import ONLY_NATIVE, Versions
 
 log = logging.getLogger(__name__)
 
@@ -446,8 +446,8 @@ class IngressLoop:
         """Return what the group tells a client about itself."""
         config, executors = self._config, self.calls.table.executors.values()
         # A group that starts no executors may wait for original ones.
-        starts_ours = bool(config.ray_address or config.executors_on_host)
-        are_all_ours = all(each.takes_runs for each in executors) if executors else starts_ours
+        starts_native = bool(config.ray_address or config.executors_on_host)
+        are_all_native = all(each.takes_runs for each in executors) if executors else starts_native
         sessions = self.calls.owner.sessions.by_address.values()
         present = sum(each.kind == kinds.CPU for each in executors)
         on_host = max(present, config.executors_on_host - config.executor.gpu_count)
@@ -463,7 +463,7 @@ class IngressLoop:
         is_true = {
             message_types.OWNS_CALLS: True,
             message_types.HAS_JOBS: True,
-            ONLY_OURS: are_all_ours and config.standalone and config.kvs.host == "embedded",
+            ONLY_NATIVE: are_all_native and config.standalone and config.kvs.host == "embedded",
             message_types.PAUSES: True,
             message_types.RUNS_NOW: True,
             message_types.BLOCKS: True,

@@ -15,8 +15,8 @@ PRECISION_S: Final = 0.01
 THRESHOLDS: Final = 10_000, 0, 2**30
 """The thresholds for `gc`. A collection covers two rounds of objects at most, and none is a full one."""
 SMALL_TABLE: Final = 5000
-LEAST_PAUSE_S: Final = 60.0
-LONGEST_PAUSE_S: Final = 86_400.0
+SHORTEST_INTERVAL_S: Final = 60.0
+LONGEST_INTERVAL_S: Final = 86_400.0
 
 
 class TurnTimer:
@@ -44,8 +44,8 @@ class Collector:
         """Make the collections that are due. `calls` is the size of the table."""
         if calls > SMALL_TABLE:  # Python counts no new objects while as many old ones are freed
             gc.collect(1)
-        pause_s = LEAST_PAUSE_S if calls <= SMALL_TABLE else LONGEST_PAUSE_S
+        interval_s = SHORTEST_INTERVAL_S if calls <= SMALL_TABLE else LONGEST_INTERVAL_S
         has_survivors = gc.get_count()[2] > 0
-        if has_survivors and now >= self._collected_at + pause_s:
+        if has_survivors and now >= self._collected_at + interval_s:
             self._collected_at = now
             gc.collect()

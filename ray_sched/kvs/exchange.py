@@ -36,9 +36,9 @@ from ray_sched.wire.sizes import MAX_STORE_KEY_BYTES
 Results = dict[str, Lattice | None]
 M = TypeVar("M", anna.KeyAddressResponse, anna.KeyResponse)
 
-PAUSE_S: Final = 0.02
-"""Mean pause after the first try. Each further pause is twice as long, up to `MAX_PAUSE_S`."""
-MAX_PAUSE_S: Final = 0.5
+FIRST_BACKOFF_S: Final = 0.02
+"""Mean pause after the first try. Each further pause is twice as long, up to `LONGEST_BACKOFF_S`."""
+LONGEST_BACKOFF_S: Final = 0.5
 SLOWEST_BYTES_PER_S: Final = 1 << 20
 """A large request gets extra time: as long as its bytes take at this speed."""
 MAX_CACHED_KEYS: Final = 100_000
@@ -438,8 +438,8 @@ class Exchange:
             return self._fail(operation, self._failure(operation))
         operation.pending = dict.fromkeys(operation.pending, "")
         operation.unlocated = set()
-        pause_s = min(PAUSE_S * 2 ** (operation.tries - 1), MAX_PAUSE_S)
-        self._set_timer(operation, now + pause_s * self._rng.uniform(0.5, 1.5))
+        backoff_s = min(FIRST_BACKOFF_S * 2 ** (operation.tries - 1), LONGEST_BACKOFF_S)
+        self._set_timer(operation, now + backoff_s * self._rng.uniform(0.5, 1.5))
         return []
 
     def _failure(self, operation: Operation) -> RaySchedError:

@@ -123,7 +123,7 @@ class LargeValues:
         for _ in range(emptied):
             self._unused.popleft()
 
-    def make_room(self) -> bool:
+    def make_space(self) -> bool:
         """Delete all unused values, also those that clients are reading. Returns whether there were any."""
         self._unused += self._spared
         self._spared.clear()

@@ -15,7 +15,7 @@ from ray_sched.kvs.lattices import (
     SetLattice,
     SingleCausal,
 )
-from ray_sched.serialization.values import dumps, dumps_as_original, loads
+from ray_sched.serialization.values import dumps, dumps_as_cloudburst, loads
 
 
 def object_in(lattice: Lattice) -> Any:
@@ -41,7 +41,7 @@ def payload_of(lattice: Lattice) -> bytes:
     )
 
 
-def set_lattice(members: Iterable[Any], as_original: bool = False) -> SetLattice:
-    """Return a set for the store, where two members are equal if their bytes are. With `as_original`, these
+def set_lattice(members: Iterable[Any], as_cloudburst: bool = False) -> SetLattice:
+    """Return a set for the store, where two members are equal if their bytes are. With `as_cloudburst`, these
     are the bytes that original programs write."""
-    return SetLattice(frozenset(map(dumps_as_original if as_original else dumps, members)))
+    return SetLattice(frozenset(map(dumps_as_cloudburst if as_cloudburst else dumps, members)))

@@ -36,7 +36,7 @@ from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_ALL, KVS_ROUTING, KVS_ROUTING_THREADS, KVS_STORAGE, tcp
 from ray_sched.wire.readiness import Readiness, Waker
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
-from ray_sched.wire.sockets import Channels, bind_pull, make_room, new_context, receive_batch
+from ray_sched.wire.sockets import Channels, bind_pull, new_context, raise_socket_limit, receive_batch
 
 logger = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ class KvsServer:
     ) -> None:
         self.ip = ip
         self._open = store if callable(store) else lambda: store
-        self._room_bytes = self._small_room_bytes = 0
+        self._budget_bytes = self._small_budget_bytes = 0
         """What is left of `MAX_ANSWER_BYTES` and `BATCH_BYTES` for the answers to a batch."""
         self._keys = keys
         self._users = users
@@ -100,7 +100,7 @@ class KvsServer:
         if self._thread is not None:
             raise KvsError("the key-value server is already started")
         context = new_context()
-        connections = make_room(context)
+        connections = raise_socket_limit(context)
         self._authenticator = Authenticator(context, self._keys, self._users)
         try:
             # Original clients pick one of Anna's routing threads.
@@ -182,7 +182,7 @@ class KvsServer:
         ready, _ = readiness.wait(max(0.0, due - time.monotonic()))
         self._changes.renew()
         now = time.monotonic()
-        self._room_bytes, self._small_room_bytes = MAX_ANSWER_BYTES, BATCH_BYTES
+        self._budget_bytes, self._small_budget_bytes = MAX_ANSWER_BYTES, BATCH_BYTES
         for socket in ready:
             messages = receive_batch(socket, readiness, BATCH, BATCH_BYTES)
             if socket is storage:
@@ -314,19 +314,19 @@ class KvsServer:
             size = len(payload)
         if reads_parts and self._goes_in_parts(lattice, size):
             self._offer(answer, lattice, payload)
-        elif size > self._room_bytes < MAX_ANSWER_BYTES or size > MAX_WHOLE_BYTES:
+        elif size > self._budget_bytes < MAX_ANSWER_BYTES or size > MAX_WHOLE_BYTES:
             # A small request may name a large key many times.
             answer.lattice_type = anna.NONE
             answer.error = anna.TIMEOUT
         else:
-            self._room_bytes -= size
-            self._small_room_bytes -= size
+            self._budget_bytes -= size
+            self._small_budget_bytes -= size
             answer.payload = payload or lattice.serialize()
 
     def _goes_in_parts(self, lattice: Lattice, size: int) -> bool:
         if size <= SMALL_BYTES:
             return False
-        return size > self._small_room_bytes or (isinstance(lattice, LargeLWW) and size > PART_BYTES)
+        return size > self._small_budget_bytes or (isinstance(lattice, LargeLWW) and size > PART_BYTES)
 
     def _offer(self, answer: anna.KeyTuple, lattice: Lattice, payload: bytes) -> None:
         """Let the client read a value in parts. An LWW lattice needs no `payload`."""

@@ -289,12 +289,12 @@ class Store:
                 if self._expiries.get(key) == expiry:
                     self.remove(key)
                     if key in self._values:
-                        pause_s = min(max(now - expiry, MIN_RECHECK_S), MAX_RECHECK_S)
-                        heapq.heappush(self._next_expiries, (now + pause_s, key, expiry))
+                        interval_s = min(max(now - expiry, MIN_RECHECK_S), MAX_RECHECK_S)
+                        heapq.heappush(self._next_expiries, (now + interval_s, key, expiry))
 
     # --- large values ---
 
-    def check_room(self, key: str, added_bytes: int) -> None:
+    def check_space(self, key: str, added_bytes: int) -> None:
         """Raise StoreFullError if there is no room for a new value of this key that counts this much."""
         value = self._values.get(key)
         if self.bytes + added_bytes - (0 if value is None else value.bytes) > self._max_bytes_for(key):
@@ -373,7 +373,7 @@ class Store:
         try:
             self._file.commit(batch)
         except DiskFullError:
-            if not self.large.make_room():
+            if not self.large.make_space():
                 raise
             self._file.commit(batch)
 

@@ -235,7 +235,7 @@ class StoreFile:
 
     def __init__(self, path: str, lock_timeout_s: float, *, scratch: bool) -> None:
         self.path = os.path.realpath(path)
-        self._room_bytes = 0
+        self._budget_bytes = 0
         """How much may be written before the room on the disk is checked again."""
         self._upgrading = ExitStack()
         self._connection = _connect(self.path, lock_timeout_s, "OFF" if scratch else "NORMAL")
@@ -348,7 +348,7 @@ class StoreFile:
                     rows.append((key, number, lattice.type, payload, large))
                     size += len(payload)
         if rows or parts:
-            self._check_room(size)
+            self._check_space(size)
         write = self._connection.executemany
         try:
             with self._connection.transaction():
@@ -374,15 +374,15 @@ class StoreFile:
                 raise DiskFullError(f"the disk of {self.path} is full") from error
             raise
 
-    def _check_room(self, size: int) -> None:
+    def _check_space(self, size: int) -> None:
         """Raise DiskFullError if a write needs the disk's reserve for deleting, and the file has no free
         pages.
         """
-        self._room_bytes -= size
-        if self._room_bytes >= 0:
+        self._budget_bytes -= size
+        if self._budget_bytes >= 0:
             return
         free_bytes = self._connection.free_bytes() - RESERVE_BYTES - size
-        self._room_bytes = min(free_bytes, CHECKED_BYTES)
+        self._budget_bytes = min(free_bytes, CHECKED_BYTES)
         if free_bytes < 0:
             (free_pages,) = self._connection.execute("PRAGMA freelist_count").fetchone()
             if free_pages * PAGE_BYTES < 2 * size + SPLIT_BYTES:
@@ -415,7 +415,7 @@ def sync_folder(path: str) -> None:
         os.close(folder)
 
 
-def keep_room_to_open(path: str) -> None:
+def reserve_space_to_open(path: str) -> None:
     """Allocate the reserve of a closed store, as far as there is room, so that it opens on a full disk."""
     with suppress(OSError):
         for size in range(SPLIT_BYTES, RESERVE_BYTES + 2 * SPLIT_BYTES, SPLIT_BYTES):  # the log and its index

@@ -53,7 +53,7 @@ class Uploads:
         if part >= MAX_PARTS:
             raise BadMessageError(f"a value must have at most {MAX_PARTS} parts")
         large = self._store.large
-        self._store.check_room(key, large.counted(self._bytes + len(content)))
+        self._store.check_space(key, large.counted(self._bytes + len(content)))
         upload = self._uploads.get(id) or _Upload(large.new_number())
         self._store.on_failure(partial(self._set_size, id, part, upload.sizes.get(part)))
         self._uploads[id] = upload
@@ -84,7 +84,7 @@ class Uploads:
         if kind == anna.LWW:
             lattice: Lattice = LargeLWW(LWW.parse(payload).timestamp, stored)
         else:  # the store merges such a value in memory
-            self._store.check_room(key, upload.bytes)
+            self._store.check_space(key, upload.bytes)
             lattice = join(kind, payload, [*map(stored.read, range(count))])
             self._store.discard_on_commit(upload.number)
         self._forget(id)

@@ -279,7 +279,7 @@ class Relay:
         client, origin = self._owners[socket]
         client.paused.discard(socket)
         for _ in range(BATCH):
-            if not client.session.has_room:
+            if not client.session.has_capacity:
                 client.paused.add(socket)
                 return
             try:
@@ -308,7 +308,7 @@ class Relay:
 
     def _resume(self, client: _Client) -> None:
         """Read the sockets again that were paused, if the client has confirmed enough."""
-        for socket in client.paused if client.session.has_room else ():
+        for socket in client.paused if client.session.has_capacity else ():
             self._readiness.check(socket)
 
     # --- sessions ---

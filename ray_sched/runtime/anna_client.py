@@ -10,23 +10,23 @@ from ray_sched.errors import InvalidArgumentError, LatticeMismatchError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import parse_lattice
 from ray_sched.kvs.objects import object_in, set_lattice
-from ray_sched.serialization.values import dumps, dumps_as_original
+from ray_sched.serialization.values import dumps, dumps_as_cloudburst
 from ray_sched.wire.codec import check_name
 
 
-def put_as_original(kvs: KvsClient, key: str, value: Any) -> None:
+def put_as_cloudburst(kvs: KvsClient, key: str, value: Any) -> None:
     """Store a value in the bytes that original programs write. Sets at one store key are united."""
     if not isinstance(value, set):
         # Empty bytes are pickled, because an empty value stands for a deleted key.
-        kvs.put_bytes(key, dumps_as_original(value) or dumps(value))
+        kvs.put_bytes(key, dumps_as_cloudburst(value) or dumps(value))
         return
     try:
-        kvs.put(key, set_lattice(value, as_original=True))
+        kvs.put(key, set_lattice(value, as_cloudburst=True))
     except LatticeMismatchError:  # it holds an ordinary value, perhaps a set from one of our clients
         lattice = kvs.get(key)
         held = None if lattice is None else object_in(lattice)
         members = held | value if isinstance(held, (set, frozenset)) else value
-        kvs.put_many({key: set_lattice(members, as_original=True)}, replaces=True)
+        kvs.put_many({key: set_lattice(members, as_cloudburst=True)}, replaces=True)
 
 
 class AnnaClient:

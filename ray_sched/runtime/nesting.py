@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 POLLING_S: Final = 0.5
-ROOM_S: Final = 0.1
+LENDING_S: Final = 0.1
 
 
 class Home(NamedTuple):
@@ -64,7 +64,7 @@ class Caller:
 
     depth: int
     """The depth of its own call."""
-    make_room: Callable[..., AbstractContextManager[None]]
+    lend_capacity: Callable[..., AbstractContextManager[None]]
     """Returns a context in which the executor may run deeper calls; with the argument True, all calls."""
     library: Any = None
     """What functions from `Client.register` get as their first argument."""
@@ -276,33 +276,34 @@ def held_locks() -> dict[str, tuple[str, bool]]:
     return locks
 
 
-_NO_ROOM_NEEDED = nullcontext()
+_NOTHING_TO_LEND = nullcontext()
 
 
 def waiting() -> AbstractContextManager[None]:
     """Return a context in which this thread waits for the result of a call."""
     function = current()
-    return _NO_ROOM_NEEDED if function is None else function.make_room()
+    return _NOTHING_TO_LEND if function is None else function.lend_capacity()
 
 
 def keeping_executor() -> AbstractContextManager[None]:
     """Return a context in which this thread's waits make no room: it waits for the group, not for a call."""
     function = current()
     if function is None:
-        return _NO_ROOM_NEEDED
-    return using(caller, replace(function, make_room=nullcontext))
+        return _NOTHING_TO_LEND
+    return using(caller, replace(function, lend_capacity=nullcontext))
 
 
 def waiting_for_reader() -> AbstractContextManager[None]:
     """Return a context in which a generator waits for its reader, who may wait for a call of any depth."""
     function = current()
-    return _NO_ROOM_NEEDED if function is None else function.make_room(True)
+    return _NOTHING_TO_LEND if function is None else function.lend_capacity(True)
 
 
-def pause_for_polling() -> float:
+def polling_wait_s() -> float:
     """Return how long `Future.done` has to wait in this thread.
 
-    A function that polls makes room for `ROOM_S` after each `POLLING_S`: the call may find no other executor.
+    A function that polls makes room for `LENDING_S` after each `POLLING_S`: the call may find no other
+    executor.
     """
     if (function := current()) is None or function.is_async:
         return 0.0
@@ -311,7 +312,7 @@ def pause_for_polling() -> float:
         function.polled_at = min(function.polled_at, now)
         return 0.0
     function.polled_at = now
-    return ROOM_S
+    return LENDING_S
 
 
 _awaiting: set[ExitStack] = set()
@@ -329,13 +330,13 @@ class Awaited(Generic[T]):
         if function is None or function.is_async:
             with nullcontext() if function is None else function.counting_wait():
                 return (yield from self._work.__await__())
-        with ExitStack() as room:
-            room.enter_context(function.make_room())
-            _awaiting.add(room)
+        with ExitStack() as lent:
+            lent.enter_context(function.lend_capacity())
+            _awaiting.add(lent)
             try:
                 return (yield from self._work.__await__())
             except GeneratorExit:  # the loop was dropped
-                threading.Thread(target=room.pop_all().close, daemon=True).start()
+                threading.Thread(target=lent.pop_all().close, daemon=True).start()
                 raise
             finally:
-                _awaiting.remove(room)
+                _awaiting.remove(lent)

@@ -144,7 +144,7 @@ def _is_in(file: str, line: int, function: str) -> bool:
 # --- for executors ---
 
 
-def is_ours(file: str, function: str) -> bool:
+def is_internal_frame(file: str, function: str) -> bool:
     """Return whether code belongs to this package, or to a function made by `pickling.by_value`."""
     return file.startswith(PACKAGE_FOLDER) or function.startswith("ray_sched_")
 
@@ -153,7 +153,7 @@ def trace_of(error: BaseException) -> str:
     """Return the traceback as text, from the user's first line on, with the error's causes and notes."""
     try:
         frames = BaseException.__dict__["__traceback__"].__get__(error)
-        while frames is not None and is_ours(
+        while frames is not None and is_internal_frame(
             frames.tb_frame.f_code.co_filename, frames.tb_frame.f_code.co_name
         ):
             frames = frames.tb_next

@@ -193,7 +193,7 @@ class Apps:
             return "it is preparing its packages"
         left = self._left_to_lender.get(kind_of(release))
         if left is None:
-            return "it is waiting for cluster capacity" if supply.lacks_room else ""
+            return "it is waiting for cluster capacity" if supply.lacks_capacity else ""
         if left:
             return "the cluster is full, so it replaces one executor of the old release"
         return (
@@ -286,9 +286,9 @@ class Apps:
         elif supply.error:
             table.fail(release, supply.error)
         elif time.monotonic() >= deadline:
-            reason = "the cluster has no capacity for it" if supply.lacks_room else "raise --timeout-s"
+            reason = "the cluster has no capacity for it" if supply.lacks_capacity else "raise --timeout-s"
             table.fail(release, f"its executor was not ready within {timeout_s:g} s: {reason}")
-        elif supply.lacks_room and (lender := table.serving(release.app)) is not None:
+        elif supply.lacks_capacity and (lender := table.serving(release.app)) is not None:
             executors = self._supply.get(kind_of(lender), ReleaseSupply()).ready
             self._left_to_lender.setdefault(kind, max(0, executors - 1))
 

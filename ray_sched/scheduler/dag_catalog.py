@@ -170,7 +170,7 @@ class DagCatalog:
         except RaySchedError as error:  # the Policy restarts
             raise NoResourcesError(f"DAG {dag.name!r} was not created, try again: {error}") from error
         self._pin_time.observe(time.monotonic() - began)
-        if result.waits_for_room:  # clients repeat such a request
+        if result.waits_for_capacity:  # clients repeat such a request
             raise QueueFullError(f"DAG {dag.name!r} is waiting for executors to start or become free")
         if result.reason:
             raise NoResourcesError(f"DAG {dag.name!r} was not created: {result.reason}")

@@ -67,7 +67,10 @@ class DrainingDags:
         return stored
 
     def keep_arguments(self, known: KnownDag, *, replaces: bool) -> None:
-        """Copy the function that gets a DAG's arguments: see `routes.py`. Raises the store's errors."""
+        """Copy the function that gets a DAG's arguments: see `dispatch/targets.py`.
+
+        Raises the store's errors.
+        """
         function, copy = arguments_of(known.dag.name), kept_arguments_of(known.id)
         if function in known.functions and (replaces or not self._store.has_function(copy)):
             self._store.copy_function(function, copy)

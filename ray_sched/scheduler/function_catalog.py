@@ -15,9 +15,9 @@ from ray_sched.code.signatures import traits_in
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.core.catalog.function_settings import (
+    NATIVE_FUNCTION,
     NO_SETTINGS,
     NO_TRAITS,
-    OUR_FUNCTION,
     FunctionSettings,
     Traits,
     checked,
@@ -98,7 +98,7 @@ class FunctionCatalog:
             raise InvalidArgumentError(kinds.unknown(function.kind, self._kinds))
         checked(function.name, function.batch_size, function.batch_wait_s, function.replicas)
         with self._lock:
-            self._registry.check_room_for_function(function.name)
+            self._registry.check_capacity_for_function(function.name)
         if key := stored_key(function.body):  # the client has uploaded it, because it is large
             function.body = self._store.take_upload(key)
         name, traits = function.name, traits_in(function.signature.encode())
@@ -113,7 +113,7 @@ class FunctionCatalog:
         )
         settings = _settings_in(record)
         with self._catalog.versions.changing(Item(FUNCTION, name)):
-            self._store.store_function(function, record, had_signature=earlier.is_ours)
+            self._store.store_function(function, record, had_signature=earlier.is_native)
             self._set_function(name, record, traits)
             # Clients and older schedulers read these lists.
             if has_other_kind := function.kind != self._updates.kinds.get(name, ""):
@@ -168,7 +168,7 @@ class FunctionCatalog:
         records, traits = self._store.function_records(stored), self._store.traits(stored)
         for name in stored:
             self._set_function(
-                name, records.get(name), OUR_FUNCTION if name in self.deployed else traits[name]
+                name, records.get(name), NATIVE_FUNCTION if name in self.deployed else traits[name]
             )
         for name in {*names}.difference(stored, self.deployed):
             self._forget_function(name)
@@ -249,7 +249,7 @@ class FunctionCatalog:
                 for name in deployed.keys() - self.deployed.keys():
                     self._registry.add_function(name)
                     self._updates.set_function(name, time.time_ns() // 1000)
-                    self._updates.set_traits(name, OUR_FUNCTION)
+                    self._updates.set_traits(name, NATIVE_FUNCTION)
                 self._updates.options = {name: by_name(each.options) for name, (_, each) in deployed.items()}
             self.deployed = deployed
             self._publish_all()

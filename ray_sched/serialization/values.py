@@ -27,7 +27,7 @@ from ray_sched.serialization.arrow_arrays import read_array
 from ray_sched.serialization.json_arrays import is_missing, is_pandas, rows_of
 from ray_sched.serialization.numpy_pickles import for_numpy_1
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.codec import delimited, original_error, parse
+from ray_sched.wire.codec import cloudburst_error, delimited, parse
 
 if TYPE_CHECKING:
     from pydantic_core import SchemaSerializer
@@ -59,7 +59,7 @@ def error_in(value: cb.Value) -> RefusedError | None:
     if value.type != cb.DEFAULT or len(body) > MAX_ERROR_BYTES or b"ERROR" not in body[:32]:
         return None
     pair = _pair_in(body)
-    return original_error(*pair) if pair is not None else None
+    return cloudburst_error(*pair) if pair is not None else None
 
 
 def may_be_error(result: bytes) -> bool:
@@ -342,10 +342,10 @@ def forms_of(obj: Any) -> list[bytes]:
 
     Original executors compare these bytes. Raises what pickling the object raises.
     """
-    return [*dict.fromkeys((dumps(obj), dumps_as_original(obj)))]
+    return [*dict.fromkeys((dumps(obj), dumps_as_cloudburst(obj)))]
 
 
-def dumps_as_original(obj: Any) -> bytes:
+def dumps_as_cloudburst(obj: Any) -> bytes:
     """Serialize an object into the bytes that original programs write on Python 3.8 or later.
 
     They pickle with protocol 5, and do not pickle bytes. Raises what pickling the object raises.
@@ -394,7 +394,7 @@ def as_error(obj: Any) -> RefusedError | None:
     """Return the exception that an `error_value` stands for; None for any other object."""
     if not (type(obj) is tuple and len(obj) == 2 and isinstance(obj[0], str) and isinstance(obj[1], bytes)):
         return None
-    return original_error(*obj)
+    return cloudburst_error(*obj)
 
 
 def stored_value(body: bytes) -> cb.Value:

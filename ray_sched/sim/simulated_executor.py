@@ -10,13 +10,13 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from ray_sched.core.cloudburst.original_messages import CALL, TRIGGER
+from ray_sched.core.cloudburst.cloudburst_messages import CALL, TRIGGER
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.placement.references import references_of
 from ray_sched.core.runs.events import Loaded, PinArrived, Run, ScheduleArrived, TriggerArrived
 from ray_sched.core.runs.load import CacheLog, ExecutorLoad, Utilization
 from ray_sched.core.runs.outcomes import Outcomes
-from ray_sched.core.runs.requests import DagRequest, OriginalRequest, RunRequest
+from ray_sched.core.runs.requests import CloudburstRequest, DagRequest, RunRequest
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.sim.clock import Clock
 from ray_sched.wire import calls_pb2 as pb
@@ -70,7 +70,7 @@ class Surroundings(Protocol):
 
 
 class SimulatedExecutor:
-    """It reports to the `groups`. Unless it `is_ours`, it speaks only the original protocol."""
+    """It reports to the `groups`. Unless it `is_native`, it speaks only the original protocol."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class SimulatedExecutor:
         cache: Cache,
         clock: Clock,
         world: Surroundings,
-        is_ours: bool,
+        is_native: bool,
     ) -> None:
         self.address = address
         self.labels: tuple[tuple[str, str], ...] = ()
@@ -87,7 +87,7 @@ class SimulatedExecutor:
         self._cache = cache
         self._clock = clock
         self._world = world
-        self._is_ours = is_ours
+        self._is_native = is_native
         self._queue = ExecutorQueue(
             max_functions=0, batch_size=1, limit=1_000_000,
             schedule_timeout_s=math.inf, trigger_timeout_s=math.inf, depart_timeout_s=math.inf,
@@ -122,7 +122,7 @@ class SimulatedExecutor:
             for request in self._outcomes.on_run(pb.Run.FromString(message), now):
                 self._queue.add(request)
         elif kind == CALL:
-            self._queue.add(OriginalRequest.of_call(cb.FunctionCall.FromString(message), 0))
+            self._queue.add(CloudburstRequest.of_call(cb.FunctionCall.FromString(message), 0))
         elif kind == TRIGGER:
             self._queue.handle(TriggerArrived(cb.DagTrigger.FromString(message)), now)
         else:
@@ -141,10 +141,10 @@ class SimulatedExecutor:
             self._queue.functions,
             utilization,
             self.is_there,
-            takes_runs=self._is_ours,
+            takes_runs=self._is_native,
             labels=self.labels,
         )
-        if not self._is_ours:
+        if not self._is_native:
             for group in self._groups:
                 self._world.on_report(group, status, None)
             return
@@ -171,7 +171,7 @@ class SimulatedExecutor:
         run_times_s, ends_at = dict[str, float](), now
         for name in request.header.functions:
             run_s = run_times_s[name] = self._world.run_time_s(request.id, name, 0 if run_times_s else misses)
-            if self._is_ours and run_s > (late_s := self._load.late_after_s(name)):
+            if self._is_native and run_s > (late_s := self._load.late_after_s(name)):
                 self._clock.at(ends_at + late_s, self._return_calls)
             ends_at += run_s
         self._clock.at(ends_at, self._end, request, run_times_s, now, hits, misses)
@@ -209,6 +209,6 @@ class SimulatedExecutor:
         for function, seconds in run_times_s.items():
             self._load.ran(function, seconds, now)
         is_due = self._load.due_at == now or not self._queue.queued
-        if is_due if self._is_ours else not request.header.dag:
+        if is_due if self._is_native else not request.header.dag:
             self.report()
         self._run_next()

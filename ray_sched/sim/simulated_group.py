@@ -91,11 +91,11 @@ class SimulatedGroup:
             pass
         for address, message, message_type in effects.to_executors:
             self._world.send(address, message_type, message)
-        for executor, port, message in effects.to_originals:
+        for executor, port, message in effects.to_cloudburst:
             self._world.send(executor.address, port, message)
         for _, (id, answer) in effects.to_callers:
             self._world.send_answer(id.decode(), answer)
-        for done in (effects.to_executors, effects.to_originals, effects.to_callers, effects.writes):
+        for done in (effects.to_executors, effects.to_cloudburst, effects.to_callers, effects.writes):
             done.clear()
         self._owner.table.records.clear()
         due_at = self._owner.dispatcher.due_at() if self.waiting else math.inf

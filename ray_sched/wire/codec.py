@@ -229,7 +229,7 @@ def error_name(reply: Reply) -> str:
     return cb.CloudburstError.Name(response.error)
 
 
-def original_error(text: str, response: bytes) -> errors.RefusedError | None:
+def cloudburst_error(text: str, response: bytes) -> errors.RefusedError | None:
     """Return the exception for the error value `(text, response)`; None for any other pair.
 
     Original executors store such a pair in place of a result: "ERROR: ..." and a serialized

@@ -102,7 +102,7 @@ class RelaySession:
         return self._unconfirmed[0][0] - 1 if self._unconfirmed else self._sent
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         return len(self._unconfirmed) < MAX_UNCONFIRMED and self._unconfirmed_bytes < MAX_UNCONFIRMED_BYTES
 
     @property

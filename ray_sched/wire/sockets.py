@@ -182,7 +182,7 @@ def check_response_address(address: str) -> None:
     )
 
 
-def make_room(context: zmq.Context[Socket]) -> int:
+def raise_socket_limit(context: zmq.Context[Socket]) -> int:
     """Let a new context have as many sockets as this process may open files for, and return their number."""
     import resource  # Windows has none, and only needs few sockets
 
@@ -273,7 +273,7 @@ class Channels:
             pass
         return sent
 
-    def has_room(self, address: str) -> bool:
+    def has_capacity(self, address: str) -> bool:
         """Return whether the address's socket takes another message. True if there is no socket yet."""
         found = self._sockets.get(address)
         return found is None or bool(int(found[0].getsockopt(zmq.EVENTS)) & zmq.POLLOUT)

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import ray_sched
 
 PYTHON: Final = "{}.{}".format(*sys.version_info)
-ONLY_OURS: Final = "only-ours"
+ONLY_NATIVE: Final = "only-ours"
 """Follows the versions if the group has no original executor, store or management node."""
 
 

@@ -19,7 +19,7 @@ from tests.waiting import eventually
 from tests.wire.fakes import FakeExecutor, FakeManagement, Mailbox, Pusher
 from tests.wire.fakes import messages as m
 
-HOST, MANAGEMENT, ORIGINAL = module_addresses(__name__, 3)
+HOST, MANAGEMENT, CLOUDBURST = module_addresses(__name__, 3)
 
 
 class Neighbours:
@@ -31,7 +31,7 @@ class Neighbours:
             **{
                 "executor.count": 0,
                 "executor.runtime_dir": str(folder),
-                "executor.scheduler_ips": (ORIGINAL, HOST),
+                "executor.scheduler_ips": (CLOUDBURST, HOST),
                 "constants.status_period_s": 0.1,
                 "constants.stats_period_s": 0.1,
                 "constants.flush_period_s": 0.05,
@@ -42,31 +42,31 @@ class Neighbours:
         self.pusher = stack.enter_context(closing(Pusher()))
         self.management = stack.enter_context(closing(FakeManagement(MANAGEMENT)))
         binds = {
-            "status": ports.tcp(ORIGINAL, ports.STATUS),
-            "continuation": ports.tcp(ORIGINAL, ports.CONTINUATION),
+            "status": ports.tcp(CLOUDBURST, ports.STATUS),
+            "continuation": ports.tcp(CLOUDBURST, ports.CONTINUATION),
         }
         self.scheduler = stack.enter_context(Mailbox(binds, parsers={"status": m.ThreadStatus.FromString}))
         self.actors = stack.enter_context(group(self.config))
         self.client = stack.enter_context(closing(ray_sched.connect(HOST)))
 
-    def connect_as_before_originals(self) -> None:
+    def connect_before_cloudburst_joins(self) -> None:
         """Replace `client` by one that takes the group for one without original programs."""
         with mock.patch("ray_sched.client.connecting.peer_of", return_value=Peer()):
             self.client = self.stack.enter_context(closing(ray_sched.connect(HOST)))
 
-    def our_executor(self, tid: int = 0, **options: Any) -> ExecutorServer:
+    def native_executor(self, tid: int = 0, **options: Any) -> ExecutorServer:
         executor = ExecutorServer(self.config, tid, **options)
         executor.start()
         self.stack.callback(executor.stop)
         self._await(HOST, tid)
         return executor
 
-    def original_executor(self, tid: int = 0, pusher: Pusher | None = None, **options: Any) -> FakeExecutor:
+    def cloudburst_executor(self, tid: int = 0, pusher: Pusher | None = None, **options: Any) -> FakeExecutor:
         executor = self.stack.enter_context(
-            FakeExecutor(ORIGINAL, tid, HOST, pusher or self.pusher, **options)
+            FakeExecutor(CLOUDBURST, tid, HOST, pusher or self.pusher, **options)
         )
         executor.report()
-        self._await(ORIGINAL, tid)
+        self._await(CLOUDBURST, tid)
         return executor
 
     def await_reports(self) -> None:

@@ -106,7 +106,7 @@ class Machine:
         self.kvs = stack.enter_context(KvsClient(HOST, HOST))
         self.written: list[str] = []
         """The keys of all large arguments that were ever stored."""
-        self.make = client.function(lambda pause_s=0.0: time.sleep(pause_s) or np.ones(SIZE // 8))
+        self.make = client.function(lambda interval_s=0.0: time.sleep(interval_s) or np.ones(SIZE // 8))
         self.total = client.function(lambda values: int(values.sum()))
         assert self.total(np.ones(1)).result(WAIT_S) == 1
 
@@ -154,8 +154,8 @@ def test_a_dag_with_two_readers_moves_nothing(machine: Machine) -> None:
     largest, add = client.function(lambda values: int(values.max())), client.function(lambda a, b: a + b)
 
     @client.dag
-    def both(pause_s):
-        values = machine.make(pause_s)
+    def both(interval_s):
+        values = machine.make(interval_s)
         return add(machine.total(values), largest(values))
 
     results = [both(0.0).result(WAIT_S)]
@@ -284,7 +284,7 @@ def test_other_programs_read_a_kept_result_from_the_store(machine: Machine) -> N
 def test_with_full_folders_results_go_straight_to_the_store(
     machine: Machine, producer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def no_room(*_: object) -> None:
+    def no_space(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     def work() -> None:
@@ -292,7 +292,7 @@ def test_with_full_folders_results_go_straight_to_the_store(
         machine.consume(future, prefix and prefix + future.id)
         assert future.result(WAIT_S).sum() == SIZE // 8
 
-    monkeypatch.setattr(ResultFolder, "add", no_room)
+    monkeypatch.setattr(ResultFolder, "add", no_space)
     produce, prefix = PRODUCERS.get(producer, (lambda make: make(), ""))
     assert moved_by(work).to_ingress < OVERHEAD
 
@@ -446,11 +446,11 @@ os.kill(os.getpid(), 9)
 """
 
 
-@pytest.mark.parametrize("room", [1.0, 0.0], ids=["store", "message"])
+@pytest.mark.parametrize("space", [1.0, 0.0], ids=["store", "message"])
 def test_linked_arguments_outlive_their_program(
-    machine: Machine, room: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    machine: Machine, space: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "MAX_WITH_GIVEN", room)
+    monkeypatch.setattr(store, "MAX_WITH_GIVEN", space)
     monkeypatch.setattr(transfers, "CONNECT_S", 0.1)
     command = [sys.executable, "-c", KILLED_AFTER_ITS_CALLS, str(tmp_path / "killed")]
     assert subprocess.run(command, check=False).returncode == -9

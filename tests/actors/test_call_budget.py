@@ -47,7 +47,7 @@ AS_IF_FAST = [
     # A timer with a period below the time of a counted call would run during each of them.
     (load, "REPEATS_S", (1.0, 1.0)),
     (io_thread, "BUSY_S", 1.0),
-    (io_thread, "IDLE_PAUSE_S", 1.0),
+    (io_thread, "IDLE_POLL_S", 1.0),
     (loop, "SWEEP_S", 1.0),
     (loop, "POLL_S", 1.0),
     (job_handler, "LAZY_S", 1.0),

@@ -61,7 +61,7 @@ def test_calls_keep_their_state_also_if_the_scheduler_restarts(
             self.count += 1
             return self.count
 
-    neighbours.our_executor()
+    neighbours.native_executor()
     client, actors = neighbours.client, neighbours.actors
     client.register((Counter, ()), "counter")
     client.register_dag("count", ["counter"])
@@ -87,7 +87,7 @@ def test_a_new_dag_of_that_name_answers_only_its_own_calls(
         return value
 
     for tid in range(2):
-        neighbours.our_executor(tid)
+        neighbours.native_executor(tid)
     client = neighbours.client
     wait = client.function(when_open)
     client.dag(lambda x: wait(("old", x)), name="d")
@@ -106,7 +106,7 @@ def test_a_new_dag_of_that_name_answers_only_its_own_calls(
 def test_a_new_dag_shares_the_only_original_executor_that_never_stores_a_result(
     neighbours: Neighbours,
 ) -> None:
-    executor, client = neighbours.original_executor(), neighbours.client
+    executor, client = neighbours.cloudburst_executor(), neighbours.client
     draining(neighbours)._result_timeout_s = 10 * WAIT_S
     for calls in 1, 2, 3:
         client.register(increase, "f")
@@ -118,13 +118,13 @@ def test_a_new_dag_shares_the_only_original_executor_that_never_stores_a_result(
 
 
 def test_new_calls_avoid_the_original_executor_that_has_the_old_code(neighbours: Neighbours) -> None:
-    old, client = neighbours.original_executor(0), neighbours.client
+    old, client = neighbours.cloudburst_executor(0), neighbours.client
     draining(neighbours)._result_timeout_s = 10 * WAIT_S
     client.register(increase, "f")
     client.register_dag("d", ["f"])
     client.call_dag("d")
     [schedule] = old.wait_for("schedule")
-    new = neighbours.original_executor(1)
+    new = neighbours.cloudburst_executor(1)
     client.register(lambda library, x: x + 2, "f")
     client.delete_dag("d")
     client.register_dag("d", ["f"])
@@ -139,7 +139,7 @@ def test_new_calls_avoid_the_original_executor_that_has_the_old_code(neighbours:
 
 @pytest.mark.parametrize("has_result", [True, False])
 def test_an_original_executor_is_unpinned_after_its_results(neighbours: Neighbours, has_result: bool) -> None:
-    executor, client = neighbours.original_executor(), neighbours.client
+    executor, client = neighbours.cloudburst_executor(), neighbours.client
     client.register(lambda library: 1, "f")
     client.register_dag("d", ["f"])
     future = client.call_dag("d")

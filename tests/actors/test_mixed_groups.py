@@ -70,8 +70,8 @@ def calls_of(client: ray_sched.Client, seed: int, folder: Path) -> list[ray_sche
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_the_load_changes_neither_answers_nor_runs(neighbours: Neighbours, seed: int, tmp_path: Path) -> None:
-    neighbours.our_executor()
-    original, client, gate = neighbours.original_executor(), neighbours.client, tmp_path / "gate"
+    neighbours.native_executor()
+    cloudburst, client, gate = neighbours.cloudburst_executor(), neighbours.client, tmp_path / "gate"
 
     def outcomes(futures: list[ray_sched.Future[Any]], folder: Path) -> tuple[list[Any], dict[str, str]]:
         answers = [repr(future.exception(WAIT_S) or future.result()) for future in futures]
@@ -89,7 +89,7 @@ def test_the_load_changes_neither_answers_nor_runs(neighbours: Neighbours, seed:
     gate.touch()
     assert outcomes(futures, tmp_path / "busy") == when_idle
     expected = ["'at last'", "ConnectionError('not yet')", "7", "1", "[1, 2]", "(1, (1, 2))", "{1, 5}"]
-    assert when_idle[0][:7] == expected and not original.received("call")
+    assert when_idle[0][:7] == expected and not cloudburst.received("call")
 
 
 @pytest.mark.parametrize("closes", [True, False], ids=["killed", "machine failed"])
@@ -97,7 +97,7 @@ def test_a_call_goes_on_or_fails_if_its_original_executor_restarts(
     neighbours: Neighbours, closes: bool
 ) -> None:
     processes = [neighbours.stack.enter_context(closing(Pusher())) for _ in range(3)]
-    executor = neighbours.original_executor(pusher=processes[0], reports_calls=False)
+    executor = neighbours.cloudburst_executor(pusher=processes[0], reports_calls=False)
     future = neighbours.client.function(abs).options(retries=1)(-1)
     for attempt in 1, 2:
         executor.wait_for("call")
@@ -112,16 +112,16 @@ def test_a_call_goes_on_or_fails_if_its_original_executor_restarts(
 def test_an_executor_may_open_a_new_connection_for_each_status(neighbours: Neighbours) -> None:
     client = neighbours.client
     with closing(Pusher()) as first:
-        executor = neighbours.original_executor(pusher=first)
+        executor = neighbours.cloudburst_executor(pusher=first)
         client.register(lambda library: 1, "f")
         client.register_dag("d", ["f"])
-    with LegacyClient(HOST) as original:
+    with LegacyClient(HOST) as cloudburst:
         for count in range(1, 4):
             with closing(Pusher()) as pusher:
                 counts = neighbours.actors[names.INGRESS].status()["counts"]
                 executor.report_over(pusher)
                 eventually(partial(has_more_statuses, neighbours, counts["statuses"]), "the status is there")
-            assert original.call_dag("d").success
+            assert cloudburst.call_dag("d").success
             ids = [schedule.id for schedule in executor.wait_for("schedule", count)]
     assert not client._kvs.existing(ids), "no call has got an error"
 
@@ -134,23 +134,23 @@ def has_more_statuses(neighbours: Neighbours, count: int) -> bool:
 def test_the_pins_of_an_original_executor_that_ends_move_and_calls_wait(
     neighbours: Neighbours, returns: bool
 ) -> None:
-    executor, client = neighbours.original_executor(), neighbours.client
+    executor, client = neighbours.cloudburst_executor(), neighbours.client
     client.register(lambda library: 1, "f")
     client.register_dag("d", ["f"])
     executor.close()
     eventually(lambda: not neighbours.actors[names.POLICY].locations(), "its end is known")
-    with LegacyClient(HOST) as original:
-        reply = original.call_dag("d")
+    with LegacyClient(HOST) as cloudburst:
+        reply = cloudburst.call_dag("d")
     assert reply.success
     if returns:
         executor.restart(neighbours.pusher)
     else:
-        executor = neighbours.original_executor(1)
+        executor = neighbours.cloudburst_executor(1)
     assert [schedule.id for schedule in executor.wait_for("schedule")] == [reply.response_id]
 
 
 def test_a_status_that_crosses_a_call_does_not_fail_it(neighbours: Neighbours) -> None:
-    executor = neighbours.original_executor(reports_calls=False)
+    executor = neighbours.cloudburst_executor(reports_calls=False)
     future = neighbours.client.submit(abs, -1)
     (call,) = executor.wait_for("call")
     executor.report()
@@ -172,17 +172,17 @@ def test_a_class_in_a_dag_counts_all_calls_in_one_object(neighbours: Neighbours,
             return self.count
 
     for tid in range(3):
-        neighbours.our_executor(tid)
-    with LegacyClient(HOST) as original:
+        neighbours.native_executor(tid)
+    with LegacyClient(HOST) as cloudburst:
         if registrar == "ours":
             neighbours.client.register((Counter, ()), "counter")
         else:
             if registrar != "original":
                 neighbours.client.register(lambda library: 0, "counter")
             body = m.Value(body=cloudpickle.dumps((Counter, ()))).SerializeToString()
-            assert original.create_function("counter", body).success
-        assert original.create_dag("count", ["counter"]).success
-        keys = [original.call_dag("count").response_id for _ in range(40)]
+            assert cloudburst.create_function("counter", body).success
+        assert cloudburst.create_dag("count", ["counter"]).success
+        keys = [cloudburst.call_dag("count").response_id for _ in range(40)]
     eventually(lambda: len(neighbours.client._kvs.existing(keys)) == 40, "all calls have ended")
     assert [*map(neighbours.client.get, keys)] == [*range(1, 41)]
     traits = neighbours.actors[names.SCHEDULER]._catalog.store.traits(["counter"])
@@ -193,9 +193,9 @@ def test_a_replica_of_the_management_node_is_unpinned_with_its_last_dag(neighbou
     client, policy = neighbours.client, neighbours.actors[names.POLICY]
     client.register(lambda library: 1, "f")
     for tid, name in enumerate(["first", "second"]):
-        neighbours.original_executor(tid)
+        neighbours.cloudburst_executor(tid)
         client.register_dag(name, ["f"])
-    replica = neighbours.original_executor(2)
+    replica = neighbours.cloudburst_executor(2)
     replica.report(functions=["f"])
     eventually(lambda: ("f", (replica.ip, 2)) in policy.locations(), "the replica is known")
     client.delete_dag("first")
@@ -217,7 +217,7 @@ def unnamed_dag(client: ray_sched.Client, number: int) -> Any:
 
 
 def test_the_pins_of_unnamed_dags_end_with_their_programs(neighbours: Neighbours) -> None:
-    neighbours.our_executor()
+    neighbours.native_executor()
     made = []
     for number in range(3):
         with ray_sched.connect(HOST) as program:
@@ -230,7 +230,7 @@ def test_the_pins_of_unnamed_dags_end_with_their_programs(neighbours: Neighbours
 
 
 def test_an_original_executor_keeps_such_a_pin_until_its_calls_have_results(neighbours: Neighbours) -> None:
-    executor = neighbours.original_executor()
+    executor = neighbours.cloudburst_executor()
     with closing(ray_sched.connect(HOST)) as program:
         unnamed_dag(program, 1)(10)
         (schedule,) = executor.wait_for("schedule")
@@ -251,9 +251,9 @@ def test_dags_with_futures_wait_in_a_group_that_had_no_executor_at_first(
             time.sleep(0.01)
         return number
 
-    neighbours.our_executor()
-    neighbours.our_executor(1)
-    original, client = neighbours.original_executor(), neighbours.client
+    neighbours.native_executor()
+    neighbours.native_executor(1)
+    cloudburst, client = neighbours.cloudburst_executor(), neighbours.client
     wait = client.function(when_open)
     first = client.dag(lambda number: wait(wait(number)))(1)
     job = unnamed_dag(client, 10).enqueue(first)
@@ -261,11 +261,11 @@ def test_dags_with_futures_wait_in_a_group_that_had_no_executor_at_first(
     (tmp_path / "open").touch()
     with closing(ray_sched.connect(HOST)) as other:
         assert other.future(job.id).result(WAIT_S) == 11
-    assert not original.received("call")
+    assert not cloudburst.received("call")
 
 
 def test_an_original_executor_gets_values_in_the_places_of_futures(neighbours: Neighbours) -> None:
-    executor, client = neighbours.original_executor(), neighbours.client
+    executor, client = neighbours.cloudburst_executor(), neighbours.client
     total = client.submit(sum, [client.submit(abs, -1), 2])
     (first,) = executor.wait_for("call")
     client._kvs.put_bytes(first.response_key, dumps(1))
@@ -287,45 +287,45 @@ OF_PYTHON_3_6 = bytes.fromhex(
 
 
 def test_a_function_of_python_3_6_stays_on_original_executors(neighbours: Neighbours) -> None:
-    neighbours.our_executor()
+    neighbours.native_executor()
     client, why = neighbours.client, "pickled by another version of Python or cloudpickle"
-    with LegacyClient(HOST) as original:
-        assert original.create_function("old", m.Value(body=OF_PYTHON_3_6).SerializeToString()).success
-        key = original.call("old").response_id
+    with LegacyClient(HOST) as cloudburst:
+        assert cloudburst.create_function("old", m.Value(body=OF_PYTHON_3_6).SerializeToString()).success
+        key = cloudburst.call("old").response_id
         eventually(lambda: client._kvs.existing([key]), "the call has ended")
         assert why in client.get(key)[0]
         with pytest.raises(ray_sched.NoResourcesError, match=why):
             client.register_dag("d", ["old"])
 
-        executor = neighbours.original_executor()
-        keys = [original.call("old").response_id for _ in range(3)]
+        executor = neighbours.cloudburst_executor()
+        keys = [cloudburst.call("old").response_id for _ in range(3)]
         assert sorted(call.response_key for call in executor.wait_for("call", 3)) == sorted(keys)
-        assert original.create_dag("d", ["old"]).success and original.call_dag("d").success
+        assert cloudburst.create_dag("d", ["old"]).success and cloudburst.call_dag("d").success
     executor.wait_for("schedule")
 
 
 def test_a_chain_of_original_functions_runs_whole_until_one_keeps_state(neighbours: Neighbours) -> None:
     for tid in range(2):
-        neighbours.our_executor(tid)
+        neighbours.native_executor(tid)
     ingress, client = neighbours.actors[names.INGRESS], neighbours.client
     seen: list[int] = []
 
     def register(name: str, function: Any) -> None:
         body = m.Value(body=cloudpickle.dumps(function)).SerializeToString()
-        assert original.create_function(name, body).success
+        assert cloudburst.create_function(name, body).success
 
     def call() -> tuple[Any, bool]:
         """Return the result, and whether the chain has run whole."""
-        key = original.call_dag("d").response_id
+        key = cloudburst.call_dag("d").response_id
         table = ingress._loop.calls.owner.table
         eventually(lambda: key not in table.calls, "the call has ended")
         [ended] = [each for each in [*table.forgotten] if each.id == key]
         return client.get(key), any(each.event == SEND for each in ended.history())
 
-    with LegacyClient(HOST) as original:
+    with LegacyClient(HOST) as cloudburst:
         register("two", lambda library: 2)
         register("last", lambda library, x: x * x)
-        assert original.create_dag("d", ["two", "last"], [("two", "last")]).success
+        assert cloudburst.create_dag("d", ["two", "last"], [("two", "last")]).success
         assert [call() for _ in range(3)][1:] == [(4, True)] * 2
         register("last", lambda library, x: seen.append(x) or len(seen))
         assert [call() for _ in range(3)] == [(1, False), (2, False), (3, False)]

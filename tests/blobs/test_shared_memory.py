@@ -50,9 +50,9 @@ def in_container(action: str, mount: str = "") -> list[str]:
     return [*CONTAINER, "sh", "-ec", SETUP.format(mount), "sh", sys.executable, "-c", code]
 
 
-@pytest.mark.parametrize("room", ["size=1m", "size=1m,nr_inodes=2"])
-def test_full_memory_costs_only_time(room: str) -> None:
-    mount = f"mount -t tmpfs -o {room} tmpfs /dev/shm;"
+@pytest.mark.parametrize("space", ["size=1m", "size=1m,nr_inodes=2"])
+def test_full_memory_costs_only_time(space: str) -> None:
+    mount = f"mount -t tmpfs -o {space} tmpfs /dev/shm;"
     subprocess.run(in_container("use_full_memory", mount), check=True)
 
 

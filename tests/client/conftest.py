@@ -22,7 +22,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2, message_types, ports
 from ray_sched.wire.codec import WANTS_REASON, Reply
-from ray_sched.wire.versions import ONLY_OURS, Versions
+from ray_sched.wire.versions import ONLY_NATIVE, Versions
 from tests.addresses import module_addresses
 from tests.waiting import WAIT_S
 
@@ -32,7 +32,7 @@ IP, KVS_IP, LOCAL_IP = module_addresses(__name__, 3)
 OK = cb.GenericResponse(success=True).SerializeToString()
 MIXED = f"{message_types.OWNS_CALLS} {message_types.BLOCKS} {message_types.OPTIONS}{','.join(NAMES)}"
 """For the fixture `about`: a group that may have original programs."""
-OURS = f"{ONLY_OURS} {MIXED}"
+OURS = f"{ONLY_NATIVE} {MIXED}"
 """For the fixture `about`: a group of this version without original programs."""
 
 

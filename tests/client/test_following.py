@@ -16,8 +16,8 @@ from ray_sched.client.client import Client
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.peers import follower
 from ray_sched.client.transport import port_probe
+from ray_sched.client.transport.addresses import GroupAddress
 from ray_sched.client.transport.port_probe import Liveness, liveness_of
-from ray_sched.client.transport.routes import GroupRoute
 from ray_sched.config import Config
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import NotRunningError, TimedOutError
@@ -211,11 +211,11 @@ def test_a_client_stays_with_a_scheduler_that_is_only_slow(start: StartHead, add
 
 
 def test_a_scheduler_whose_relay_runs_is_only_restarting() -> None:
-    assert liveness_of(GroupRoute(OLD)) is Liveness.GONE
+    assert liveness_of(GroupAddress(OLD)) is Liveness.GONE
     relay = Relay(Config(host=OLD))
     relay.start()
     try:
-        assert liveness_of(GroupRoute(OLD)) is Liveness.STALLED
+        assert liveness_of(GroupAddress(OLD)) is Liveness.STALLED
     finally:
         relay.stop(WAIT_S)
 
@@ -227,7 +227,7 @@ def test_clients_spread_over_the_hosts_that_answer(start: StartHead, addresses: 
 
     def has_reached_both() -> bool:
         with connected(host) as client:
-            chosen.add(client._connection.route.host)
+            chosen.add(client._connection.group_address.host)
         return chosen == {OLD, NEW}
 
     eventually(has_reached_both)

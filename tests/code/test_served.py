@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from ray_sched.client.functions import plain
-from ray_sched.client.peers.older import OriginalPeer
+from ray_sched.client.peers.older import CloudburstPeer
 from ray_sched.client.uploads.registration import Registration
 from ray_sched.code import served
 from ray_sched.code.served import results_of_batch, with_settings
@@ -55,7 +55,7 @@ def test_wrong_settings_are_refused(function: Any, settings: dict[str, Any], tex
 
 
 def test_an_original_scheduler_is_refused() -> None:
-    session: Any = SimpleNamespace(peer=OriginalPeer())
+    session: Any = SimpleNamespace(peer=CloudburstPeer())
     with pytest.raises(BadMessageError, match="a Cloudburst scheduler supports neither batch_size nor setup"):
         Registration(session, with_settings(lengths, batch_size=2), None, plain)
 
@@ -89,7 +89,7 @@ def test_a_failed_setup_runs_again_after_a_pause_and_then_never_again(
     for _ in range(2):
         with pytest.raises(OSError, match="down"):
             function(-1)
-    now = served.SETUP_PAUSE_S
+    now = served.SETUP_BACKOFF_S
     assert [function(-1), function(-2)] == [1, 2]
 
 

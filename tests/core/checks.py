@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from ray_sched.core.calls.programs import program_of
-from ray_sched.core.calls.states import Held, Paused, Queued, RunsSteps, Sent
+from ray_sched.core.calls.states import Delayed, Held, Queued, RunsSteps, Sent
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.pins.pinning import Pinning
 from ray_sched.core.pins.states import HELD, LEFT_OVER, NEEDED, PLACED, _groups_of
@@ -51,15 +51,17 @@ def check_calls(owner: CallOwner) -> None:
     held = {call for call in calls if isinstance(call.state, Held) and not isinstance(call.state, RunsSteps)}
     assert held == {*owner.table.held.calls}
     assert owner.table.held.by_program == Counter(program_of(call.id) for call in held)
-    paused = {call: call.state for call in held if isinstance(call.state, Paused)}
+    paused = {call: call.state for call in held if isinstance(call.state, Delayed)}
     assert owner.table.held.retrying == {
         call: state for call, state in paused.items() if state.error is not None
     }
     in_sessions = [call for session in owner.sessions.by_address.values() for call in session.calls.values()]
     assert {*in_sessions} == {call for call in calls if isinstance(call.state, Sent)}
     assert all(count > 0 for call in calls for count in call.holders.values())
-    routes = owner.dispatcher.routes
-    assert all(route == routes.work_out(target) for target, route in routes.items()), "no route is outdated"
+    targets = owner.dispatcher.targets
+    assert all(resolved == targets.work_out(target) for target, resolved in targets.items()), (
+        "no route is outdated"
+    )
     assert not unheld(owner), "a call without holders is gone"
 
 

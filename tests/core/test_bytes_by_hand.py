@@ -7,7 +7,7 @@ import pickle
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_sched.core.cloudburst.original_messages import SCHEDULE, OriginalCall, split
+from ray_sched.core.cloudburst.cloudburst_messages import SCHEDULE, CloudburstCall, split
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import accepted, delimited, varint
@@ -26,13 +26,13 @@ FUNCTIONS = ["f", "gé", "h" * 200]
 CHAIN = dag("dag", "->".join(FUNCTIONS))
 
 
-def sent(call: OriginalCall) -> list[tuple[str, bytes]]:
+def sent(call: CloudburstCall) -> list[tuple[str, bytes]]:
     """Return the ports and the messages that an original executor gets for a call with the id "the-id"."""
     group = Group(0, CHAIN)
-    group.original(7, *FUNCTIONS)
+    group.cloudburst(7, *FUNCTIONS)
     header, arguments = split(type(call).FromString(body := call.SerializeToString()), body)
     group.submit(header, "the-id", given=arguments)
-    return [(port, message) for _, port, message in group.effects.to_originals]
+    return [(port, message) for _, port, message in group.effects.to_cloudburst]
 
 
 @settings(max_examples=40)

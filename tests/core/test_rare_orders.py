@@ -15,9 +15,9 @@ import pytest
 
 from ray_sched.core.calls.destination import GIVEN, ONCE
 from ray_sched.core.calls.sessions import ENDED, SUCCESSOR_S
-from ray_sched.core.calls.states import NeedsArguments, Paused
+from ray_sched.core.calls.states import Delayed, NeedsArguments
 from ray_sched.core.cloudburst.handed_over_calls import LAST_SENDS_S
-from ray_sched.core.lifecycle.attempts import NO_EXECUTOR_PAUSE_S, PROGRAM_GONE
+from ray_sched.core.lifecycle.attempts import NO_EXECUTOR_DELAY_S, PROGRAM_GONE
 from ray_sched.core.placement.executor import Status
 from ray_sched.core.placement.executor_table import NO_EXECUTOR_S
 from ray_sched.core.values.blobs import COPY, REVOKED
@@ -85,7 +85,7 @@ def test_an_executor_is_not_ignored_after_a_late_status_of_its_old_process() -> 
 
 def test_a_cloudburst_executor_that_exits_during_a_restart_fails_its_calls() -> None:
     group = Group(**{"scheduler.silent_call_timeout_s": 30.0})
-    group.original(0, "a", "b", "c")
+    group.cloudburst(0, "a", "b", "c")
     group.call(CHAIN, "a")
     group.now += LAST_SENDS_S + 1
     group.call(CHAIN, "last")
@@ -252,12 +252,12 @@ def test_a_rate_keeps_an_unwritten_start_through_two_restarts(stopped: Head, is_
 
 def test_a_job_keeps_its_place_in_a_lock_through_a_long_pause_before_its_first_attempt() -> None:
     group = Group(**{"kvs.path": "in memory"})
-    group.owner.pauses.longest_timer_s = NO_EXECUTOR_PAUSE_S / 2
+    group.owner.delays.longest_timer_s = NO_EXECUTOR_DELAY_S / 2
     for id in "ab":
         group.call(id=id, lock="l", detached=True, caller="", reply_to="")
     group.later(NO_EXECUTOR_S + 3)
-    assert isinstance(group.calls["a"].state, Paused), "a shelved job would lose its place"
-    assert ids(group.join(0) + group.later(NO_EXECUTOR_PAUSE_S + 1)) == ["a"]
+    assert isinstance(group.calls["a"].state, Delayed), "a shelved job would lose its place"
+    assert ids(group.join(0) + group.later(NO_EXECUTOR_DELAY_S + 1)) == ["a"]
 
 
 def test_a_lock_is_free_after_a_step_that_has_outlasted_its_job_and_a_restart() -> None:

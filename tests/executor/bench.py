@@ -112,7 +112,7 @@ class Bench:
         """Store a function as an original client's `Function.body`: a serialized Value."""
         self.kvs.put_bytes(f"funcs/{name}", dumps(function))
 
-    def register_ours(self, name: str, function: Any) -> None:
+    def register_native(self, name: str, function: Any) -> None:
         """Store a function as our client does, for executors that do not own their process."""
         self.kvs.put_bytes(f"funcs/{name}", dumps(function) + cb.Value(sources=b"files").SerializeToString())
 

@@ -386,7 +386,7 @@ def test_a_function_of_our_client_replaces_sets(bench: Bench) -> None:
         library.put(key, {2})
         return library.get(key) == {2}
 
-    bench.register_ours("replace", replace)
+    bench.register_native("replace", replace)
     bench.start()
     assert bench.result(bench.call("replace", "k")) is True
 

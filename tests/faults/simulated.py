@@ -42,14 +42,14 @@ from ray_sched.wire import calls_pb2 as pb
 from tests.faults import simulated_arguments, simulated_clocks
 from tests.faults import simulated_table as table
 from tests.faults.simulated_clocks import Clocks
-from tests.faults.simulated_executors import Executor, OriginalExecutor
+from tests.faults.simulated_executors import CloudburstExecutor, Executor
 from tests.faults.simulated_ingress import Ingress
 from tests.faults.simulated_jobs import Jobs
 from tests.faults.simulated_limits import Limits
 from tests.faults.simulated_maps import send_block
 from tests.faults.simulated_pauses import PauseOperator
 from tests.faults.simulated_pipelines import FOLD_PARTS, LATE_CALL_S, SMALL_BACKLOG, STAND_INS, Pipelines
-from tests.faults.simulated_programs import OVERWRITTEN, OriginalProgram, Program, check_answer
+from tests.faults.simulated_programs import OVERWRITTEN, CloudburstProgram, Program, check_answer
 from tests.faults.simulated_world import BATCHED, DAGS, Features, Work, World, require
 
 CALLS: Final = 8
@@ -96,10 +96,10 @@ class Simulation:
         has_pipelines = seed % 4 < 2
         machines = rng.choice(MACHINES) if has_pipelines else range(rng.randint(1, 3))
         self.executors = [Executor(world, number, rng.random() < 0.5) for number in machines]
-        world.has_original = rng.random() < (0.1 if has_pipelines else 0.25) and not any(features)
-        self.originals = [OriginalExecutor(world, 9)] if world.has_original else []
+        world.has_cloudburst = rng.random() < (0.1 if has_pipelines else 0.25) and not any(features)
+        self.cloudburst_executors = [CloudburstExecutor(world, 9)] if world.has_cloudburst else []
         self.programs = [Program(world, number) for number in (1, 2)]
-        self.original_program = OriginalProgram(world)
+        self.cloudburst_program = CloudburstProgram(world)
         self.pipelines = Pipelines(world, self.executors, self.programs) if has_pipelines else None
         world.pipelines = self.pipelines
         self._last_planned = world.now + FAULTY_S
@@ -110,7 +110,7 @@ class Simulation:
         """Raises ViolationError."""
         world = self.world
         with self._simulated_modules():
-            for process in (self.ingress, *self.executors, *self.originals):
+            for process in (self.ingress, *self.executors, *self.cloudburst_executors):
                 process.start()
             self._plan()
             world.fault_rate = self.rng.choice([0.0, 0.02, 0.08])
@@ -178,7 +178,7 @@ class Simulation:
                 *(STAND_INS if self.pipelines else ()),
                 *SMALL_BACKLOG,
                 *(SHORTER if any(self.features) else ()),
-                *([(attempts, "FIRST_PAUSE_S", 2.0)] if self.features.has_delays else ()),
+                *([(attempts, "FIRST_BACKOFF_S", 2.0)] if self.features.has_delays else ()),
                 *([(job_handler, "DiskThread", self.world.jobs.disk.new_thread)] if self.world.jobs else ()),
             ):
                 patches.enter_context(mock.patch.object(module, name, stand_in))
@@ -191,21 +191,21 @@ class Simulation:
 
     def _plan_calls(self) -> None:
         """Plan a call, or several with the same header, and what programs do with them later."""
-        rng, is_original = self.rng, self.rng.random() < 0.15
+        rng, is_cloudburst = self.rng, self.rng.random() < 0.15
         program, other = (
             self.programs if self.pipelines and rng.random() < 0.5 else rng.sample(self.programs, 2)
         )
-        at_s, first = rng.random() * FAULTY_S, self._new_work(is_original)
+        at_s, first = rng.random() * FAULTY_S, self._new_work(is_cloudburst)
         works = [first]
         share = 0.6 if first.name == BATCHED else 0.3
         while not (first.options.key or first.result_key) and rng.random() < share:
-            works.append(self._new_work(is_original, like=first))
+            works.append(self._new_work(is_cloudburst, like=first))
         for work in works:
-            if is_original:
-                self.original_program.after(at_s, self.original_program.call, work)
+            if is_cloudburst:
+                self.cloudburst_program.after(at_s, self.cloudburst_program.call, work)
                 continue
             if self.pipelines is not None:  # with original programs, a client waits for the inputs itself
-                at_s = self.pipelines.plan(work, program, at_s, not self.originals)
+                at_s = self.pipelines.plan(work, program, at_s, not self.cloudburst_executors)
                 self._last_planned = max(self._last_planned, self.world.now + at_s + FAULTY_S)
             program.after(at_s, program.call, work)
             if work.options.key:
@@ -267,12 +267,12 @@ class Simulation:
     def _later(self, at_s: float) -> float:
         return at_s + self.rng.choice([0.001, 0.3, FAULTY_S]) * self.rng.random()
 
-    def _new_work(self, is_original: bool, like: Work | None = None, name: str = "") -> Work:
+    def _new_work(self, is_cloudburst: bool, like: Work | None = None, name: str = "") -> Work:
         rng, token = self.rng, self.world.next_token
         features = self.features
 
         def sometimes(share: float) -> bool:
-            return rng.random() < share and not is_original
+            return rng.random() < share and not is_cloudburst
 
         name = name or rng.choice(["f", "f", "f", "f", "chain", "diamond", "fork", "race", "pinned"])
         if features.has_batches and sometimes(0.5):
@@ -290,7 +290,7 @@ class Simulation:
             key=token if sometimes(0.5 if features.has_links else 0.2) else None,
             detached=sometimes(0.5 if features.is_durable or features.has_outside_waits else 0.2),
         )
-        if self.world.limits and not (is_original or continuation):
+        if self.world.limits and not (is_cloudburst or continuation):
             delay_s = 0.5 if not self.pipelines and sometimes(0.2) else None
             options = dataclasses.replace(options, delay_s=delay_s, **self.world.limits.options())
         if features.has_delays and not options.lock and sometimes(0.4):
@@ -338,7 +338,7 @@ class Simulation:
         world, rng, ingress = self.world, self.rng, self.ingress
         executor, program = rng.choice(self.executors), rng.choice(self.programs)
         lasts_s = rng.choice([0.5, 2.0, 6.0])
-        match rng.randrange(18 if self.originals else 15):
+        match rng.randrange(18 if self.cloudburst_executors else 15):
             case 0 | 1:
                 world.at(at, ingress.die)
             case 2 | 3 | 4:
@@ -368,7 +368,7 @@ class Simulation:
             case 14:
                 world.at(at, setattr, program, "cut_until", at + lasts_s)
             case 15 | 16 | 17:
-                world.at(at, self.originals[0].vanish)
+                world.at(at, self.cloudburst_executors[0].vanish)
 
     def _cut_off(self, executor: Executor, lasts_s: float, is_judged: bool) -> None:
         """A partition that heals. Ray may declare the machine dead meanwhile."""
@@ -398,7 +398,7 @@ class Simulation:
 
     def _unsettled(self) -> Iterator[object]:
         ingress = self.ingress
-        processes = *self.programs, self.original_program, *self.executors, *self.originals
+        processes = *self.programs, self.cloudburst_program, *self.executors, *self.cloudburst_executors
         yield from (each for each in processes if not each.is_settled)
         yield from (each for each in (self.world.jobs, self.world.pauses) if each and not each.is_settled)
         if not ingress.is_up or not ingress.handler.startup.serving.is_set() or ingress.unwritten:
@@ -423,7 +423,7 @@ class Simulation:
 
     def _check_store(self) -> None:
         values, rules = self.world.store.values, self.ingress.rules
-        for key, work in self.original_program.accepted.items():
+        for key, work in self.cloudburst_program.accepted.items():
             if not work.is_lost:
                 check_answer(work, values[key])
         for id, work in rules.works.items():
@@ -450,7 +450,7 @@ class Simulation:
         world, ingress = self.world, self.ingress
         for program in [each for each in world.callers.values() if each.is_up]:
             program.die(says_goodbye=True)
-        for executor in (*self.executors, *self.originals):
+        for executor in (*self.executors, *self.cloudburst_executors):
             executor.vanish()
         while ingress.unwritten:  # a goodbye may end calls, and the next line would drop their writes
             world.run(world.now + 0.01)

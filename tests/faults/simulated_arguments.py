@@ -112,7 +112,7 @@ def _is_wanted(request: RunRequest, key: str, world: World) -> bool:
 
 def _has_file(id: str, work: Work, world: World) -> bool:
     """A program has a file while its call is open there, and while it holds it."""
-    programs = [each.calls for each in world.callers.values() if each.is_up and each.is_ours]
+    programs = [each.calls for each in world.callers.values() if each.is_up and each.is_native]
     if any(id in calls.large_arguments.held for calls in programs):
         world.seen["a call runs again with the files that its program has held"] += 1
         return True

@@ -56,7 +56,7 @@ class Disk(JobsInMemory):
     def has_value(self, key: str) -> bool:
         return key in self._world.store.values
 
-    def check_room(self, size: int) -> None:
+    def check_space(self, size: int) -> None:
         if self._world.now < self.full_until and self._world.rng.random() < 0.3:  # else it fills up later
             raise KvsError(FULL)
 

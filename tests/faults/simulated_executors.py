@@ -9,11 +9,11 @@ from typing import Any, Final
 
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.sessions import ENDED, NUMBERS_PER_S
-from ray_sched.core.cloudburst.original_messages import CALL, SCHEDULE
+from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE
 from ray_sched.core.runs.events import Run, ScheduleArrived, TriggerArrived
 from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.outcomes import Outcomes, Record
-from ray_sched.core.runs.requests import DagRequest, OriginalRequest, RunRequest
+from ray_sched.core.runs.requests import CloudburstRequest, DagRequest, RunRequest
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.core.values.blobs import blob_name
 from ray_sched.serialization.values import failure
@@ -430,7 +430,7 @@ class Executor(_AnyExecutor):
             self._status()
 
 
-class OriginalExecutor(_AnyExecutor):
+class CloudburstExecutor(_AnyExecutor):
     """It stores its results, and never says what has become of a call."""
 
     @property
@@ -450,7 +450,7 @@ class OriginalExecutor(_AnyExecutor):
     def on_message(self, body: bytes, port: str) -> None:
         event: Any
         if port == CALL:
-            event = OriginalRequest.of_call(cb.FunctionCall.FromString(body), 0)
+            event = CloudburstRequest.of_call(cb.FunctionCall.FromString(body), 0)
         elif port == SCHEDULE:
             event = ScheduleArrived(cb.DagSchedule.FromString(body), 0)
         else:
@@ -464,7 +464,7 @@ class OriginalExecutor(_AnyExecutor):
             work = self.world.work_in(request.arguments().SerializeToString())
             self.after(min(work.run_s, 0.2), self._finish, request, work.start(request.function))
 
-    def _finish(self, request: OriginalRequest, fails: str) -> None:
+    def _finish(self, request: CloudburstRequest, fails: str) -> None:
         world, self.running = self.world, []
         result = result_of(request.function, request.arguments().values)
         if fails:
@@ -496,6 +496,6 @@ class OriginalExecutor(_AnyExecutor):
 def _may_be_blob(request: RunRequest) -> bool:
     """As `RunHeader.stay_bytes` for a client of today."""
     header = request.header
-    if isinstance(request, OriginalRequest) or header.is_continued or header.to.address:
+    if isinstance(request, CloudburstRequest) or header.is_continued or header.to.address:
         return False
     return not (header.is_stored and header.is_step) or bool(header.stay_bytes)

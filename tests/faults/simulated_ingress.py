@@ -207,7 +207,7 @@ class Ingress(Process, ingress.Ingress):
     def reply(self, peer: Peer, reply: Reply) -> None:
         self.handler.save()
         client: Any = peer[0]
-        self.send(client, client.on_reply, peer[1][1], reply, port="replies", is_lossy=client.is_ours)
+        self.send(client, client.on_reply, peer[1][1], reply, port="replies", is_lossy=client.is_native)
 
     def write(self, writes: Sequence[Write], fallbacks: Sequence[tuple[Destination, bytes]]) -> None:
         if writes or fallbacks:
@@ -261,7 +261,7 @@ class Ingress(Process, ingress.Ingress):
 
     def push(self, address: str, *parts: bytes) -> None:
         caller = self.world.callers[address]
-        self.send(caller, caller.on_message, parts, is_lossy=caller.is_ours)
+        self.send(caller, caller.on_message, parts, is_lossy=caller.is_native)
 
     def send_typed(self, address: Address, body: bytes, message_type: bytes) -> None:
         executor = self.world.executors[address]

@@ -182,7 +182,7 @@ class Future:
         elif "Cloudburst executors do not report" in str(error):  # only they have reported since a start
             has_cause = bool(self.work.options.limit or self.work.options.lock)
         elif isinstance(error, RefusedError) and "Cloudburst executor" in str(error):
-            has_cause = self._program.world.has_original and not self.call.is_accepted
+            has_cause = self._program.world.has_cloudburst and not self.call.is_accepted
         elif "the store has lost the large arguments" in str(error):
             has_cause = self._program.world.was_head_lost or self._may_be_refused
         elif isinstance(error, KeyMissingError):
@@ -238,7 +238,7 @@ class Future:
 class Program(Process):
     """It is also its client's `Connection` and `Presence`."""
 
-    is_ours, is_near, host = True, False, "10.0.0.1"
+    is_native, is_near, host = True, False, "10.0.0.1"
 
     def __init__(self, world: World, number: int) -> None:
         super().__init__(world)
@@ -491,10 +491,10 @@ class Program(Process):
             self._on_message(parts[0].decode(), parts[1])
 
 
-class OriginalProgram(Process):
+class CloudburstProgram(Process):
     """It reads the results of its accepted calls from the store."""
 
-    is_ours = False
+    is_native = False
 
     def __init__(self, world: World) -> None:
         super().__init__(world)

@@ -369,7 +369,7 @@ class World(Clock):
         super().__init__(1000.0)
         self.features = features
         self.clock_error_s = 0.0
-        self.was_head_lost = self.has_original = False
+        self.was_head_lost = self.has_cloudburst = False
         self.rng = random.Random(seed)
         self.fault_rate = 0.0
         """The share of messages that are late. As many are lost, and as many repeated."""

@@ -250,7 +250,7 @@ BUGS = {
     "a loaded job does not wait": Bug(
         Ledger,
         "_load",
-        "max(self._pause_of(row, call.header, now).until, now)",
+        "max(self._delay_of(row, call.header, now).until, now)",
         "now",
         "before its time",
         DELAYED,

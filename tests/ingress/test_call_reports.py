@@ -74,7 +74,7 @@ def test_a_cancelled_call_names_its_executor_after_a_snapshot() -> None:
 def test_a_dag_call_is_found_by_id_key_function_dag_and_executor() -> None:
     group = Group(0, dag("line", "first->second"), **{"policy.random_threshold": 0.0})
     for tid, function in enumerate(("first", "second", "second")):
-        group.original(tid, function)
+        group.cloudburst(tid, function)
     group.table.suspect(("10.0.0.1", 2))
     group.call("line", "id-1", result_key="out")
     for name in ("id-1", "out", "line", "second", "10.0.0.1:1"):
@@ -90,7 +90,7 @@ def test_a_dag_call_is_found_by_id_key_function_dag_and_executor() -> None:
 
 def test_a_refusal_names_the_function_that_found_no_executor() -> None:
     group = Group(0, dag("line", "first->second"))
-    group.original(0, "first")
+    group.cloudburst(0, "first")
     with pytest.raises(NoResourcesError):
         group.call("line")
     assert (

@@ -10,13 +10,13 @@ import pytest
 import zmq
 
 from ray_sched.cluster.launch.processes import raise_file_limit
-from ray_sched.core.cloudburst.original_messages import SCHEDULE, TRIGGER
+from ray_sched.core.cloudburst.cloudburst_messages import SCHEDULE, TRIGGER
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.ingress import executor_sender
 from ray_sched.ingress.executor_sender import HOLD_S, MAX_HELD, RETRY_S, UNPIN_S, ExecutorSender, SendOutcome
 from ray_sched.wire import sockets as sockets_module
 from ray_sched.wire.ports import CLASSIC, tcp
-from ray_sched.wire.sockets import HIGH_WATER_MARK, MAX_LINGERING, Channels, make_room
+from ray_sched.wire.sockets import HIGH_WATER_MARK, MAX_LINGERING, Channels, raise_socket_limit
 from tests.addresses import module_address
 from tests.waiting import WAIT_S, eventually
 
@@ -36,13 +36,13 @@ class Sender:
         self.dropped: Counter[str] = Counter()
         self.unsent: list[tuple[str, bytes]] = []
         self.full: list[Address] = []
-        self.have_room: list[Address] = []
+        self.have_capacity: list[Address] = []
         self.out = ExecutorSender(self.context, CLASSIC, lambda what, why: self.dropped.update([what]))
 
     def flush(self, now: float) -> None:
         executors = {
             SendOutcome.FULL: self.full,
-            SendOutcome.ROOM: self.have_room,
+            SendOutcome.HAS_CAPACITY: self.have_capacity,
             SendOutcome.UNSENDABLE: self.unsendable,
         }
         for outcome, address, kind, message in self.out.flush(now):
@@ -114,15 +114,15 @@ def test_messages_are_held_while_a_socket_is_full(sender: Sender) -> None:
     sender.out.put(FULL, "trigger", b"after its schedule")
     sender.out.put(FULL, "pin", b"has room")
     sender.send(b"last")
-    assert (sender.full, sender.out.held, sender.have_room) == ([FULL], 5, [])
+    assert (sender.full, sender.out.held, sender.have_capacity) == ([FULL], 5, [])
     pins, schedules, triggers = (sender.executor(kind, 5) for kind in ("pin", "schedule", "trigger"))
     assert pins.recv() == b"has room"
     arrived = received(schedules, HIGH_WATER_MARK)
     sender.flush(100.0 + RETRY_S / 2)
-    assert (sender.have_room, sender.out.held) == ([], 5)
+    assert (sender.have_capacity, sender.out.held) == ([], 5)
     assert not schedules.poll(50) and not triggers.poll(0)
     sender.flush(100.0 + RETRY_S)
-    assert (sender.full, sender.have_room, sender.out.held) == ([FULL], [FULL], 0)
+    assert (sender.full, sender.have_capacity, sender.out.held) == ([FULL], [FULL], 0)
     assert arrived + received(schedules, 4) == [*messages, b"last"]
     assert triggers.recv() == b"after its schedule"
     assert not sender.dropped and not sender.unsent and not sender.unsendable
@@ -140,14 +140,14 @@ def test_messages_that_are_held_too_long_are_dropped(sender: Sender) -> None:
     sender.send(b"trigger", kind="trigger", now=102.0)
     sender.flush(100.1 + HOLD_S)
     assert sender.unsent == [("schedule", message) for message in messages[-3:]]
-    assert (sender.out.held, sender.have_room) == (2, [])
+    assert (sender.out.held, sender.have_capacity) == (2, [])
     sender.flush(102.1 + HOLD_S)
     assert sender.unsent[3:] == [("schedule", b"later"), ("trigger", b"trigger")]
     assert (sender.out.held, sender.dropped) == (0, {"send": 5})
-    assert sender.have_room == [], "nothing is held, but the socket is still full"
+    assert sender.have_capacity == [], "nothing is held, but the socket is still full"
     received(sender.executor("schedule", 5), HIGH_WATER_MARK)
     sender.flush(110.0)
-    assert (sender.full, sender.have_room) == ([FULL], [FULL])
+    assert (sender.full, sender.have_capacity) == ([FULL], [FULL])
 
 
 def test_a_trigger_is_not_held_longer_because_of_new_schedules_before_it(sender: Sender) -> None:
@@ -171,7 +171,7 @@ def test_full_executors_take_turns(sender: Sender, monkeypatch: pytest.MonkeyPat
         received(socket, HIGH_WATER_MARK)
     for number in (1, 2):
         sender.flush(100.0 + number)
-        assert sender.have_room == addresses[:number]
+        assert sender.have_capacity == addresses[:number]
     assert [socket.recv() for socket in sockets] == [b"%d" % HIGH_WATER_MARK] * 2
 
 
@@ -202,7 +202,7 @@ def test_messages_for_an_executor_that_left_are_dropped(sender: Sender, linger_m
     sender.flush(101.0)
     held = [("schedule", message) for message in messages[-3:]]
     assert sender.unsent == (held if linger_ms else [*held, ("trigger", b"of this turn")])
-    assert sender.have_room == []
+    assert sender.have_capacity == []
 
 
 def test_an_invalid_address_affects_only_its_own_messages(sender: Sender) -> None:
@@ -248,7 +248,7 @@ def test_more_than_a_thousand_clients_get_their_messages() -> None:
         sink.rcvtimeo = WAIT_MS
         for address in addresses:
             sink.bind(address)
-        out = Channels(context, make_room(context))
+        out = Channels(context, raise_socket_limit(context))
         for _ in range(2):
             assert all([out.send(address, address.encode()) for address in addresses])
             assert {sink.recv().decode() for _ in addresses} == {*addresses}
@@ -263,10 +263,10 @@ def test_without_room_for_another_connection_one_is_closed_and_not_one_each_time
     sender.context.set(zmq.MAX_SOCKETS, 16)
     many = Channels(sender.context, 1000)
     addresses = (tcp(HOST, 7000 + number) for number in range(100))
-    room = len([*itertools.takewhile(lambda address: many.send(address, b"message"), addresses)])
+    capacity = len([*itertools.takewhile(lambda address: many.send(address, b"message"), addresses)])
     for address in addresses:
         many.send(address, b"message")
-    assert len(many) in (room - 1, room)
+    assert len(many) in (capacity - 1, capacity)
     many.close()
 
 

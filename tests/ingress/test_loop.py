@@ -380,11 +380,11 @@ def test_an_executor_whose_sockets_are_full_gets_no_calls_until_they_have_room(
             ids = [cb.DagTrigger.FromString(triggers.recv()).id for _ in accepted]
             assert ids == [schedule.id for schedule in received]
 
-            def has_room() -> bool:
+            def has_capacity() -> bool:
                 call("last")
                 return reply().success
 
-            ingress.until(has_room)
+            ingress.until(has_capacity)
             assert cb.DagSchedule.FromString(schedules.recv()).output_key == "last"
         assert not ingress.loop.counts["dropped_send"]
 

@@ -7,7 +7,7 @@ import weakref
 
 import pytest
 
-from ray_sched.ingress.stalls import LEAST_PAUSE_S, LONGEST_PAUSE_S, SMALL_TABLE, Collector
+from ray_sched.ingress.stalls import LONGEST_INTERVAL_S, SHORTEST_INTERVAL_S, SMALL_TABLE, Collector
 
 
 class Cycle:
@@ -28,7 +28,9 @@ def is_collected(calls: int, due_s: float) -> tuple[bool, bool]:
     return is_gone_early, reference() is None
 
 
-@pytest.mark.parametrize(("calls", "due_s"), [(0, LEAST_PAUSE_S), (SMALL_TABLE + 1, LONGEST_PAUSE_S)])
+@pytest.mark.parametrize(
+    ("calls", "due_s"), [(0, SHORTEST_INTERVAL_S), (SMALL_TABLE + 1, LONGEST_INTERVAL_S)]
+)
 def test_old_garbage_is_collected_later_if_the_table_is_large(calls: int, due_s: float) -> None:
     """This needs a process of its own: `gc.collect` does nothing while another thread collects."""
     with multiprocessing.get_context("spawn").Pool(1) as pool:

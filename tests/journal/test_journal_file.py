@@ -43,7 +43,7 @@ def after_a_kill(path: Path) -> dict[int, bytes]:
     return records
 
 
-def no_room(*arguments: Any) -> None:
+def no_space(*arguments: Any) -> None:
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
@@ -68,7 +68,7 @@ def test_a_full_disk_leaves_no_outdated_state(path: Path, monkeypatch: pytest.Mo
     state = State(path)
     state.change(1, b"outdated")
     with monkeypatch.context() as full:
-        full.setattr(os, "posix_fallocate", no_room)
+        full.setattr(os, "posix_fallocate", no_space)
         with pytest.raises(OSError, match="No space"):
             state.change(1, bytes(SIZE))
         state.change(2, b"it would fit")
@@ -131,7 +131,7 @@ def test_a_journal_that_cannot_grow_takes_a_whole_snapshot(
     state = State(path)
     state.journal.may_grow = lambda: True
     state.journal.begin_next()
-    monkeypatch.setattr(record_file.RecordFile, "append_growing", no_room)
+    monkeypatch.setattr(record_file.RecordFile, "append_growing", no_space)
     state.change(1, bytes(SIZE))
     assert after_a_kill(path) == state and not state.journal.has_next
     state.journal.close(keep=False)

@@ -15,7 +15,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
-from ray_sched.kvs.store_file import keep_room_to_open
+from ray_sched.kvs.store_file import reserve_space_to_open
 from tests.namespaces import UNSHARE
 
 WITH_SMALL_DISK = 'mount -t tmpfs -o size=32m tmpfs "$1" && exec "$2" -m "$3" "$4" "$1" "$5"'
@@ -54,7 +54,7 @@ def main(ip: str, disk: Path, size: int) -> None:
             fill(disk / "of another program")
         server.stop()
     for _ in range(2):
-        keep_room_to_open(store.path)
+        reserve_space_to_open(store.path)
         fill(disk / "of another program")
         with closing(Store(store.path)) as store:
             assert sorted(store.keys()) == sorted(accepted)

@@ -26,7 +26,7 @@ LARGE = os.urandom(5 * PART_BYTES + 7)
 
 
 @pytest.fixture
-def original(ip: str, pusher: Pusher) -> Iterator[AnnaClient]:
+def cloudburst(ip: str, pusher: Pusher) -> Iterator[AnnaClient]:
     with closing(AnnaClient(ip, ip, pusher)) as client:
         yield client
 
@@ -82,10 +82,10 @@ def test_replaced_and_removed_values_leave_nothing_in_the_file(
     assert file_rows(path) == 6
 
 
-def test_original_clients_read_and_write_whole_values(client: KvsClient, original: AnnaClient) -> None:
+def test_original_clients_read_and_write_whole_values(client: KvsClient, cloudburst: AnnaClient) -> None:
     client.put_bytes("ours", LARGE)
-    assert original.wait_for_lww("ours") == LARGE
-    original.put("theirs", anna.LWW, anna.LWWValue(timestamp=1, value=LARGE))
+    assert cloudburst.wait_for_lww("ours") == LARGE
+    cloudburst.put("theirs", anna.LWW, anna.LWWValue(timestamp=1, value=LARGE))
     assert client.get_bytes("theirs") == LARGE
 
 
@@ -146,16 +146,16 @@ def test_the_limit_holds_for_values_in_parts(ip: str, stack: ExitStack) -> None:
 
 
 def test_an_upload_that_does_not_go_on_is_discarded(
-    server: KvsServer, original: AnnaClient, monkeypatch: pytest.MonkeyPatch
+    server: KvsServer, cloudburst: AnnaClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     part = anna.KeyTuple(key="k", transfer="t", payload=b"x")
     ending = anna.KeyTuple(key="k", transfer="t", parts=1, lattice_type=anna.LWW)
-    assert original.request(anna.PUT, part).tuples[0].error == anna.NO_ERROR
+    assert cloudburst.request(anna.PUT, part).tuples[0].error == anna.NO_ERROR
     monkeypatch.setattr(transfers, "IDLE_S", 0.0)
     eventually(lambda: not server._uploads._uploads, "the server has discarded the upload")
-    assert original.request(anna.PUT, ending).tuples[0].error == anna.NO_TRANSFER
+    assert cloudburst.request(anna.PUT, ending).tuples[0].error == anna.NO_TRANSFER
     monkeypatch.undo()
     for _ in range(2):  # the client repeats the last request if the answer is lost
-        assert original.request(anna.PUT, part).tuples[0].error == anna.NO_ERROR
-        assert original.request(anna.PUT, ending).tuples[0].error == anna.NO_ERROR
-    assert original.wait_for_lww("k") == b"x"
+        assert cloudburst.request(anna.PUT, part).tuples[0].error == anna.NO_ERROR
+        assert cloudburst.request(anna.PUT, ending).tuples[0].error == anna.NO_ERROR
+    assert cloudburst.wait_for_lww("k") == b"x"

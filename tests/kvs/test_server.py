@@ -28,7 +28,7 @@ from .conftest import serve
 
 
 @pytest.fixture
-def original(ip: str, pusher: Pusher) -> Iterator[AnnaClient]:
+def cloudburst(ip: str, pusher: Pusher) -> Iterator[AnnaClient]:
     with closing(AnnaClient(ip, ip, pusher)) as client:
         yield client
 
@@ -38,42 +38,42 @@ def value(key: str, payload: bytes = b"v") -> anna.KeyTuple:
 
 
 @pytest.mark.usefixtures("server")
-def test_it_is_routing_tier_and_storage_server(original: AnnaClient, ip: str) -> None:
-    located = original.locate("a", "b")
+def test_it_is_routing_tier_and_storage_server(cloudburst: AnnaClient, ip: str) -> None:
+    located = cloudburst.locate("a", "b")
     assert {found.key: list(found.ips) for found in located.addresses} == {
         key: [f"tcp://{ip}:6200"] for key in "ab"
     }
     assert located.all_keys
-    assert list(original.request(anna.PUT, value("a")).tuples) == [
+    assert list(cloudburst.request(anna.PUT, value("a")).tuples) == [
         anna.KeyTuple(key="a", lattice_type=anna.LWW)
     ]
-    assert original.get("a") == value("a")
+    assert cloudburst.get("a") == value("a")
 
 
 @pytest.mark.usefixtures("server")
-def test_each_key_of_a_request_has_its_own_result(original: AnnaClient) -> None:
-    original.put("set", anna.SET, anna.SetValue(values=[b"a"]))
+def test_each_key_of_a_request_has_its_own_result(cloudburst: AnnaClient) -> None:
+    cloudburst.put("set", anna.SET, anna.SetValue(values=[b"a"]))
     tuples = [value("set"), value("fine"), value("untyped"), value("garbage")]
     tuples[2].lattice_type = anna.NONE
     tuples[3].payload = b"\xff\xff"
-    answers = original.request(anna.PUT, *tuples).tuples
+    answers = cloudburst.request(anna.PUT, *tuples).tuples
     assert [answer.error for answer in answers] == [anna.LATTICE, anna.NO_ERROR, anna.LATTICE, anna.LATTICE]
-    answers = original.request(anna.GET, *(anna.KeyTuple(key=each.key) for each in tuples)).tuples
+    answers = cloudburst.request(anna.GET, *(anna.KeyTuple(key=each.key) for each in tuples)).tuples
     assert [answer.error for answer in answers] == [0, 0, anna.KEY_DNE, anna.KEY_DNE]
 
 
 @pytest.mark.usefixtures("server")
 def test_a_request_that_names_a_large_key_often_gets_a_limited_answer(
-    original: AnnaClient, monkeypatch: pytest.MonkeyPatch
+    cloudburst: AnnaClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server_module, "MAX_ANSWER_BYTES", 5_000)
-    original.request(anna.PUT, value("large", b"x" * 1_000), value("larger", b"x" * 9_000))
-    answers = original.request(anna.GET, *[anna.KeyTuple(key="large")] * 100).tuples
+    cloudburst.request(anna.PUT, value("large", b"x" * 1_000), value("larger", b"x" * 9_000))
+    answers = cloudburst.request(anna.GET, *[anna.KeyTuple(key="large")] * 100).tuples
     assert [answer.error for answer in answers] == [anna.NO_ERROR] * 4 + [anna.TIMEOUT] * 96
-    assert original.get("larger").error == anna.NO_ERROR
+    assert cloudburst.get("larger").error == anna.NO_ERROR
 
 
-def test_bad_requests_are_counted(server: KvsServer, original: AnnaClient, pusher: Pusher) -> None:
+def test_bad_requests_are_counted(server: KvsServer, cloudburst: AnnaClient, pusher: Pusher) -> None:
     storage = f"tcp://{server.ip}:6200"
     pusher.push(f"tcp://{server.ip}:6450", b"\xff\xff\xff")
     pusher.push(storage, b"\xff\xff\xff")
@@ -81,19 +81,19 @@ def test_bad_requests_are_counted(server: KvsServer, original: AnnaClient, pushe
     for address in ("", "nonsense", "tcp://*:6460", "ipc:///tmp/x", "tcp://127.0.0.1:99999"):
         request = anna.KeyRequest(type=anna.GET, response_address=address)
         pusher.push(storage, request.SerializeToString())
-    assert original.get("k").error == anna.KEY_DNE
+    assert cloudburst.get("k").error == anna.KEY_DNE
     stats = server.stats()
     assert (stats["bad_messages"], stats["bad_addresses"]) == (3, 5)
 
 
 def test_a_write_that_cannot_be_committed_is_not_acknowledged(
-    ip: str, stack: ExitStack, original: AnnaClient, tmp_path: Path
+    ip: str, stack: ExitStack, cloudburst: AnnaClient, tmp_path: Path
 ) -> None:
     store = Store(str(tmp_path / "store.db"))
     server = serve(ip, stack, store)
     store.close()
-    assert original.request(anna.PUT, value("k")).tuples[0].error == anna.TIMEOUT
-    assert original.get("k").error == anna.KEY_DNE
+    assert cloudburst.request(anna.PUT, value("k")).tuples[0].error == anna.TIMEOUT
+    assert cloudburst.get("k").error == anna.KEY_DNE
     assert server.stats()["failed_batches"] == 1
 
 
@@ -110,10 +110,10 @@ def test_if_one_port_is_taken_the_other_is_freed(ip: str, stack: ExitStack) -> N
         server.start()
 
 
-def test_a_full_store_refuses_a_write(ip: str, stack: ExitStack, original: AnnaClient) -> None:
+def test_a_full_store_refuses_a_write(ip: str, stack: ExitStack, cloudburst: AnnaClient) -> None:
     serve(ip, stack, Store(max_bytes=1000))
-    assert original.request(anna.PUT, value("k", bytes(2000))).tuples[0].error == anna.FULL
-    assert original.request(anna.PUT, value("k")).tuples[0].error == anna.NO_ERROR
+    assert cloudburst.request(anna.PUT, value("k", bytes(2000))).tuples[0].error == anna.FULL
+    assert cloudburst.request(anna.PUT, value("k")).tuples[0].error == anna.NO_ERROR
 
 
 @pytest.mark.parametrize("has_keys", [True, False])

@@ -88,7 +88,7 @@ def test_only_so_many_requests_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     assert served(reads, *(get(key, wait_ms=5) for key in "klm")) == [get("m", wait_ms=5)]
 
 
-class Original:
+class CloudburstReader:
     """A client that may send further requests before it has an answer."""
 
     def __init__(self, ip: str, stack: ExitStack) -> None:
@@ -119,17 +119,17 @@ def test_a_poller_needs_two_requests_and_keeps_its_order(
 ) -> None:
     monkeypatch.setattr(waiting_reads, "POLL_WAIT_S", 10 * WAIT_S)
     monkeypatch.setattr(waiting_reads, "POLL_PERIOD_S", 20 * WAIT_S)
-    original = Original(server.ip, stack)
-    original.send(get("k"), get("k"))
-    assert original.answer() == MISSING
+    cloudburst = CloudburstReader(server.ip, stack)
+    cloudburst.send(get("k"), get("k"))
+    assert cloudburst.answer() == MISSING
     eventually(lambda: server.stats()["gets"] == 2, "the second GET has arrived")
     assert client.get("k") is client.get("k") is None
     client.remove("k")
     client.put_bytes("k", b"v")
-    assert original.answer() == FOUND
+    assert cloudburst.answer() == FOUND
 
-    original.send(get("l"), get("l"), put("l"), get("l"))
-    assert [original.answer() for _ in range(4)] == [MISSING, MISSING, WRITTEN, FOUND]
+    cloudburst.send(get("l"), get("l"), put("l"), get("l"))
+    assert [cloudburst.answer() for _ in range(4)] == [MISSING, MISSING, WRITTEN, FOUND]
 
 
 def test_a_poller_gets_its_answers_if_nothing_comes_and_reads_open_no_batch(
@@ -138,7 +138,7 @@ def test_a_poller_gets_its_answers_if_nothing_comes_and_reads_open_no_batch(
     store = Store()
     monkeypatch.delattr(Store, "batch")
     serve(ip, stack, store)
-    original = Original(ip, stack)
+    cloudburst = CloudburstReader(ip, stack)
     for _ in range(3):
-        original.send(get("k"))
-        assert original.answer() == MISSING
+        cloudburst.send(get("k"))
+        assert cloudburst.answer() == MISSING

@@ -55,7 +55,7 @@ def test_waiting_calls_and_maps_move_and_can_be_cancelled_there(groups):
 def test_a_new_client_goes_to_another_member(groups):
     primary, member = groups
     drain(member)
-    assert member.connect().calls.connection.route.host == primary.host
+    assert member.connect().calls.connection.group_address.host == primary.host
 
 
 def test_the_exit_of_a_program_waits_until_another_member_has_its_calls(groups):

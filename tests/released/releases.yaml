@@ -58,6 +58,8 @@
       - tests/wire/test_pins.py::test_a_deleted_dag_is_unpinned_and_can_be_created_again
 
 reworded:
+  # Private attributes
+  "client._connection.route": "client._connection.group_address"
   # Invalid arguments
   "300: 'BadMessageError'": "300: 'InvalidArgumentError'"
   "chunksize = 0": "chunksize must be an integer >= 1, got 0"

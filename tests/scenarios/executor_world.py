@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.core.catalog.dag_plans import plan_of
-from ray_sched.core.runs.requests import DagRequest, OriginalRequest
+from ray_sched.core.runs.requests import CloudburstRequest, DagRequest
 from ray_sched.core.runs.run_queue import (
     AnswerPin,
     CountDropped,
@@ -91,7 +91,9 @@ class ExecutorWorld:
         self._handle(TriggerArrived(trigger))
 
     def do_call(self, function: str, key: str) -> None:
-        self._handle(OriginalRequest.of_call(cb.FunctionCall(name=function, response_key=key), self._entry()))
+        self._handle(
+            CloudburstRequest.of_call(cb.FunctionCall(name=function, response_key=key), self._entry())
+        )
 
     def do_depart(self) -> None:
         self._handle(DepartArrived())

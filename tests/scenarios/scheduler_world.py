@@ -9,7 +9,7 @@ from ray_sched.client.request_builders import check_consistency
 from ray_sched.config import PolicyConfig
 from ray_sched.core.calls.effects import Effects, Sends
 from ray_sched.core.catalog.dag_plans import plan_of
-from ray_sched.core.cloudburst.original_messages import CALL, SCHEDULE, OriginalCall, split
+from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE, CloudburstCall, split
 from ray_sched.core.pins.events import (
     Effect,
     PinRequest,
@@ -157,7 +157,7 @@ class SchedulerWorld(World):
     def do_delete(self, name: str) -> None:
         self.owner.stats.update()
         del self.dags[name], self.plans[name]
-        self.dispatcher.routes.clear()
+        self.dispatcher.targets.clear()
         self._carry_out(self.pinning.release(name, self.now))
 
     def do_restart(self) -> None:
@@ -236,7 +236,7 @@ class SchedulerWorld(World):
     def do_place(self, *words: str) -> None:
         self._submit(dag_call(words), self._say_places)
 
-    def _submit(self, call: OriginalCall, show: Callable[[Sends], None]) -> None:
+    def _submit(self, call: CloudburstCall, show: Callable[[Sends], None]) -> None:
         header, arguments = split(call)
         id = (
             header.fields.result_key
@@ -258,9 +258,9 @@ class SchedulerWorld(World):
     def _flush(self, show: Callable[[Sends], None]) -> None:
         self.turn()
         effects, self.effects = self.effects, Effects()
-        if effects.to_originals:
-            show(effects.to_originals)
-        for schedule in _schedules(effects.to_originals)[:1]:
+        if effects.to_cloudburst:
+            show(effects.to_cloudburst)
+        for schedule in _schedules(effects.to_cloudburst)[:1]:
             if schedule.continuation.name:
                 schedule.continuation.id = schedule.id
                 self._continuations.append(schedule.continuation)

@@ -231,7 +231,7 @@ def test_bytes_do_not_depend_on_the_hash_seed() -> None:
     assert seeds[0] == seeds[1] != ""
 
 
-def written_by_original(obj: Any, protocol: int) -> bytes:
+def written_by_cloudburst(obj: Any, protocol: int) -> bytes:
     if isinstance(obj, str):
         return cb.Value(body=obj.encode(), type=cb.STRING).SerializeToString()
     body = obj if isinstance(obj, bytes) else cloudpickle.dumps(obj, protocol=protocol)
@@ -244,7 +244,7 @@ EQUAL_IN_PYTHON = [0, False, 0.0, None, "0", b"0", (0, None), [0, None], {"a": 0
 @pytest.mark.parametrize("protocol", [4, 5])  # of original programs before Python 3.8, and since then
 def test_objects_are_compared_whatever_wrote_them(protocol: int) -> None:
     for number, obj in enumerate(EQUAL_IN_PYTHON):
-        raw = written_by_original(obj, protocol)
+        raw = written_by_cloudburst(obj, protocol)
         assert raw in forms_of(obj)
         assert [is_same(other, raw) for other in EQUAL_IN_PYTHON].index(True) == number
         assert sum(is_same(other, raw) for other in EQUAL_IN_PYTHON) == 1
@@ -252,9 +252,9 @@ def test_objects_are_compared_whatever_wrote_them(protocol: int) -> None:
 
 def test_arrays_and_what_cannot_be_read_here_are_compared_too() -> None:
     array = np.arange(3)
-    assert is_same(array.copy(), written_by_original(array, 5))
-    assert is_same([array.copy()], written_by_original([array], 5))
-    assert not is_same(array + 1, written_by_original(array, 5))
+    assert is_same(array.copy(), written_by_cloudburst(array, 5))
+    assert is_same([array.copy()], written_by_cloudburst([array], 5))
+    assert not is_same(array + 1, written_by_cloudburst(array, 5))
     assert not is_same(
         None, cb.Value(body=b"\x80\x04\x8c\x0eno_such_module\x8c\x01f\x93.").SerializeToString()
     )

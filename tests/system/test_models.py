@@ -188,12 +188,12 @@ def test_a_dag_calls_a_function_with_setup_in_its_release(group: Group, own: Cli
     def load() -> None:
         os.environ["LOADS_OF_MODEL"] = os.environ.get("LOADS_OF_MODEL", "") + "1"
 
-    def state(pause_s: float = 0) -> tuple[int, str | None]:
-        time.sleep(pause_s)
+    def state(interval_s: float = 0) -> tuple[int, str | None]:
+        time.sleep(interval_s)
         return os.getpid(), os.environ.get("LOADS_OF_MODEL")
 
     model, ordinary = own.function(state, setup=load), own.function(state)
-    first, second, other = own.dag(lambda: (model(), model(pause_s=0), ordinary()))().result(WAIT_S)
+    first, second, other = own.dag(lambda: (model(), model(interval_s=0), ordinary()))().result(WAIT_S)
     assert first == second == model().result(WAIT_S) and first[1] == "1"
     assert other[0] != first[0] and other[1] is None
     pinned = [name for each in group_status.of_group(group)["executors"] for name in each["functions"]]
@@ -205,12 +205,12 @@ def test_a_dag_calls_a_function_with_setup_in_its_release(group: Group, own: Cli
 def test_a_dag_with_a_name_keeps_the_release_of_its_function_and_passes_on_its_time_limit(
     group: Group, client: Client, own: Client
 ) -> None:
-    def in_dag(pause_s: float) -> int:
-        time.sleep(pause_s)
+    def in_dag(interval_s: float) -> int:
+        time.sleep(interval_s)
         return os.getpid()
 
     model, other = own.function(in_dag, setup=dict), own.function(lambda: 1, setup=list)
-    own.dag(lambda seconds: model(pause_s=seconds), name="with setup")
+    own.dag(lambda seconds: model(interval_s=seconds), name="with setup")
     try:
         pid = client.call_dag("with setup", [0]).result(WAIT_S)
         assert other().result(WAIT_S) == 1

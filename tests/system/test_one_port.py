@@ -48,7 +48,7 @@ def test_a_client_finds_out_that_it_needs_the_relay(group: Group, reachable: tup
     program = """
 import ray_sched
 with ray_sched.connect("127.0.0.1") as client:
-    print(client.submit(pow, 2, 10).result(60), client._connection.route)
+    print(client.submit(pow, 2, 10).result(60), client._connection.group_address)
 """
     command, ports = [sys.executable, "-c", program], {port: port for port in reachable}
     with program_with_ports(command, CONFIG.host, ports) as client:
@@ -62,7 +62,7 @@ def test_a_client_that_found_only_the_relay_of_a_starting_group_connects_directl
     early = [f"{CONFIG.host}:{RELAY}"]
     monkeypatch.setattr(connecting, "find_ports", lambda host: early.pop() if early else find_ports(host))
     with ray_sched.connect(CONFIG.host) as client:
-        assert str(client._connection.route) == CONFIG.host
+        assert str(client._connection.group_address) == CONFIG.host
         assert client.submit(pow, 2, 10).result(60) == 1024
 
 

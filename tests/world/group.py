@@ -141,7 +141,7 @@ class Group(World):
         self.nodes[tid] = Node((ip, tid), functions, kind)
         return self.report(tid)
 
-    def original(self, tid: int, *functions: str, **fields: Any) -> None:
+    def cloudburst(self, tid: int, *functions: str, **fields: Any) -> None:
         """An original executor reports."""
         self.table.on_status(Status("10.0.0.1", tid, functions, **fields), self.now)
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from ray_sched.config import Config
 from ray_sched.core.jobs.rows import Commit
-from ray_sched.core.lifecycle.attempts import naming_pause
+from ray_sched.core.lifecycle.attempts import encode_backoff
 from ray_sched.core.values.results import IN_ROW_BYTES
 from ray_sched.errors import KvsError, RaySchedError
 from ray_sched.serialization.values import failure
@@ -191,7 +191,7 @@ class Head(World):
 
     def fail(self, after_s: float | None = None) -> None:
         error = failure("ValueError: no", traceback="line 17")
-        error += b"" if after_s is None else naming_pause(after_s)
+        error += b"" if after_s is None else encode_backoff(after_s)
         outcome = pb.Outcome(kind=pb.Outcome.MAY_RETRY, value=error, error="ValueError: no")
         self.node.outcomes.end(self.node.open[0], outcome)
         self.settle()

@@ -89,7 +89,7 @@ class World(Ingress):
             self.runs += node.receive(body, message_type, self.now)
 
     def put_calls(self, sends: Sends) -> None:
-        self.effects.to_originals += sends
+        self.effects.to_cloudburst += sends
 
     def probe(self, address: Address) -> None:
         self.effects.probes.append(address)

@@ -69,18 +69,18 @@ class Batches:
         self._unaccepted: set[PendingCall] = set()
         """The calls whose messages have no reply yet."""
         self._is_slowed = False
-        self._has_room = threading.Event()
+        self._has_capacity = threading.Event()
         self._is_for_server = is_for_server
 
-    def wait_for_room(self) -> None:
+    def wait_for_capacity(self) -> None:
         """Slow this thread down while the scheduler is behind. Callbacks and event loops must not block."""
         if len(self._unaccepted) < MAX_UNACCEPTED:
             return
         if not self._connection.is_in_callback() and running_loop() is None:
-            self._has_room.clear()
+            self._has_capacity.clear()
             self._is_slowed = True
             if len(self._unaccepted) >= MAX_UNACCEPTED:
-                self._has_room.wait(SLOWED_S)
+                self._has_capacity.wait(SLOWED_S)
 
     def add(self, call: PendingCall, in_flight: int) -> None:
         """Send a call now or soon. Raises NotRunningError if it is sent now, and cannot be."""
@@ -210,7 +210,7 @@ class Batches:
         self._unaccepted.difference_update(calls)
         if self._is_slowed and len(self._unaccepted) < MAX_UNACCEPTED:
             self._is_slowed = False
-            self._has_room.set()
+            self._has_capacity.set()
         refusals, joined = _NO_VERDICTS if reply == _ALL_ACCEPTED else _verdicts(reply)
         for call, (id, sent_at) in zip(calls, sendings, strict=True):
             if call.future.id != id or call.sent_at != sent_at:  # it is sent again, and that reply decides

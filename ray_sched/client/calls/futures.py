@@ -21,7 +21,7 @@ from ray_sched.wire import calls_pb2 as pb
 
 CANCEL_S: Final = 2.0
 """How long `cancel_all` waits."""
-PAUSE_S: Final = 0.05
+POLL_S: Final = 0.05
 ENDING_S: Final = 2.0
 """A call with a lock that ends within this time has not waited for the calls that it has made."""
 
@@ -59,7 +59,7 @@ class Futures:
         """Return whether a call is still open after `ENDING_S`. This implements `Future.stays_open`."""
         until = time.monotonic() + ENDING_S
         while (is_open := self.is_open(id, timeout_s)) and time.monotonic() < until:
-            time.sleep(PAUSE_S)
+            time.sleep(POLL_S)
         return is_open
 
     def _is_running(self, future: Future[Any]) -> bool:

@@ -46,7 +46,7 @@ from ray_sched.client.values.arguments import (
 from ray_sched.code.hashes import NO_HASH
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.cloudburst import original_messages
+from ray_sched.core.cloudburst import cloudburst_messages
 from ray_sched.core.values import idempotency_keys
 from ray_sched.errors import BadMessageError, KvsError, RefusedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
@@ -133,7 +133,7 @@ class KeyedCalls:
         hashes = {function: hash_arguments(arguments) for function, arguments in by_function.items()}
         named = {_lasting_name(call, name): arguments for name, arguments in by_function.items()}
         call.change_header(
-            arguments_hash=original_messages.hash_of(named, has_fingerprint=False),
+            arguments_hash=cloudburst_messages.hash_of(named, has_fingerprint=False),
             plain_hashes=_messages(call, by_function, hashes),
         )
         call.comparison = KeyComparison(ArgumentDependencies(), {})

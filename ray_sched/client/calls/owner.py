@@ -50,7 +50,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.in_program import retry
 from ray_sched.client.peers.peer import Feature
-from ray_sched.client.transport.routes import GroupRoute
+from ray_sched.client.transport.addresses import GroupAddress
 from ray_sched.client.values.argument_files import ArgumentFiles
 from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.client.values.large_results import LargeResults
@@ -253,10 +253,10 @@ class Calls:
 
     # --- failover ---
 
-    def succeed(self, old: Calls, route: GroupRoute) -> None:
+    def succeed(self, old: Calls, group_address: GroupAddress) -> None:
         """Prepare to get the plain calls in place of another session. Raises RaySchedError."""
         assert self.contact.follower is not None and old.contact.follower is not None
-        self.contact.follower.succeed(old.contact.follower, route)
+        self.contact.follower.succeed(old.contact.follower, group_address)
         self.sender.is_left = False
         self._has_requests_of_member = True
         answers, earlier = self.channel.answers, old.channel.answers
@@ -311,7 +311,7 @@ class Calls:
     def close(self, *, ends_group: bool = False) -> None:
         """Fail all unfinished calls with NotRunningError. They continue in the group, unless `ends_group`."""
         self.shutdown.close_streams()
-        self.shutdown.leave(waits_for_room=False)
+        self.shutdown.leave(waits_for_capacity=False)
         self.large_arguments.close()  # only now: `leave` copies from its files
         self.large_results.close(ends_group)
         if not self._is_ending:

@@ -31,7 +31,7 @@ from ray_sched.client.calls.renewal import Register
 from ray_sched.client.future import Future, LargeResult
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.streams import Items
-from ray_sched.client.values.argument_routes import FILES, MESSAGE, Route
+from ray_sched.client.values.argument_routes import FILES, MESSAGE, ArgumentRoute
 from ray_sched.client.values.arguments import NO_DEPENDENCIES, ArgumentDependencies
 from ray_sched.errors import NotRunningError
 from ray_sched.kvs.lattices import Lattice
@@ -226,7 +226,7 @@ class SentArguments:
         """The arguments as they were made, and as they were last sent."""
         self.has_files = self.needs_program = call.dependencies.has_files
         """Whether `own` names the files, and whether the scheduler may have a message that does."""
-        self.route: Route = FILES if self.has_files else MESSAGE
+        self.route: ArgumentRoute = FILES if self.has_files else MESSAGE
         self.keys: list[str] = []
         """The store keys of the arguments that are in the store."""
         self.is_freed = False

@@ -29,9 +29,9 @@ from ray_sched.client.future import Future
 from ray_sched.client.options import Options
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.greeting import catch_up
+from ray_sched.client.transport.addresses import GroupAddress, resolve
 from ray_sched.client.transport.connection import AbandonedError
 from ray_sched.client.transport.port_probe import unless_down
-from ray_sched.client.transport.routes import GroupRoute, resolve
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import DETACHED, is_program, program_of
 from ray_sched.errors import NotPrimaryError, NotRunningError, RaySchedError
@@ -146,13 +146,13 @@ class Router:
             self._known_changes[name] = changes
         return session
 
-    def _session(self, name: str, route: GroupRoute | None = None) -> Calls:
+    def _session(self, name: str, group_address: GroupAddress | None = None) -> Calls:
         """Return a session, and open it if necessary. Raises NotRunningError."""
         if (session := self._sessions.get(name)) is not None:
             return session
         member = self.member
         if not self._is_closed and member.contact.open_other is not None:
-            contact = member.contact.open_other(member.contact, name, route)
+            contact = member.contact.open_other(member.contact, name, group_address)
             if not member.contact.follows_sender:  # a load balancer may have led to another member
                 name = contact.member_address
             with self._lock:
@@ -197,7 +197,7 @@ class Router:
         contact = self.member.contact
         if not contact.joined:
             return self.unless_down()
-        if contact.connection.route.relay_port:
+        if contact.connection.group_address.relay_port:
             return contextlib.nullcontext()
         return unless_down(contact.joined, title="primary")
 
@@ -313,13 +313,13 @@ class Router:
             or time.monotonic() < self._searched_at + SEARCH_PERIOD_S
         ):
             return
-        for name, route in follower.other_members():
+        for name, group_address in follower.other_members():
             with contextlib.suppress(RaySchedError):
-                if (new := self._session(name, route)) is not old:
-                    new.succeed(old, route)
+                if (new := self._session(name, group_address)) is not old:
+                    new.succeed(old, group_address)
                     self.member = new
                     old.sender.is_left = True
-                    log.info("The client of %s has failed over to %s.", old.connection.host, route)
+                    log.info("The client of %s has failed over to %s.", old.connection.host, group_address)
                     return
         self._searched_at = time.monotonic()
 
@@ -342,7 +342,7 @@ class Router:
             return [self.holder_of(name, timeout_s)]
         contact = self.member.contact
         holders = [self.member, self.primary()]
-        if contact.follower is not None and not contact.connection.route.relay_port:
+        if contact.follower is not None and not contact.connection.group_address.relay_port:
             others = contact.follower.greeting.membership.others
             for address in {*others} - {*resolve([contact.joined] if contact.joined else [])}:
                 with contextlib.suppress(NotRunningError):  # its calls have ended with it

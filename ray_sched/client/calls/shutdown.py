@@ -28,7 +28,7 @@ from ray_sched.core.calls.call import header_of
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
 
-PAUSE_S: Final = 0.05
+POLL_S: Final = 0.05
 FOR_EVER_S: Final = 1e9
 TOO_LATE: Final = "the program is exiting, so its new calls may be lost unless it waits for their results"
 UNACCEPTED: Final = (
@@ -90,7 +90,7 @@ class ClientShutdown:
                 if is_normal:
                     each.close_streams()
                     each._wait_for_unsent()
-                each.leave(waits_for_room=True)
+                each.leave(waits_for_capacity=True)
             before, sessions = sessions, self.of_client()
             # A scheduler may have refused a call, which now waits here or in another session.
             if not is_normal or (sessions == before and not any(each._has_unaccepted for each in sessions)):
@@ -106,7 +106,7 @@ class ClientShutdown:
     def _wait_for_unsent(self) -> None:
         """Wait until the calls are sent that wait here for their inputs."""
         for call in [*self._table.unfinished.values()]:
-            while call.state == WAITING and not call.future.done(PAUSE_S):
+            while call.state == WAITING and not call.future.done(POLL_S):
                 pass
 
     @property
@@ -114,15 +114,17 @@ class ClientShutdown:
         calls = () if self._connection.is_closed else [*self._table.unfinished.values()]
         return any(not call.is_accepted and not call.future.has_ended() for call in calls)
 
-    def leave(self, *, waits_for_room: bool) -> None:
+    def leave(self, *, waits_for_capacity: bool) -> None:
         """Return when the scheduler has accepted all calls, and none of them needs a file of this program."""
         self._channel.batches.send()
         with_files = self._replace_files()
-        self._wait_until_accepted((self._table.unfinished if waits_for_room else self._table.sent).values())
+        self._wait_until_accepted(
+            (self._table.unfinished if waits_for_capacity else self._table.sent).values()
+        )
         for large in with_files:
             if (call := self._table.sent.get(large.id)) is not None:
                 reading_s = large.timeout_s + large.size / SLOWEST_BYTES_PER_S
-                call.future.done(FOR_EVER_S if waits_for_room else reading_s)
+                call.future.done(FOR_EVER_S if waits_for_capacity else reading_s)
 
     def _replace_files(self) -> list[SentArguments]:
         """Move the arguments in files to the store, or into messages. Return those that are too large."""
@@ -159,7 +161,7 @@ class ClientShutdown:
             wait_s = unaccepted[0].timeout_s + size / SLOWEST_BYTES_PER_S
             self._channel.answers.confirm(min(wait_s, max(0.0, deadline - time.monotonic())))
             if not all(call.is_accepted or call.future.has_ended() for call in unaccepted):
-                time.sleep(PAUSE_S)
+                time.sleep(POLL_S)
 
 
 def _awaits_acceptance(call: PendingCall) -> bool:

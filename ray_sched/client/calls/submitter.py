@@ -56,7 +56,7 @@ class Submitter:
         has_span: bool = False,
     ) -> Future[Any]:  # fmt: skip
         """Add a call to the table, and send it. `has_span`: its header has a trace context already."""
-        self.channel.batches.wait_for_room()
+        self.channel.batches.wait_for_capacity()
         future = call.future
         if options is not DEFAULTS:
             call.options = options

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from ray_sched.client.peers.follower import Follower
 from ray_sched.client.peers.peer import Peer
+from ray_sched.client.transport.addresses import GroupAddress
 from ray_sched.client.transport.connection import Connection
-from ray_sched.client.transport.routes import GroupRoute
 from ray_sched.errors import NotRunningError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire.authentication import ALL_USERS, Users
@@ -36,7 +36,7 @@ class Contact:
     """True on a shared executor: a function's calls then go to the scheduler that has sent its own call."""
     member_address: str = ""
     """See `Greeting.member_address`."""
-    open_other: Callable[[Contact, str, GroupRoute | None], Contact] | None = None
+    open_other: Callable[[Contact, str, GroupAddress | None], Contact] | None = None
     """Returns a contact with the scheduler at an address, or with the primary for "".
 
     It uses the route if there is one. Raises NotRunningError.

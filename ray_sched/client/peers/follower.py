@@ -24,10 +24,10 @@ from typing import Final
 from ray_sched.client.peers.greeting import Greeting, catch_up, greet
 from ray_sched.client.peers.older import peer_of
 from ray_sched.client.peers.peer import Peer
+from ray_sched.client.transport.addresses import GroupAddress, hosts_in, resolve
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.port_probe import Liveness, greeting_address, liveness_of
 from ray_sched.client.transport.refusals import RequestDeniedError
-from ray_sched.client.transport.routes import GroupRoute, hosts_in, resolve
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.errors import AccessDeniedError, RaySchedError, StoreDownError, TimedOutError
 from ray_sched.kvs.client import KvsClient
@@ -115,13 +115,15 @@ class Follower:
         self._on_change = on_change
         self._note_members()
 
-    def succeed(self, other: Follower, route: GroupRoute) -> None:
-        """Take over the store's client from the last member. The scheduler has just greeted on `route`.
+    def succeed(self, other: Follower, group_address: GroupAddress) -> None:
+        """Take over the store's client from the last member.
+
+        The scheduler has just greeted at `group_address`.
 
         Raises RaySchedError.
         """
-        if route != self._connection.route:
-            self._connection.move(route, is_same_scheduler=bool(route.relay_port))
+        if group_address != self._connection.group_address:
+            self._connection.move(group_address, is_same_scheduler=bool(group_address.relay_port))
         greeting = greet(self._connection, GREET_S)
         self.is_lost = self.is_astray
         self._kvs, other._kvs = other._kvs, None
@@ -143,7 +145,7 @@ class Follower:
             self._greet_again()
 
     def _on_moved(self) -> None:
-        if self._connection.route.relay_port and self.greeting.member_address:  # it is another relay
+        if self._connection.group_address.relay_port and self.greeting.member_address:  # it is another relay
             self._lose(is_astray=True)
         self._greet_again()
 
@@ -195,7 +197,7 @@ class Follower:
         self._peer.update(peer_of(greeting.about))
         self.greeting = greeting
         if self._kvs is not None:
-            relay = self._connection if self._connection.route.relay_port else None
+            relay = self._connection if self._connection.group_address.relay_port else None
             self._kvs.move(greeting.kvs_address, relay)
         self._note_members()
         if greeting.is_stopping and self._on_change is not None:
@@ -205,25 +207,25 @@ class Follower:
 
     def _search(self) -> None:
         try:
-            route, began = self._connection.route, time.monotonic()
-            liveness = liveness_of(route)
+            group_address, began = self._connection.group_address, time.monotonic()
+            liveness = liveness_of(group_address)
             if liveness is Liveness.UP:
-                self._examine(route)
+                self._examine(group_address)
                 return
             if liveness is Liveness.STALLED:
                 self._stalled_since = min(self._stalled_since, began)
             if liveness is Liveness.GONE or began >= self._stalled_since + PATIENCE_S:
-                self._leave(route, began)
+                self._leave(group_address, began)
         finally:
             self._is_searching = False
 
-    def _trial(self, route: GroupRoute, *, to_primary: bool) -> contextlib.closing[Connection]:
-        return contextlib.closing(self._connection.other(route, to_primary=to_primary))
+    def _trial(self, group_address: GroupAddress, *, to_primary: bool) -> contextlib.closing[Connection]:
+        return contextlib.closing(self._connection.other(group_address, to_primary=to_primary))
 
-    def _examine(self, route: GroupRoute) -> None:
+    def _examine(self, group_address: GroupAddress) -> None:
         """Find out why requests get no reply, although something listens at the end of the route."""
         to_primary = self._connection.to_primary
-        with contextlib.suppress(RaySchedError), self._trial(route, to_primary=to_primary) as trial:
+        with contextlib.suppress(RaySchedError), self._trial(group_address, to_primary=to_primary) as trial:
             try:
                 greeting = greet(trial, GREET_S)
             except AccessDeniedError as error:
@@ -233,10 +235,10 @@ class Follower:
                     self._kvs.fail_requests(RequestDeniedError(*error.args))
                 return
             except TimedOutError:
-                if to_primary and route.relay_port:
-                    self._ask_member_of_relay(route)
+                if to_primary and group_address.relay_port:
+                    self._ask_member_of_relay(group_address)
                 return
-            if route.relay_port and _identity(greeting) != _identity(self.greeting):
+            if group_address.relay_port and _identity(greeting) != _identity(self.greeting):
                 # A load balancer may have led only the trial to another member.
                 with contextlib.suppress(TimedOutError):
                     self._adopt(greeting := greet(self._connection, GREET_S))
@@ -254,13 +256,13 @@ class Follower:
                         StoreDownError(f"the key-value store at {greeting.kvs_address} is not running")
                     )
 
-    def _ask_member_of_relay(self, route: GroupRoute) -> None:
+    def _ask_member_of_relay(self, group_address: GroupAddress) -> None:
         """The primary cannot be probed behind a member's relay, but that member knows whether it is live."""
-        with self._trial(route, to_primary=False) as trial:
+        with self._trial(group_address, to_primary=False) as trial:
             if self.greeting.membership.address not in greet(trial, GREET_S).membership.members:
                 self._lose()
 
-    def _leave(self, lost: GroupRoute, since: float) -> None:
+    def _leave(self, lost: GroupAddress, since: float) -> None:
         def is_back() -> bool:
             return self._connection.heard_at > since or self._connection.is_closed
 
@@ -275,7 +277,7 @@ class Follower:
         if not is_back():
             self._lose()
 
-    def other_members(self) -> Iterator[tuple[str, GroupRoute]]:
+    def other_members(self) -> Iterator[tuple[str, GroupAddress]]:
         """Yield the `member_address` and the route of each other member that takes calls. This blocks."""
         if not self.is_lost:  # for its present list of members
             with contextlib.suppress(RaySchedError):
@@ -285,15 +287,21 @@ class Follower:
                 yield greeting.member_address, self._prepared(trial, greeting)
 
     def _greetings(
-        self, lost: GroupRoute | None, *, to_primary: bool
+        self, lost: GroupAddress | None, *, to_primary: bool
     ) -> Iterator[tuple[Connection, Greeting]]:
         """Yield a connection to each scheduler of the group that greets, except on the `lost` route."""
         for address, is_given in self._candidates():
-            named = GroupRoute.parse(address)
-            if lost in (named, named.through_relay) or (route := self._route_to(address)) in (None, lost):
+            named = GroupAddress.parse(address)
+            if lost in (named, named.through_relay) or (group_address := self._reachable(address)) in (
+                None,
+                lost,
+            ):
                 continue
-            assert route is not None
-            with contextlib.suppress(RaySchedError), self._trial(route, to_primary=to_primary) as trial:
+            assert group_address is not None
+            with (
+                contextlib.suppress(RaySchedError),
+                self._trial(group_address, to_primary=to_primary) as trial,
+            ):
                 if self._fits(greeting := greet(trial, GREET_S), is_given=is_given):
                     yield trial, greeting
 
@@ -306,21 +314,21 @@ class Follower:
         given = resolve(self._hosts)
         likely = {*given, *resolve(self._members())} - {self.greeting.membership.address}
         found = [*{*given, *likely, *resolve([*self._earlier])}]
-        if self._connection.route.relay_port and self._members():  # each try may reach another member
+        if self._connection.group_address.relay_port and self._members():  # each try may reach another member
             found += [
-                each for each in given if GroupRoute.parse(each).host not in self._earlier
+                each for each in given if GroupAddress.parse(each).host not in self._earlier
             ] * BALANCER_TRIES
         random.SystemRandom().shuffle(found)
         return [(address, address in given) for address in sorted(found, key=lambda each: each not in likely)]
 
-    def _route_to(self, address: str) -> GroupRoute | None:
+    def _reachable(self, address: str) -> GroupAddress | None:
         """Return a route of the connection's kind; None if nothing greets there."""
         if not (found := greeting_address(address)):
             return None
-        route = GroupRoute.parse(found)
-        if self._connection.route.relay_port:
-            return route.through_relay
-        return None if route.relay_port else route
+        group_address = GroupAddress.parse(found)
+        if self._connection.group_address.relay_port:
+            return group_address.through_relay
+        return None if group_address.relay_port else group_address
 
     def _fits(self, greeting: Greeting, *, is_given: bool) -> bool:
         """Return whether a scheduler belongs to the group. Another group may have a member's address now."""
@@ -328,20 +336,24 @@ class Follower:
         has_same_protocol = peer_of(greeting.about).channel_type is self._peer.channel_type
         return has_same_protocol and (is_given or bool(store and greeting.membership.store == store))
 
-    def _prepared(self, trial: Connection, greeting: Greeting) -> GroupRoute:
+    def _prepared(self, trial: Connection, greeting: Greeting) -> GroupAddress:
         """Let a scheduler learn this client's functions and DAGs, and return the route for using it."""
         membership = greeting.membership
         if membership.primary or membership.others:
             with contextlib.suppress(RaySchedError):  # if the store is down, plain calls still work
                 catch_up(trial, CATCH_UP_S)
-        if membership.others and not trial.route.relay_port:  # a load balancer would part the connections
-            return GroupRoute(membership.address)
-        return trial.route
+        if (
+            membership.others and not trial.group_address.relay_port
+        ):  # a load balancer would part the connections
+            return GroupAddress(membership.address)
+        return trial.group_address
 
-    def _move(self, route: GroupRoute, greeting: Greeting) -> None:
-        log.info("The client of %s has failed over to %s.", self._connection.host, route)
-        is_same = route != self._connection.route and _identity(greeting) == _identity(self.greeting)
-        self._connection.move(route, is_same_scheduler=is_same and self._connection.to_primary)
+    def _move(self, group_address: GroupAddress, greeting: Greeting) -> None:
+        log.info("The client of %s has failed over to %s.", self._connection.host, group_address)
+        is_same = group_address != self._connection.group_address and _identity(greeting) == _identity(
+            self.greeting
+        )
+        self._connection.move(group_address, is_same_scheduler=is_same and self._connection.to_primary)
         self._adopt(greeting)
 
 

@@ -16,7 +16,7 @@ from ray_sched.client.values.arguments import Given
 from ray_sched.code import sources
 from ray_sched.config import Config
 from ray_sched.core.calls.call import header_of
-from ray_sched.core.cloudburst import original_messages
+from ray_sched.core.cloudburst import cloudburst_messages
 from ray_sched.errors import BadMessageError, ConfigError, RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import ports
@@ -32,16 +32,16 @@ from ray_sched.wire.message_types import (
     PAUSES,
     RUNS_NOW,
 )
-from ray_sched.wire.versions import ONLY_OURS
+from ray_sched.wire.versions import ONLY_NATIVE
 
-ORIGINAL_OPTIONS: Final = ("retries", "retry_on", "priority", "detached", "affinity")
+CLOUDBURST_OPTIONS: Final = ("retries", "retry_on", "priority", "detached", "affinity")
 """The options that work with an original scheduler.
 
 The client retries by itself. The scheduler has no queue to order, and keeps every result. Affinity is only a
 hint.
 """
 
-_ORIGINAL_LACKS: Final = {
+_CLOUDBURST_LACKS: Final = {
     Feature.APPS: "does not support apps: use `ray-sched up`",
     Feature.JOBS: "does not support jobs, schedules or limits: use `ray-sched up`",
     Feature.KEYWORDS: "does not support keyword arguments",
@@ -59,14 +59,14 @@ def peer_of(about: str) -> Peer:
     """
     words = about.split()
     if OWNS_CALLS not in words:
-        return OriginalPeer()
+        return CloudburstPeer()
     named = [word.removeprefix(OPTIONS).split(",") for word in words if word.startswith(OPTIONS)]
     if not named or BLOCKS not in words:
         raise ConfigError(
             "this group runs a version of ray_sched before 0.3.0: upgrade the group first, and then its "
             "clients (docs/upgrading.md)"
         )
-    if ONLY_OURS in words:
+    if ONLY_NATIVE in words:
         peer = Peer(named[0], is_durable=DURABLE in words)
         peer.takes_stored_arguments = GIVEN_VALUES in words
         peer.takes_parts = PARTS in words
@@ -116,7 +116,7 @@ class _NoAnswers(AnswerStream):
         """Do nothing: a confirmation would crash an original scheduler."""
 
 
-class OriginalChannel(Channel):
+class CloudburstChannel(Channel):
     """An original scheduler takes one call in each request, and then forgets it. Results are in the store."""
 
     stream_type = _NoAnswers
@@ -146,9 +146,9 @@ class OriginalChannel(Channel):
                 self._events.on_stored(call, key)
 
         if header.is_dag:
-            port, body = ports.DAG_CALL, original_messages.dag_call(header, key, call.arguments)
+            port, body = ports.DAG_CALL, cloudburst_messages.dag_call(header, key, call.arguments)
         else:
-            port, body = ports.FUNCTION_CALL, original_messages.function_call(header, key, call.arguments)
+            port, body = ports.FUNCTION_CALL, cloudburst_messages.function_call(header, key, call.arguments)
         self._connection.send_request(port, [body], what, call.timeout_s, on_reply)
         self.answers.on_sent(call.sent_at)
 
@@ -167,20 +167,20 @@ class OriginalChannel(Channel):
         """Do nothing: an original scheduler tracks no programs."""
 
 
-class OriginalPeer(Peer):
+class CloudburstPeer(Peer):
     """A scheduler that speaks only the original protocol: Cloudburst's, or ours of version 0.2."""
 
-    channel_type = OriginalChannel
+    channel_type = CloudburstChannel
     takes_blocks = splits_code = tracks_programs = False
     takes_stored_arguments = takes_body_from_store = reads_local_files = fetches_files = False
     stores_results = True
     far_stay_bytes = 0
 
     def __init__(self) -> None:
-        super().__init__(ORIGINAL_OPTIONS)
+        super().__init__(CLOUDBURST_OPTIONS)
 
     def why_not(self, feature: Feature) -> str:
-        return f"a Cloudburst scheduler {_ORIGINAL_LACKS[feature]}"
+        return f"a Cloudburst scheduler {_CLOUDBURST_LACKS[feature]}"
 
     def _why_not_options(self, names: str) -> str:
         return f"a Cloudburst scheduler does not support the option {names}: use `ray-sched up`"

@@ -31,11 +31,11 @@ from typing import Any, Final, NamedTuple
 import zmq
 
 from ray_sched.blobs.shared_memory import is_near
+from ray_sched.client.transport.addresses import GroupAddress
 from ray_sched.client.transport.deadlines import PRECISION_S, Deadlines
 from ray_sched.client.transport.port_sockets import (
     take_messages,
 )
-from ray_sched.client.transport.routes import GroupRoute
 from ray_sched.client.transport.sockets import Sockets
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.wire.authentication import ALL_USERS, Users
@@ -126,9 +126,9 @@ class Connection:
         Raises ConfigError if `local_ip` is not an address of this machine, and NotRunningError if `host` is
         not an address.
         """
-        self.route = GroupRoute(host, relay_port)
+        self.group_address = GroupAddress(host, relay_port)
         """Where the connection leads now."""
-        self.host = name or str(self.route)
+        self.host = name or str(self.group_address)
         """The group's host, as `connect` takes it. It stays the same if the connection moves."""
         self._keeps_scheduler = False
         """Whether the move in progress changes only the route."""
@@ -140,7 +140,7 @@ class Connection:
         self.keys = keys
         self.users = ALL_USERS if relay_port else users
         """The Unix users who may connect to this client's ports."""
-        self._sockets = Sockets(self.route, local_ip, keys, self.users, to_primary=to_primary)
+        self._sockets = Sockets(self.group_address, local_ip, keys, self.users, to_primary=to_primary)
         self._link = self._sockets.link
         self._ports = self._sockets.ports
         self._readiness = self._sockets.readiness
@@ -193,7 +193,7 @@ class Connection:
 
     def address_of(self, port: int) -> str:
         """Return the address to which requests for a port of the scheduler are sent."""
-        return tcp(self.route.host, self.route.relay_port or port)
+        return tcp(self.group_address.host, self.group_address.relay_port or port)
 
     @property
     def is_near(self) -> bool:
@@ -239,7 +239,7 @@ class Connection:
             self._requests[number] = _Request(on_reply, port, what, timeout_s)
             self._deadlines.add(number, deadline)
             frames = [number.to_bytes(8, "little"), b"", *parts]
-            to = self._ports.get(port) or self._sockets.connect(self.route, port)
+            to = self._ports.get(port) or self._sockets.connect(self.group_address, port)
             if to.unsent or not to.send(frames):  # it must not overtake the unsent ones
                 to.unsent[number] = frames
                 self._next_due = 0.0
@@ -538,7 +538,7 @@ class Connection:
 
     def _add_due(self, due: deque[_Callback], now: float) -> None:
         """Send what waits for a connection, and add the callbacks of the due timers and timeouts."""
-        self._next_due = now + RESEND_S if self._sockets.send_unsent(self.route) else math.inf
+        self._next_due = now + RESEND_S if self._sockets.send_unsent(self.group_address) else math.inf
         while self._timers and self._timers[0][0] <= now:
             due.append((self._timers[0][2], ()))
             heapq.heappop(self._timers)
@@ -594,19 +594,19 @@ class Connection:
 
     # --- moving ---
 
-    def other(self, route: GroupRoute, name: str = "", *, to_primary: bool = False) -> Connection:
+    def other(self, group_address: GroupAddress, name: str = "", *, to_primary: bool = False) -> Connection:
         """Return a new connection like this one. Raises as the constructor does."""
         return Connection(
-            route.host,
+            group_address.host,
             self.local_ip,
             self.keys,
-            route.relay_port,
+            group_address.relay_port,
             name=name or self.host,
             users=self.users,
             to_primary=to_primary,
         )
 
-    def move(self, route: GroupRoute, *, is_same_scheduler: bool = False) -> None:
+    def move(self, group_address: GroupAddress, *, is_same_scheduler: bool = False) -> None:
         """Send all further requests along another route, which has a relay if the present one has.
 
         The subscribers' `on_moved` is called, and then each request without a reply gets MovedError. No
@@ -615,12 +615,12 @@ class Connection:
         with self._lock:
             if self.is_closed:
                 return
-            self.route = route
+            self.group_address = group_address
             self._keeps_scheduler = is_same_scheduler
             if self._link is None:
                 self._leave_requests()
             else:
-                self._link.move(*route)
+                self._link.move(*group_address)
                 self._readiness.check(self._link.socket)
             self._wake.wake()
 
@@ -629,7 +629,7 @@ class Connection:
         with self._lock:
             if not self.is_closed:
                 if self._link is not None:
-                    self._link.move(*self.route)  # this drops what the relay has not confirmed
+                    self._link.move(*self.group_address)  # this drops what the relay has not confirmed
                 self._leave_requests(AbandonedError)
                 self._wake.wake()
 

@@ -93,9 +93,9 @@ class Link:
         return True
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether requests should be sent now."""
-        return self._session.has_room
+        return self._session.has_capacity
 
     def take(self, received: Iterable[Sequence[bytes]]) -> list[list[bytes]]:
         """Handle what was received from `socket` and `events`. Return the replies and results in it."""

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
-from ray_sched.client.transport.routes import GroupRoute, hosts_in, resolve
+from ray_sched.client.transport.addresses import GroupAddress, hosts_in, resolve
 from ray_sched.errors import AccessDeniedError, NotRunningError, TimedOutError
 from ray_sched.wire.ports import CLASSIC, CONNECT, HIGH, RELAY, endpoint
 
@@ -26,7 +26,7 @@ DIRECT_S: Final = 0.2
 
 This time is used up only if a firewall drops the packets to that port.
 """
-PROBE_PAUSE_S: Final = 4.0
+PROBE_BACKOFF_S: Final = 4.0
 """The pause after a probe that has used up its time, as when the scheduler's machine is off."""
 LIVENESS_S: Final = 1.5
 """Time for a scheduler's machine to accept a connection. TCP repeats a lost first packet after a second."""
@@ -61,13 +61,17 @@ class Liveness(enum.Enum):
     GONE = enum.auto()
 
 
-def liveness_of(route: GroupRoute) -> Liveness:
+def liveness_of(group_address: GroupAddress) -> Liveness:
     """Probe the scheduler or the relay at the end of a route."""
-    target = (route.host, route.relay_port) if route.relay_port else endpoint(route.host, CONNECT)
+    target = (
+        (group_address.host, group_address.relay_port)
+        if group_address.relay_port
+        else endpoint(group_address.host, CONNECT)
+    )
     try:
         probe = socket.create_connection(target, LIVENESS_S)
     except ConnectionRefusedError:
-        has_relay = not route.relay_port and greeting_address(str(route.through_relay))
+        has_relay = not group_address.relay_port and greeting_address(str(group_address.through_relay))
         return Liveness.STALLED if has_relay else Liveness.GONE
     except OSError:
         return Liveness.GONE
@@ -93,7 +97,7 @@ def unless_down(host: str, others: Sequence[str] = (), title: str = "scheduler")
         if not any(map(greeting_address, resolve([*hosts_in(host), *others]))):
             ended = time.monotonic()
             if ended - began >= PROBE_S:
-                _down[host] = ended + PROBE_PAUSE_S
+                _down[host] = ended + PROBE_BACKOFF_S
             raise _still_down(host, title)
         _down.pop(host, None)
     try:

@@ -95,7 +95,7 @@ class RelayedPortSocket(ZeroMqPortSocket):
         self._port = (TO_PRIMARY if to_primary else b"") + b"%d" % port
 
     def send(self, frames: list[bytes]) -> bool:
-        return self._link.has_room and self._link.send(self._port, frames)
+        return self._link.has_capacity and self._link.send(self._port, frames)
 
     def close(self) -> None:
         """Do nothing: the socket is the link's."""

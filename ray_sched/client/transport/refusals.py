@@ -16,9 +16,9 @@ from typing import Final
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
+from ray_sched.client.transport.addresses import GroupAddress
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import user_name
-from ray_sched.client.transport.routes import GroupRoute
 from ray_sched.errors import AccessDeniedError, TimedOutError
 from ray_sched.wire.curve import KEYS_VARIABLE, Keys
 from ray_sched.wire.ports import CONNECT, endpoint
@@ -27,7 +27,7 @@ from ray_sched.wire.sockets import new_context
 
 FIRST_CHECK_S: Final = 0.1
 """A request that has no reply after this time may have been refused."""
-PAUSE_S: Final = 0.25
+POLL_S: Final = 0.25
 """The pause between two checks. The group may still be starting."""
 HANDSHAKE_S: Final = 2.0
 
@@ -51,10 +51,10 @@ def watching(connection: Connection) -> Iterator[None]:
     def watch() -> None:
         while not is_over.is_set():
             try:
-                check_access(connection.route, connection.keys)
+                check_access(connection.group_address, connection.keys)
             except AccessDeniedError as error:
                 connection.fail_requests(error)
-            is_over.wait(PAUSE_S)
+            is_over.wait(POLL_S)
 
     def start() -> None:
         if not is_over.is_set():
@@ -68,14 +68,18 @@ def watching(connection: Connection) -> Iterator[None]:
         is_over.set()
 
 
-def check_access(route: GroupRoute, keys: Keys | None) -> None:
+def check_access(group_address: GroupAddress, keys: Keys | None) -> None:
     """Raise AccessDeniedError if a group runs at the end of the route, and refuses this client."""
-    target = (route.host, route.relay_port) if route.relay_port else endpoint(route.host, CONNECT)
+    target = (
+        (group_address.host, group_address.relay_port)
+        if group_address.relay_port
+        else endpoint(group_address.host, CONNECT)
+    )
     with contextlib.suppress(zmq.ZMQError):  # this process can open no further socket
         reason = _why_refused(target, keys)
         # A scheduler that is killed closes its connections, too, but does not greet again.
         if reason and reason == _why_refused(target, keys):
-            raise AccessDeniedError(f"the group at {route} {reason}")
+            raise AccessDeniedError(f"the group at {group_address} {reason}")
 
 
 def _why_refused(target: tuple[str, int], keys: Keys | None) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import zmq
 
+from ray_sched.client.transport.addresses import GroupAddress
 from ray_sched.client.transport.link import Link
 from ray_sched.client.transport.port_sockets import (
     LocalPortSocket,
@@ -18,7 +19,6 @@ from ray_sched.client.transport.port_sockets import (
     socket_for_requests,
     socket_for_results,
 )
-from ray_sched.client.transport.routes import GroupRoute
 from ray_sched.errors import NotRunningError
 from ray_sched.wire.authentication import Authenticator, Users
 from ray_sched.wire.curve import Keys
@@ -34,7 +34,7 @@ class Sockets:
     """Set if calls take a local channel."""
 
     def __init__(
-        self, route: GroupRoute, local_ip: str, keys: Keys | None, users: Users, *, to_primary: bool
+        self, group_address: GroupAddress, local_ip: str, keys: Keys | None, users: Users, *, to_primary: bool
     ) -> None:
         self.ports: dict[int, PortSocket] = {}
         """The sockets for requests, by the scheduler's port. Each is opened at its first request."""
@@ -42,9 +42,9 @@ class Sockets:
         self._keys = keys
         self.to_primary = to_primary
         self._context = new_context()
-        self._authenticator = Authenticator(self._context, None if route.relay_port else keys, users)
+        self._authenticator = Authenticator(self._context, None if group_address.relay_port else keys, users)
         try:
-            self.link = self._linked(route) if route.relay_port else None
+            self.link = self._linked(group_address) if group_address.relay_port else None
             if self.link is None:
                 self._listen()
         except BaseException as error:
@@ -54,11 +54,11 @@ class Sockets:
         self.waker = Waker()
         self.readiness = Readiness([self.link.socket, self.link.events] if self.link else [], self.waker)
 
-    def _linked(self, route: GroupRoute) -> Link:
+    def _linked(self, group_address: GroupAddress) -> Link:
         try:
-            return Link(self._context, *route, self._keys)
+            return Link(self._context, *group_address, self._keys)
         except zmq.ZMQError as error:
-            raise NotRunningError(f"cannot connect to {tcp(*route)}: {error}") from error
+            raise NotRunningError(f"cannot connect to {tcp(*group_address)}: {error}") from error
 
     def _listen(self) -> None:
         self.results = socket_for_results(self._context, self._authenticator, self._local_ip)
@@ -76,26 +76,26 @@ class Sockets:
         if is_watched:
             self.readiness.add(self.results)
 
-    def connect(self, route: GroupRoute, port: int, *, may_be_local: bool = True) -> PortSocket:
+    def connect(self, group_address: GroupAddress, port: int, *, may_be_local: bool = True) -> PortSocket:
         """Open the socket for a port of the scheduler. Raises NotRunningError."""
         if self.link is not None:
             self.ports[port] = RelayedPortSocket(self.link, port, self.readiness, to_primary=self.to_primary)
             return self.ports[port]
         if may_be_local and port == FUNCTION_CALL and self._keys is None:
-            local = LocalPortSocket(tcp(route.host, port), self.address, self.readiness)
+            local = LocalPortSocket(tcp(group_address.host, port), self.address, self.readiness)
             if local.connect():
                 self.local = self.ports[port] = local
                 return local
-        socket = socket_for_requests(self._context, self._keys, route.host, port)
+        socket = socket_for_requests(self._context, self._keys, group_address.host, port)
         self.ports[port] = ZeroMqPortSocket(socket, self.readiness)
         self.readiness.add(socket)
         return self.ports[port]
 
-    def send_unsent(self, route: GroupRoute) -> bool:
+    def send_unsent(self, group_address: GroupAddress) -> bool:
         """Send the requests that wait for a connection. Return whether some are left."""
         waiting = [port for port in self.ports.values() if port.unsent]
         if waiting and (calls := self.ports.get(FUNCTION_CALL)) is not None and calls.probe_replacement():
-            self.connect(route, FUNCTION_CALL, may_be_local=False).unsent = calls.unsent
+            self.connect(group_address, FUNCTION_CALL, may_be_local=False).unsent = calls.unsent
             waiting = [port for port in self.ports.values() if port.unsent]
         blocked: set[PortSocket] = set()
         while waiting:  # one request of each port at a time: they may share a connection

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple
 
-Route = Literal["files", "linked files", "store", "message, then store", "message"]
+ArgumentRoute = Literal["files", "linked files", "store", "message, then store", "message"]
 
 FILES: Final = "files"
 """The program's files in shared memory. Another machine fetches them from the program. This is the fastest
@@ -44,7 +44,7 @@ Size = Literal["fits", "exceeds message", "exceeds store"]
 """Whether the files together exceed the limit of a message, or one of them that of the store."""
 
 
-def choose_route(call: CallType, files: Files, store: Store, size: Size = "fits") -> Route:
+def choose_route(call: CallType, files: Files, store: Store, size: Size = "fits") -> ArgumentRoute:
     """Return the first route of a call's large arguments."""
     if files != "none":
         if call == "plain" or (call == "result key" and files != "remote"):
@@ -65,8 +65,8 @@ Event = Literal["release files", "accepted", "upload failed", "send inline"]
 class Fallback(NamedTuple):
     """The routes on which an event has an effect, and the route that follows."""
 
-    before: tuple[Route, ...]
-    after: Route
+    before: tuple[ArgumentRoute, ...]
+    after: ArgumentRoute
 
 
 TRANSITIONS: Final[dict[Event, Fallback]] = {

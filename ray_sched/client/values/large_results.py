@@ -44,7 +44,7 @@ from ray_sched.wire.message_types import LOCATE, RELEASE
 REQUEST_S: Final = 60.0
 """Enough for a restart of the scheduler."""
 LAST_REQUEST_S: Final = 1.0
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 0.25
+FIRST_BACKOFF_S, LONGEST_BACKOFF_S = 0.005, 0.25
 """The pauses between requests for a result that is being copied or made again."""
 UNREACHABLE_S: Final = 600.0
 """A server that could not be reached is not tried again for this time."""
@@ -184,7 +184,7 @@ class LargeResults:
 
     def _located(self, id: str, ref: cb.BlobRef) -> Content | bytes:
         """Ask the scheduler where a result is, until it can be read there."""
-        pause_s, unreachable = FIRST_PAUSE_S, "" if self._may_connect else ref.name
+        backoff_s, unreachable = FIRST_BACKOFF_S, "" if self._may_connect else ref.name
         with self._connected(REQUEST_S) as (connection, kvs):
             while True:
                 parts = [pb.Locate(id=id, unreachable=unreachable).SerializeToString(), LOCATE]
@@ -193,8 +193,8 @@ class LargeResults:
                     ports.FUNCTION_CALL, parts, what, REQUEST_S, attempts=READ_ATTEMPTS
                 )
                 if not body_in(reply, what):
-                    time.sleep(pause_s)
-                    pause_s = min(1.5 * pause_s, LONGEST_PAUSE_S)
+                    time.sleep(backoff_s)
+                    backoff_s = min(1.5 * backoff_s, LONGEST_BACKOFF_S)
                     continue
                 if not answer_forms.is_blob(reply[0]):
                     return stored_or(reply[0], id, kvs)

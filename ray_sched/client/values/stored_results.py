@@ -51,7 +51,7 @@ class StoredResults:
         key: str,
         is_wanted: Callable[[], bool],
         deliver: Callable[[Lattice | KvsError], None],
-        pause_s: float = FIRST_POLL_S,
+        interval_s: float = FIRST_POLL_S,
     ) -> None:
         """Deliver the value of a store key as soon as it has one, for as long as it is wanted."""
         sent_at = time.monotonic()
@@ -63,8 +63,8 @@ class StoredResults:
             elif read.exception() is None and time.monotonic() - sent_at >= LONGEST_POLL_S:
                 self.wait_for(key, is_wanted, deliver)  # our store, which has waited itself
             else:
-                again = partial(self.wait_for, key, is_wanted, deliver, min(1.5 * pause_s, LONGEST_POLL_S))
-                self._connection.call_later(pause_s, again)
+                again = partial(self.wait_for, key, is_wanted, deliver, min(1.5 * interval_s, LONGEST_POLL_S))
+                self._connection.call_later(interval_s, again)
 
         try:
             if is_wanted():

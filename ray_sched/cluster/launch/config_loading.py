@@ -47,14 +47,14 @@ _OTHER_VARIABLES: Final = (
 _SERVICE_LINK: Final = r"\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)"
 """The start of each `NAME=VALUE` that Kubernetes sets for a Service, such as one named `ray-sched-web`."""
 
-_ORIGINAL_SETTINGS: Final = {
+_CLOUDBURST_SETTINGS: Final = {
     "ip": "host",
     "mgmt_ip": "mgmt",
     "scheduler.routing_address": "kvs.host",
     "scheduler.policy": "policy.name",
 }
 """Keys of the original Cloudburst, and the settings that they stand for."""
-_ORIGINAL_IGNORED: Final = ("executor.thread_id", "scheduler.metric_address", "benchmark")
+_CLOUDBURST_IGNORED: Final = ("executor.thread_id", "scheduler.metric_address", "benchmark")
 
 # fmt: off
 _REMOVED: Final = frozenset((
@@ -159,15 +159,15 @@ def _from_file(file: str | Path | Mapping[str, Any] | None, known: Mapping[str, 
     sections = {name.partition(".")[0] for name in {*known, *_REMOVED} if "." in name}
     given: _Given = {}
     for key, value in _flat(content, sections):
-        name = _ORIGINAL_SETTINGS.get(key, key)
-        if key in _ORIGINAL_IGNORED:
+        name = _CLOUDBURST_SETTINGS.get(key, key)
+        if key in _CLOUDBURST_IGNORED:
             log.info("%s: %s is not used by ray_sched and is ignored", file, key)
         elif key in _REMOVED:
             log.warning("%s: %s is no longer a setting and is ignored", file, key)
         elif name in sections:
             raise ConfigError(f"{file}: {key} must be a section with settings, got {value!r}")
         elif name not in known:
-            raise _no_setting(str(file), key, {*known, *sections, *_ORIGINAL_SETTINGS})
+            raise _no_setting(str(file), key, {*known, *sections, *_CLOUDBURST_SETTINGS})
         elif name in given:
             raise ConfigError(f"{file}: {key} = {value!r} sets {name} a second time; set it only once")
         else:

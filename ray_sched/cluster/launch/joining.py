@@ -7,7 +7,7 @@ from typing import Final, NoReturn
 
 from ray_sched.client.connecting import open_connection
 from ray_sched.client.peers.greeting import Greeting
-from ray_sched.client.transport.routes import hosts_in, resolve
+from ray_sched.client.transport.addresses import hosts_in, resolve
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError, NotRunningError
 from ray_sched.wire.curve import Keys

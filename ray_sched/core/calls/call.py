@@ -15,9 +15,9 @@ from ray_sched.core.calls.states import (
     EXPAND,
     IN_QUEUE,
     SEND,
+    Delayed,
     Ended,
     HandedOver,
-    Paused,
     State,
     Transition,
 )
@@ -165,10 +165,10 @@ class Header:
         self.has_preferences = bool(self.affinity or self.lock or self.has_locations)
         """True if the header alone makes the calls prefer some executors."""
         self.is_from_http = fields.as_json
-        self.is_original = not (self.reply_to or to.reply_to or fields.as_json or options.ByteSize())
+        self.is_cloudburst = not (self.reply_to or to.reply_to or fields.as_json or options.ByteSize())
         """True if an original client has made the call."""
         is_at_id = self.is_stored and not (to.key or is_causal or self.is_continued or self.is_step)
-        self.executor_may_store = fields.executor_may_store and self.is_original and is_at_id
+        self.executor_may_store = fields.executor_may_store and self.is_cloudburst and is_at_id
         """True if the result may be in the store before the Ingress knows it. No error may replace it."""
         self.is_followed = self.is_kept or self.is_ruled
         """True if the ledger or the limits must see the call's transitions."""
@@ -337,8 +337,8 @@ class Call:
     @property
     def last_error(self) -> str:
         """The error of the call's latest failed attempt, as far as its history has it."""
-        pauses = (each.state for each in self.history() if isinstance(each.state, Paused))
-        return next((pause.error for pause in pauses if pause.error is not None), "")
+        delays = (each.state for each in self.history() if isinstance(each.state, Delayed))
+        return next((delay.error for delay in delays if delay.error is not None), "")
 
     def history(self) -> Iterator[Transition]:
         """Yield the call's transitions, the latest first."""

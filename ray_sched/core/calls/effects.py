@@ -46,7 +46,7 @@ class Effects:
 
     to_executors: list[tuple[Address, bytes, bytes]] = field(default_factory=list)
     """Messages for the call ports of our executors: address, bytes and type. They may get lost."""
-    to_originals: Sends = field(default_factory=list)
+    to_cloudburst: Sends = field(default_factory=list)
     to_callers: list[tuple[str, tuple[bytes, ...]]] = field(default_factory=list)
     """A ZeroMQ address and the parts of a message."""
     writes: list[Write] = field(default_factory=list)

@@ -23,7 +23,7 @@ class ToAdmit(NamedTuple):
     step: Call
 
 
-class ToPause(NamedTuple):
+class ToDelay(NamedTuple):
     """A call cannot be placed yet."""
 
     call: Call
@@ -41,4 +41,4 @@ class StepEnded(NamedTuple):
     step: Call
 
 
-Notices = deque[ToPlace | ToAdmit | ToPause | Unsendable | StepEnded]
+Notices = deque[ToPlace | ToAdmit | ToDelay | Unsendable | StepEnded]

@@ -284,17 +284,17 @@ line_key: Callable[[Call], LineKey] = attrgetter("header.depth", "header.priorit
 def _take_following(line: Line, taken: list[Call], most: int, is_alike: IsAlike) -> None:
     """Add the calls that may go with the taken one, and drop removed calls from both ends of the line."""
     [call] = taken
-    room, size = most - call.count, len(call.arguments) + call.input_bytes
+    capacity, size = most - call.count, len(call.arguments) + call.input_bytes
     while line:
         following = line[0]
         if following.queue:
-            if following.count > room or size >= MAX_TAKEN_BYTES or following.header is not call.header:
+            if following.count > capacity or size >= MAX_TAKEN_BYTES or following.header is not call.header:
                 break
             if is_alike is not None and not is_alike(following):
                 break
             following.queue = None
             taken.append(following)
-            room -= following.count
+            capacity -= following.count
             size += len(following.arguments) + following.input_bytes
         line.popleft()
     while line and not line[-1].queue:
@@ -313,7 +313,7 @@ class FunctionKey(NamedTuple):
     is_alone: bool = False
     time_limit_ms: int = 0
     consistency: int = 0
-    is_for_originals: bool = False
+    is_for_cloudburst: bool = False
     """True if our executors cannot load the function."""
 
 

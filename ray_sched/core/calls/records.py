@@ -22,12 +22,12 @@ from ray_sched.core.calls.states import (
     SEND,
     SENT,
     TRANSITIONS,
+    Delayed,
     Ended,
     HandedOver,
     NeedsArguments,
     NeedsInputs,
     NeedsRules,
-    Paused,
     RunsSteps,
     Sent,
     State,
@@ -42,7 +42,7 @@ ITEM, READ, DROP, SPLIT = "item", "read", "drop", "split"
 """The events of records that are not transitions."""
 
 _HELD: Final[dict[str, type[State]]] = {
-    each.reason: each for each in (Paused, NeedsArguments, NeedsInputs, NeedsRules, RunsSteps)
+    each.reason: each for each in (Delayed, NeedsArguments, NeedsInputs, NeedsRules, RunsSteps)
 }
 
 

@@ -27,7 +27,7 @@ from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.numbering import Incoming
 from ray_sched.core.calls.states import CANCEL, Sent
 from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import MAX_PAUSE_S
+from ray_sched.core.placement.executor_table import MAX_STALL_S
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.message_types import CANCELLATION, CREDIT, RECALL, RUN
@@ -183,11 +183,11 @@ class Sessions:
 
     def tick(self, now: float) -> Iterator[tuple[ExecutorSession, str]]:
         """Send what is due. Yield the sessions of executors that are gone, each with the reason."""
-        pause_s, self._checked_at = now - self._checked_at, now
+        stall_s, self._checked_at = now - self._checked_at, now
         self._deaths = {process: at for process, at in self._deaths.items() if now < at}
         for session in [*self.by_address.values()]:
-            if pause_s > MAX_PAUSE_S:  # this process was suspended or busy, and has not read their messages
-                session.alive_at = min(session.alive_at + pause_s, now)
+            if stall_s > MAX_STALL_S:  # this process was suspended or busy, and has not read their messages
+                session.alive_at = min(session.alive_at + stall_s, now)
                 session.gone_at = max(session.gone_at, now + PROBE_S)
             if session.calls and session.probed_at <= session.alive_at:
                 # It was not probed while it was idle. Its first probe needs time for an answer.

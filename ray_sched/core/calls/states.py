@@ -77,7 +77,7 @@ class Held:
 
 
 @dataclass(slots=True)
-class Paused(Held):
+class Delayed(Held):
     """The call waits for its next attempt, or a job for its first."""
 
     reason: ClassVar[str] = "pause"
@@ -165,7 +165,7 @@ TRANSITIONS: Final = {
     HAND_OVER: Move((Queued,), HandedOver),
     RETURN: Move((Sent, HandedOver), Queued),  # it has not started, or goes on as its continuation
     EXPAND: Move((Queued,), RunsSteps),
-    RETRY: Move((Sent, Held), Paused),  # an attempt has failed
+    RETRY: Move((Sent, Held), Delayed),  # an attempt has failed
     HOLD: Move((Queued, Sent, Held), Held),
     RELEASE: Move((Held,), Queued),
     CANCEL: Move((Sent,), Sent),  # it stays there until its executor has stopped it
@@ -176,7 +176,7 @@ TRANSITIONS: Final = {
     STORE: Move((Ended,), Ended),
     REMAKE: Move((Ended,), NeedsInputs),  # its large result is lost; this counts as a failed attempt
     FORGET: Move((Ended, HandedOver), Forgotten),
-    SHELVE: Move((Paused,), Forgotten),  # a job that is not nearly due: its row is enough
+    SHELVE: Move((Delayed,), Forgotten),  # a job that is not nearly due: its row is enough
 }
 MARKS: Final = (CANCEL, STREAM, GIVE_UP)
 """Events that keep the state, and are noted in `Call.marks`. A call with a mark is not repeated."""

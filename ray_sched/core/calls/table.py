@@ -30,9 +30,9 @@ from ray_sched.core.calls.states import (
     SHELVE,
     STORE,
     TRANSITIONS,
+    Delayed,
     Ended,
     Held,
-    Paused,
     RunsSteps,
     State,
     Transition,
@@ -61,7 +61,7 @@ class HeldCalls:
 
     def __init__(self) -> None:
         self.calls: Final[dict[Call, None]] = {}
-        self.retrying: dict[Call, Paused] = {}
+        self.retrying: dict[Call, Delayed] = {}
         """The calls that wait for their next attempt."""
         self.by_program = CountsByProgram()
 
@@ -74,7 +74,7 @@ class HeldCalls:
         if call not in self.calls:
             self.calls[call] = None
             self.by_program.add([call], 1)
-        if isinstance(state, Paused) and state.error is not None:
+        if isinstance(state, Delayed) and state.error is not None:
             self.retrying[call] = state
         else:
             self.retrying.pop(call, None)
@@ -199,7 +199,7 @@ class CallTable:
         self.records.append((SPLIT, [part.id for part in parts], now, None, sizes))
         return parts
 
-    def load_paused(self, call: Call, failures: int, state: Paused, now: float) -> None:
+    def load_delayed(self, call: Call, failures: int, state: Delayed, now: float) -> None:
         """Add a job that has only been a row so far. Its id must not be in the table."""
         call.failures, call.state, call.latest = failures, state, Transition(HOLD, now, state, None)
         self._load(call)

@@ -45,21 +45,21 @@ NO_SETTINGS: Final = FunctionSettings()
 class Traits(NamedTuple):
     """The properties of a function that decide on which executors it gives the right answers."""
 
-    is_ours: bool
+    is_native: bool
     """True if our client has registered the function, so it may use what original executors lack."""
     keeps_state: bool
     """True if a call may see what earlier calls on its executor have changed."""
 
 
-OUR_FUNCTION: Final = Traits(is_ours=True, keeps_state=False)
-OUR_CLASS: Final = Traits(is_ours=True, keeps_state=True)
-ORIGINAL_FUNCTION: Final = Traits(is_ours=False, keeps_state=True)
-NO_TRAITS: Final = Traits(is_ours=False, keeps_state=False)
+NATIVE_FUNCTION: Final = Traits(is_native=True, keeps_state=False)
+NATIVE_CLASS: Final = Traits(is_native=True, keeps_state=True)
+CLOUDBURST_FUNCTION: Final = Traits(is_native=False, keeps_state=True)
+NO_TRAITS: Final = Traits(is_native=False, keeps_state=False)
 
 
 def traits_of(function: str, known: Mapping[str, Traits]) -> Traits:
     """Return the traits of a function. `known` has the traits of the public functions."""
-    return known.get(function) or (OUR_FUNCTION if _MARK in function else NO_TRAITS)
+    return known.get(function) or (NATIVE_FUNCTION if _MARK in function else NO_TRAITS)
 
 
 def checked(function: str, batch_size: int, batch_wait_s: float, replicas: int) -> FunctionSettings:

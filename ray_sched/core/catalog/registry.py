@@ -133,7 +133,7 @@ class Registry:
 
     # --- functions ---
 
-    def check_room_for_function(self, name: str) -> None:
+    def check_capacity_for_function(self, name: str) -> None:
         """Raise NoResourcesError if the function is new and the limit of functions is reached."""
         if len(self._functions) >= self._limits.functions and name not in self._functions:
             raise NoResourcesError(

@@ -1,6 +1,6 @@
 """Sends calls to original executors, in the messages of the original protocol.
 
-`original_executors.py` says which calls go there, and `handed_over_calls.py` follows them.
+`cloudburst_executors.py` says which calls go there, and `handed_over_calls.py` follows them.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from ray_sched.core.calls.states import HAND_OVER, HandedOver
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.registry import is_private
-from ray_sched.core.cloudburst import original_messages
-from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
-from ray_sched.core.cloudburst.original_executors import (
+from ray_sched.core.cloudburst import cloudburst_messages
+from ray_sched.core.cloudburst.cloudburst_executors import (
     CloudburstExecutors,
     are_sole_holders,
     check_arguments,
     check_dag_arguments,
-    has_our_fields,
+    has_native_fields,
     pick_holders,
 )
-from ray_sched.core.cloudburst.original_messages import DagMessages
+from ray_sched.core.cloudburst.cloudburst_messages import DagMessages
+from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.references import may_refer, references_of
@@ -95,11 +95,11 @@ class Handover:
         header, arguments = call.header, call.arguments
         if arguments:
             check_arguments(executor, header.name, given := parse(cb.Arguments, arguments))
-            if not header.is_original:
-                original_messages.rename_arrays(given)
+            if not header.is_cloudburst:
+                cloudburst_messages.rename_arrays(given)
                 arguments = given.SerializeToString()
-        message = original_messages.function_call(header, header.key_of(call.id), arguments)
-        self._effects.to_originals.append((executor, original_messages.CALL, message))
+        message = cloudburst_messages.function_call(header, header.key_of(call.id), arguments)
+        self._effects.to_cloudburst.append((executor, cloudburst_messages.CALL, message))
         state = HandedOver((executor.address,), (self._executors.free[executor.kind].sizes,))
         self._note(call, [executor], state, now)
         self._executors.book(executor)
@@ -116,13 +116,13 @@ class Handover:
             way = self._choose_way(plan, call, given, now)
             if way is None:
                 return False
-        if header.is_continued or has_our_fields(given):
+        if header.is_continued or has_native_fields(given):
             check_dag_arguments(plan, given, header.fields.continuation, way.executors)
-        if not header.is_original:
+        if not header.is_cloudburst:
             for each in given.values():
-                original_messages.rename_arrays(each)
+                cloudburst_messages.rename_arrays(each)
         unix_s = call.came_at + self._sessions.unix_offset_s
-        way.messages.add(self._effects.to_originals, call.id, given, unix_s)
+        way.messages.add(self._effects.to_cloudburst, call.id, given, unix_s)
         self._note(call, way.executors, way.state, now)
         return True
 

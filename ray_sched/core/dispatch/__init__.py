@@ -3,7 +3,7 @@
 | part | subject |
 | --- | --- |
 | `dispatcher` | moves calls into their queues, and from there to executors through `core/scheduling` |
-| `queue_router` | which queue a call waits in, and how a DAG call runs |
+| `queue_selector` | which queue a call waits in, and how a DAG call runs |
 | `run_sender` | sends calls to native executors |
 | `shortage` | when calls fail because no executor can run them |
 | `routes` | what holds for all calls of a function or DAG |

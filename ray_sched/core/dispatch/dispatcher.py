@@ -1,7 +1,7 @@
 """Moves calls into their queues, and from there to executors.
 
-Calls wait in `core/calls/queue.py` until an executor has capacity. `queue_router.py` chooses a call's queue,
-and `_decide` takes a call through the four steps of `core/scheduling`.
+Calls wait in `core/calls/queue.py` until an executor has capacity. `queue_selector.py` chooses a call's
+queue, and `_decide` takes a call through the four steps of `core/scheduling`.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from ray_sched.core.calls.notices import Notices, Unsendable
 from ray_sched.core.calls.queue import CallQueue, FunctionQueue
 from ray_sched.core.cloudburst.handover import Handover
 from ray_sched.core.dispatch.pacing import Pacing
-from ray_sched.core.dispatch.queue_router import QueueRouter
-from ray_sched.core.dispatch.routes import Route
+from ray_sched.core.dispatch.queue_selector import QueueSelector
 from ray_sched.core.dispatch.run_sender import RunSender
+from ray_sched.core.dispatch.targets import ResolvedTarget
 from ray_sched.core.placement import release_switch
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
@@ -35,7 +35,7 @@ class Dispatcher:
         self,
         executors: ExecutorTable,
         inputs: Inputs,
-        router: QueueRouter,
+        selector: QueueSelector,
         steps: Steps,
         pacing: Pacing,
         sender: RunSender,
@@ -44,13 +44,13 @@ class Dispatcher:
     ) -> None:
         self.waiting = steps.waiting
         self.splitter = steps.splitter
-        self.routes = router.routes
+        self.targets = selector.targets
         self.functions = steps.functions
         self.displaced = steps.filters.displaced
         self._reserves = steps.filters.reserves
         self._executors = executors
         self._inputs = inputs
-        self._router = router
+        self._selector = selector
         self._steps = steps
         self._pacing = pacing
         self._sender = sender
@@ -89,17 +89,17 @@ class Dispatcher:
         """
         call = calls[0]
         header = call.header
-        route = self.routes[header.target]
+        resolved = self.targets[header.target]
         queue: CallQueue | None
-        if route.plan is None:
-            queue = self._router.route_function(call, route, now, is_new=is_new)
-        elif (queue := self._router.route_dag(call, route, now, is_new=is_new, again=again)) is None:
+        if resolved.plan is None:
+            queue = self._selector.for_function(call, resolved, now, is_new=is_new)
+        elif (queue := self._selector.for_dag(call, resolved, now, is_new=is_new, again=again)) is None:
             return
-        run_us = self._executors.work_us(route.functions)
+        run_us = self._executors.work_us(resolved.functions)
         if not header.depth:  # first, because this may reserve an executor, which then has no capacity
-            self._reserves[route.kind].note(call.turn, run_us, now)
+            self._reserves[resolved.kind].note(call.turn, run_us, now)
         if may_send and len(calls) == 1 and self._can_skip_queue(header, queue):
-            self._send_alone(queue, call, route, run_us, now)
+            self._send_alone(queue, call, resolved, run_us, now)
             return
         if type(queue) is FunctionQueue:
             if header.is_of_map:  # a batch consists of single calls
@@ -119,18 +119,20 @@ class Dispatcher:
             and executors.with_capacity[queue.kind].available.items
         )
 
-    def _send_alone(self, queue: CallQueue, call: Call, route: Route, run_us: int, now: float) -> None:
+    def _send_alone(
+        self, queue: CallQueue, call: Call, resolved: ResolvedTarget, run_us: int, now: float
+    ) -> None:
         steps = self._steps
         try:
             if not steps.meter.executors and (obvious := steps.ranker.obvious(queue.kind, call)):
-                self._sender.send([call], route, *obvious, run_us, now)
+                self._sender.send([call], resolved, *obvious, run_us, now)
                 return
             offer = Offer(queue, call, steps.filters.free(queue, call, now))
             if not offer.free:  # the reservation has just moved to the last free executor
                 self.waiting.add(queue, [call])
-            elif assignment := steps.ranker.place(offer, route.functions[0], now):
-                self._sender.send([call], route, assignment.executor, assignment.rule, run_us, now)
-                steps.on_sent_alone(call, route.functions[0], assignment.executor, now)
+            elif assignment := steps.ranker.place(offer, resolved.functions[0], now):
+                self._sender.send([call], resolved, assignment.executor, assignment.rule, run_us, now)
+                steps.on_sent_alone(call, resolved.functions[0], assignment.executor, now)
         except RaySchedError as error:
             self._notices.append(Unsendable(call, error))
 
@@ -167,12 +169,12 @@ class Dispatcher:
             return False
         try:
             is_producer = self._is_producer(offer, now)
-            if route := self._prepare(offer, is_producer, now):
-                assignment = steps.ranker.place(offer, route.functions[0], now)  # 3. rank
+            if resolved := self._prepare(offer, is_producer, now):
+                assignment = steps.ranker.place(offer, resolved.functions[0], now)  # 3. rank
                 if assignment is not None:
-                    run_us = self._expected_us(route, assignment.executor, is_producer)
+                    run_us = self._expected_us(resolved, assignment.executor, is_producer)
                     calls = steps.batcher.take(offer, assignment, run_us, now, alone=is_producer)  # 4. batch
-                    self._send(calls, offer, assignment, route, run_us, now)
+                    self._send(calls, offer, assignment, resolved, run_us, now)
         except RaySchedError as error:
             self.waiting.remove(offer.call)
             self._notices.append(Unsendable(offer.call, error))
@@ -189,34 +191,42 @@ class Dispatcher:
     def _is_producer(self, offer: Offer, now: float) -> bool:
         return self._pacing.needs_check(offer.call, now) and type(offer.queue.home) is not FunctionQueue
 
-    def _prepare(self, offer: Offer, is_producer: bool, now: float) -> Route | None:
+    def _prepare(self, offer: Offer, is_producer: bool, now: float) -> ResolvedTarget | None:
         """Return the route of the next call; None if the call has left its queue instead."""
         call = offer.call
         if is_producer and self._pacing.hold(call, self.waiting, now):
             return None
-        route = self.routes[call.header.target]
-        if call.header.is_dag and (route.kind != offer.queue.kind or not route.is_usual):
+        resolved = self.targets[call.header.target]
+        if call.header.is_dag and (resolved.kind != offer.queue.kind or not resolved.is_usual):
             self.waiting.remove(call)  # the DAG or a function was replaced
             self.place([call], now)
             return None
         if call.count > 1:
             self._steps.batcher.separate(offer, now)
-        return route
+        return resolved
 
-    def _expected_us(self, route: Route, executor: Executor, is_producer: bool) -> int:
+    def _expected_us(self, resolved: ResolvedTarget, executor: Executor, is_producer: bool) -> int:
         """A producer fills its executor, or a slow round trip would let many pass unchecked."""
-        run_us = self._executors.work_us(route.functions)
+        run_us = self._executors.work_us(resolved.functions)
         return max(run_us, self._executors.capacity_us(executor)) if is_producer else run_us
 
     def _send(
-        self, calls: list[Call], offer: Offer, assignment: Assignment, route: Route, run_us: int, now: float
+        self,
+        calls: list[Call],
+        offer: Offer,
+        assignment: Assignment,
+        resolved: ResolvedTarget,
+        run_us: int,
+        now: float,
     ) -> None:
         queue, executor = offer.queue, assignment.executor
         if executor.reports:
             is_batch = self.functions.batch_size(queue) > 0
-            self._sender.send(calls, route, executor, assignment.rule, run_us, now, is_batch=is_batch)
-            self._steps.on_sent(calls, offer, route.functions[0], executor, run_us, now)
-        elif type(queue.home) is FunctionQueue or self._router.cloudburst.may_run(calls[0], queue.kind, now):
+            self._sender.send(calls, resolved, executor, assignment.rule, run_us, now, is_batch=is_batch)
+            self._steps.on_sent(calls, offer, resolved.functions[0], executor, run_us, now)
+        elif type(queue.home) is FunctionQueue or self._selector.cloudburst.may_run(
+            calls[0], queue.kind, now
+        ):
             self._handover.send_call(calls[0], executor, now)
             queue.shares.of(calls[0]).on_used(run_us)  # it reports no times, so the estimate stays
         else:  # native executors have joined since the call was queued

@@ -14,7 +14,7 @@ from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.states import SEND, Sent
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.dispatch.routes import Route
+from ray_sched.core.dispatch.targets import ResolvedTarget
 from ray_sched.core.placement.availability import LONG_US
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
@@ -49,7 +49,7 @@ class RunSender:
     def send(
         self,
         calls: list[Call],
-        route: Route,
+        resolved: ResolvedTarget,
         executor: Executor,
         rule: str,
         run_us: int,
@@ -66,14 +66,16 @@ class RunSender:
         session = self._sessions.by_address[executor.address]
         # First, because this may raise an error, and then nothing must have changed.
         message = self._own_part(calls, executor.ip, is_batch, now)
-        constant = _constant_part(None if is_batch else header, route.functions, route.codes, route.is_pinned)
+        constant = _constant_part(
+            None if is_batch else header, resolved.functions, resolved.codes, resolved.is_pinned
+        )
         numbers = self._sessions.send(session, calls, constant, message)
         sent = Sent(executor.address, session.id, (executors.with_capacity[executor.kind].sizes,), rule)
         self._table.transition(calls, SEND, now, sent, runs=numbers)
         count = session.sent + 1 - numbers[0]  # each item of a block has a number
         self.sent += count
         if executors.limits_calls:
-            executors.note_calls([executor] * (count if is_batch else len(route.functions)))
+            executors.note_calls([executor] * (count if is_batch else len(resolved.functions)))
         if header.is_from_http and (
             header.has_files or max(map(len, map(_arguments_of, calls))) >= SLOW_JSON_BYTES
         ):

@@ -12,7 +12,7 @@ from typing import Final
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import CallQueue, FunctionQueue, WaitingCalls
-from ray_sched.core.cloudburst.original_executors import CloudburstExecutors
+from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
 from ray_sched.core.placement.displaced_calls import DisplacedCalls
 from ray_sched.core.placement.executor_table import NO_EXECUTOR_S, ExecutorTable
 from ray_sched.core.placement.function_queues import FunctionQueues

@@ -14,10 +14,10 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from ray_sched.core.calls.call import header_of
-from ray_sched.core.calls.states import Paused
+from ray_sched.core.calls.states import Delayed
 from ray_sched.core.clock import STEP_S
 from ray_sched.core.jobs.ledger import LOADED_AT_ONCE, RECALLED_S, Ledger
-from ray_sched.core.jobs.row_states import longest_pause_s
+from ray_sched.core.jobs.row_states import longest_delay_s
 from ray_sched.core.jobs.rows import Row
 from ray_sched.core.values.idempotency_keys import REMEMBERED_S
 
@@ -39,7 +39,7 @@ def deadlines(rows: Iterable[Row], unix_s: float, now: float) -> list[Deadline]:
             whole_s = max(row.expires_at - row.ended_at, REMEMBERED_S if row.key_scope else 0.0)
             ahead_s = row.ended_at - unix_s
         else:
-            whole_s = longest_pause_s(row, header_of(row.header))
+            whole_s = longest_delay_s(row, header_of(row.header))
             ahead_s = row.due_at - unix_s - whole_s
         if ahead_s > STEP_S:
             found.append(Deadline(now + whole_s, row.id, row.due_at, row.ended_at))
@@ -57,10 +57,10 @@ class ClockSteps:
         """Recompute the pauses of the jobs in the table that have the option `at`."""
         self._ledger.stepped_at = now
         for call in [each for each in self._owner.table.calls.values() if each.header.is_delayed]:
-            if call.header.options.at_unix_s and isinstance(call.state, Paused) and not call.failures:
-                due = self._owner.pauses.first_attempt_at(call.header, call.came_at)
+            if call.header.options.at_unix_s and isinstance(call.state, Delayed) and not call.failures:
+                due = self._owner.delays.first_attempt_at(call.header, call.came_at)
                 if abs(due - call.state.until) > STEP_S:
-                    self._owner.pauses.pause(call, due, now)
+                    self._owner.delays.delay(call, due, now)
 
     def tick(self, now: float) -> None:
         """Handle the deadlines that have come: resume waiting jobs, and remove the rows of ended ones."""
@@ -81,5 +81,5 @@ class ClockSteps:
 
     def _resume(self, id: str, now: float) -> None:
         call = self._ledger.recall_id(id, now)
-        if call is not None and self._owner.pauses.is_far(call):
-            self._owner.pauses.pause(call, now, now)
+        if call is not None and self._owner.delays.is_far(call):
+            self._owner.delays.delay(call, now, now)

@@ -31,10 +31,10 @@ from ray_sched.core.calls.states import (
     SENT,
     SHELVE,
     STORE,
+    Delayed,
     Ended,
     Forgotten,
     HandedOver,
-    Paused,
     Sent,
 )
 from ray_sched.core.clock import STEP_S
@@ -45,7 +45,7 @@ from ray_sched.core.jobs.row_states import (
     end_of,
     failures_of,
     is_as_accepted,
-    longest_pause_s,
+    longest_delay_s,
     notes_of,
     row_of,
 )
@@ -436,14 +436,14 @@ class Ledger:
         if row.state == states.RUNNING:
             error = failure(INTERRUPTED, cause=cb.RemoteError.EXECUTOR_DIED)
             self.owner.interrupt(call, pb.Outcome.MAY_RETRY, INTERRUPTED, error, now)
-        elif row.is_shelved and self.owner.pauses.is_far(call):
+        elif row.is_shelved and self.owner.delays.is_far(call):
             self.durability.apply(call, durability.SHELVE)
         else:
-            self.owner.pauses.pause(call, max(self._pause_of(row, call.header, now).until, now), now)
+            self.owner.delays.delay(call, max(self._delay_of(row, call.header, now).until, now), now)
         return call
 
     def _call_of(self, row: Row, now: float) -> Call:
-        """Put a row into the table: `Ended`, or `Paused` without a timer."""
+        """Put a row into the table: `Ended`, or `Delayed` without a timer."""
         header = header_of(row.header)
         offset = self.owner.sessions.unix_offset_s
         call = Call(
@@ -456,14 +456,14 @@ class Ledger:
             self._table.load_ended(call, failures_of(row), ended, result, row.ended_at - offset, now)
         else:
             call.notes = notes_of(row)
-            self._table.load_paused(call, failures_of(row), self._pause_of(row, header, now), now)
+            self._table.load_delayed(call, failures_of(row), self._delay_of(row, header, now), now)
         if self._has_key(row, now) and not self._keys.is_taken(header):
             self._keys.add(call, now)
         return call
 
-    def _pause_of(self, row: Row, header: Header, now: float) -> Paused:
-        until = min(row.due_at - self.unix_s(0.0), now + longest_pause_s(row, header))
-        return Paused(until, row.error if failures_of(row) else None)
+    def _delay_of(self, row: Row, header: Header, now: float) -> Delayed:
+        until = min(row.due_at - self.unix_s(0.0), now + longest_delay_s(row, header))
+        return Delayed(until, row.error if failures_of(row) else None)
 
     def _load_due(self, now: float) -> None:
         owner = self.owner
@@ -480,8 +480,8 @@ class Ledger:
         for row in filterfalse(self._is_removed, rows):
             if (call := self._table.calls.get(row.id)) is None:
                 self._loaded.add(self._load(row, now))
-            elif owner.pauses.is_far(call):
-                owner.pauses.pause(call, max(row.due_at - owner.sessions.unix_offset_s, now), now)
+            elif owner.delays.is_far(call):
+                owner.delays.delay(call, max(row.due_at - owner.sessions.unix_offset_s, now), now)
 
     # --- jobs that wait for a time ---
 
@@ -494,21 +494,21 @@ class Ledger:
             return "it has already ended"
         if self.owner.dag_runs.phase_of(call) == SENT:
             return "it is already running"
-        if not isinstance(call.state, Paused):
+        if not isinstance(call.state, Delayed):
             return "it is already due: `ray-sched why` shows what it waits for"
         return ""
 
     def run_now(self, id: str, now: float) -> None:
         """End the delay or the backoff of a job that has passed `why_not_now`."""
         call = self._table.calls[id]
-        if self.owner.pauses.first_attempt_at(call.header, call.came_at) > now:
+        if self.owner.delays.first_attempt_at(call.header, call.came_at) > now:
             # After a restart, the job's time and its place in its lock are derived from these options.
             fields = pb.CallHeader.FromString(call.header.raw)
             fields.options.ClearField("at_unix_s")
             fields.options.delay_s = now - call.came_at
             self._table.rewrite(call, header_of(fields.SerializeToString()), call.arguments, now)
         self._made_due[call] = self.unix_s(now)
-        self.owner.pauses.pause(call, now, now)
+        self.owner.delays.delay(call, now, now)
 
     # --- failed jobs ---
 

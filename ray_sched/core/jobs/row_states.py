@@ -8,15 +8,15 @@ from typing import Final, NamedTuple
 from ray_sched.config import Config
 from ray_sched.core.calls.call import AttemptNotes, Call, Header
 from ray_sched.core.calls.programs import program_of
-from ray_sched.core.calls.states import MARKS, SEND, SENT, STORE, Ended, Paused, Queued
+from ray_sched.core.calls.states import MARKS, SEND, SENT, STORE, Delayed, Ended, Queued
 from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.rows import Row
 from ray_sched.core.lifecycle.attempts import (
-    NO_EXECUTOR_PAUSE_S,
-    asked_pause_s,
-    longest_job_pause_s,
-    naming_pause,
+    NO_EXECUTOR_DELAY_S,
+    encode_backoff,
+    longest_job_backoff_s,
+    requested_backoff_s,
 )
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.values import idempotency_keys
@@ -40,12 +40,12 @@ class RowState(NamedTuple):
     due_at: float | None = None
 
 
-def longest_pause_s(row: Row, header: Header) -> float:
+def longest_delay_s(row: Row, header: Header) -> float:
     """Return the longest pause that a call can have. If its row says more, the clock was set back."""
     if row.attempts:
-        named_s = asked_pause_s(row.answer)  # rows of earlier versions name none
-        return max(named_s or longest_job_pause_s(row.attempts), NO_EXECUTOR_PAUSE_S)
-    return math.inf if header.options.at_unix_s else max(header.options.delay_s, NO_EXECUTOR_PAUSE_S)
+        named_s = requested_backoff_s(row.answer)  # rows of earlier versions name none
+        return max(named_s or longest_job_backoff_s(row.attempts), NO_EXECUTOR_DELAY_S)
+    return math.inf if header.options.at_unix_s else max(header.options.delay_s, NO_EXECUTOR_DELAY_S)
 
 
 def is_as_accepted(call: Call, row: Row) -> bool:
@@ -86,7 +86,7 @@ def row_of(call: Call, owner: CallOwner, inputs: KeptInputs, config: Config) -> 
         started_at=0.0 if sent_at is None else offset + sent_at,
         ended_at=ended_at,
         expires_at=ended_at + _kept_s(header, progress.state, config) if end else 0.0,
-        is_shelved=owner.pauses.is_far(call),
+        is_shelved=owner.delays.is_far(call),
         error=progress.error,
         answer=progress.answer,
         inputs=inputs.serialized(call) if may_run else b"",
@@ -103,9 +103,9 @@ def _state_of(call: Call, owner: CallOwner) -> RowState:
     if owner.dag_runs.phase_of(call) == SENT or call.is_provisional:
         return RowState(states.RUNNING, call.failures + 1, call.last_error, answer)
     state = call.state
-    if not isinstance(state, Paused) or state.until <= call.changed_at:
+    if not isinstance(state, Delayed) or state.until <= call.changed_at:
         return RowState(states.WAITING, call.failures, call.last_error, answer)
-    answer += naming_pause(state.until - call.changed_at) if call.failures else b""
+    answer += encode_backoff(state.until - call.changed_at) if call.failures else b""
     return RowState(states.WAITING, call.failures, call.last_error, answer, due_at=state.until)
 
 

@@ -14,5 +14,5 @@ notice (`core/calls/notices.py`).
 | `admission` | what a call waits for before it is queued |
 | `cancellation` | ending a call from outside |
 | `attempts` | how an attempt ends, and whether another one follows |
-| `options`, `pauses`, `mode` | what these parts look up |
+| `options`, `delays`, `mode` | what these parts look up |
 """

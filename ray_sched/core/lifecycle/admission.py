@@ -21,24 +21,24 @@ from ray_sched.core.calls.states import (
     IN_QUEUE,
     RELEASE,
     REMAKE,
+    Delayed,
     Ended,
     Held,
     NeedsInputs,
     NeedsRules,
-    Paused,
     Queued,
     Sent,
 )
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.cloudburst.original_executors import SharedArgumentError
+from ray_sched.core.cloudburst.cloudburst_executors import SharedArgumentError
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.dispatch.dispatcher import Dispatcher
 from ray_sched.core.dispatch.pacing import Pacing
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
-from ray_sched.core.lifecycle.mode import STORE_PAUSE_S, GroupMode
+from ray_sched.core.lifecycle.delays import Delays
+from ray_sched.core.lifecycle.mode import STORE_DELAY_S, GroupMode
 from ray_sched.core.lifecycle.pause_gate import PauseGate, paused_error
-from ray_sched.core.lifecycle.pauses import Pauses
 from ray_sched.core.placement.depths import Depths
 from ray_sched.core.placement.rules import Rules
 from ray_sched.core.slices import SLICE, Work
@@ -56,7 +56,7 @@ class Admission:
         config: Config,
         mode: GroupMode,
         table: CallTable,
-        pauses: Pauses,
+        delays: Delays,
         inputs: Inputs,
         pacing: Pacing,
         rules: Rules,
@@ -70,7 +70,7 @@ class Admission:
         self._max_message_bytes = config.scheduler.max_message_bytes
         self._mode = mode
         self._table = table
-        self._pauses = pauses
+        self._delays = delays
         self._inputs = inputs
         self._pacing = pacing
         self._rules = rules
@@ -94,7 +94,7 @@ class Admission:
         if header.is_delayed or is_stopped:
             for call in calls:
                 self._inputs_of(call)  # the call holds them while it waits
-                self._pauses.pause(call, self._pauses.first_attempt_at(header, now), now)
+                self._delays.delay(call, self._delays.first_attempt_at(header, now), now)
         elif header.is_ruled or calls[0].inputs or (self._rules.paused and self._gate.covering(header)):
             for call in calls:
                 self.admit(call, now)
@@ -128,7 +128,7 @@ class Admission:
             self._pacing.on_ready(call)
             if call.header.is_ruled:
                 self._rules.join(call, self._inputs_of)
-            if self._rules.paused and self._park(call, now):
+            if self._rules.paused and self._hold_if_paused(call, now):
                 return
             if call.header.is_ruled:
                 self._wait_for_rules(call, now)
@@ -157,10 +157,10 @@ class Admission:
             if not self._mode.may_start(call.header):
                 self._cancellations.turn_away(call, now)
                 return
-        if self._rules.paused and not has_begun and self._park(call, now):
+        if self._rules.paused and not has_begun and self._hold_if_paused(call, now):
             return
         if self._mode.waits_for_store(call.header):
-            self._pauses.pause(call, now + STORE_PAUSE_S, now)
+            self._delays.delay(call, now + STORE_DELAY_S, now)
             return
         if call.header.is_step and call.header.depth < (depth := self._dag_runs.of_step(call).depth):
             self._table.rewrite(call, call.header.with_depth(depth), call.arguments, now)
@@ -208,18 +208,18 @@ class Admission:
 
     # --- pauses ---
 
-    def park_waiting(self, now: float) -> Work[None]:
+    def pause_waiting(self, now: float) -> Work[None]:
         """Hold the paused calls among those that wait for an executor, a lock or a limit."""
         self._mode.queue_sweeps += 1
         try:
             for call in [*self._dispatcher.waiting, *self._rules.waiting]:
                 if call.queue is not None or call in self._rules.waiting:
-                    self._park(call, now)
+                    self._hold_if_paused(call, now)
                 yield call.count
         finally:
             self._mode.queue_sweeps -= 1
 
-    def _park(self, call: Call, now: float) -> bool:
+    def _hold_if_paused(self, call: Call, now: float) -> bool:
         """Hold a call if a pause says so, and return whether one does. A waiting HTTP request fails."""
         if not (pause := self._gate.holding(call)):
             return False
@@ -231,7 +231,7 @@ class Admission:
         if not isinstance(call.state, NeedsRules):
             self._table.transition(items, HOLD, now, NeedsRules())
         for item in items:
-            self._rules.park(item, pause)
+            self._rules.pause_call(item, pause)
         return True
 
     # --- held calls that can go on ---
@@ -243,7 +243,7 @@ class Admission:
             return -math.inf
         if not self._table.held.calls:  # no call waits for a pause, a lock or a limit
             return self._pacing.due_at
-        return min(self._pauses.due_at, self._rules.due_at, self._pacing.due_at)
+        return min(self._delays.due_at, self._rules.due_at, self._pacing.due_at)
 
     def release_due(self, now: float) -> None:
         """Go on with a slice of the held calls that have what they wait for."""
@@ -254,7 +254,7 @@ class Admission:
         for call in self._inputs.take_due(SLICE):
             if isinstance(call.state, NeedsInputs):
                 self.admit(call, now)
-        for call in self._pauses.take_due(now, SLICE):
+        for call in self._delays.take_due(now, SLICE):
             self._on_time(call, now)
         for call in self._rules.take_woken():
             self.admit(call, now)
@@ -272,7 +272,7 @@ class Admission:
             self.admit(call, now, first=True)
 
     def _on_time(self, call: Call, now: float) -> None:
-        if isinstance(call.state, Paused):
+        if isinstance(call.state, Delayed):
             self.resume(call, now)
         else:
             self._attempts.fail_without_arguments(call, now)

@@ -13,7 +13,7 @@ from ray_sched.core.calls.states import (
 )
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.plans import Plans
-from ray_sched.core.cloudburst import original_messages
+from ray_sched.core.cloudburst import cloudburst_messages
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.lifecycle.admission import Admission
@@ -118,7 +118,7 @@ class Amendments:
         result = parse(cb.Value, continuation.result)
         if call is not None and self._handed_over.take_back(call):
             plan = self._plans.of_continuation(call.header, continuation.name)
-            header, arguments = original_messages.continued(call.header, continuation, result, plan)
+            header, arguments = cloudburst_messages.continued(call.header, continuation, result, plan)
             self._table.rewrite(call, header, arguments, now)
             self._table.transition([call], RETURN, now, IN_QUEUE)
         else:
@@ -126,7 +126,7 @@ class Amendments:
                 continuation.call.output_key = continuation.call.output_key or id
                 id = new_id()
             plan = self._plans.of_continuation(None, continuation.name)
-            header, arguments = original_messages.continued(None, continuation, result, plan)
+            header, arguments = cloudburst_messages.continued(None, continuation, result, plan)
             [call] = self._table.add(self._plans.bound(header), [id], [arguments], now)
         self._admission.place(call, now, again=False, has_begun=True)
 

@@ -33,19 +33,19 @@ from ray_sched.core.calls.states import (
     RETRY,
     RETURN,
     SUCCEEDED,
+    Delayed,
     Ended,
     NeedsArguments,
-    Paused,
     Sent,
 )
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.plans import Plans
-from ray_sched.core.cloudburst import original_messages
-from ray_sched.core.cloudburst.original_executors import SharedArgumentError
+from ray_sched.core.cloudburst import cloudburst_messages
+from ray_sched.core.cloudburst.cloudburst_executors import SharedArgumentError
 from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.options import is_delay
-from ray_sched.core.lifecycle.pauses import Pauses
 from ray_sched.core.policies import Rng
 from ray_sched.core.runs.run_log import CANCELLED
 from ray_sched.core.stats.call_stats import CallStats
@@ -59,10 +59,10 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.calls_pb2 import Outcome
 from ray_sched.wire.codec import code_of, parse
 
-FIRST_PAUSE_S: Final = 0.1
-LONGEST_PAUSE_S: Final = 10.0
-LONGEST_JOB_PAUSE_S: Final = 3600.0
-NO_EXECUTOR_PAUSE_S: Final = 5.0
+FIRST_BACKOFF_S: Final = 0.1
+LONGEST_BACKOFF_S: Final = 10.0
+LONGEST_JOB_BACKOFF_S: Final = 3600.0
+NO_EXECUTOR_DELAY_S: Final = 5.0
 """A durable job that finds no executor tries again after this time."""
 ARGUMENTS_S: Final = 600.0
 """Time that a running program has to send arguments again. It may be busy, or its computer may sleep."""
@@ -71,21 +71,21 @@ NOT_SHARED: Final = "has large arguments that its executor cannot read"
 PROGRAM_GONE: Final = f"{NOT_SHARED}, and its client was closed"
 
 
-def pause_s(failures: int, rng: Rng, longest_s: float = LONGEST_PAUSE_S) -> float:
+def backoff_s(failures: int, rng: Rng, longest_s: float = LONGEST_BACKOFF_S) -> float:
     """Return the pause after this number of failed attempts."""
-    return _pause_s(failures, longest_s, rng.random())
+    return _backoff_s(failures, longest_s, rng.random())
 
 
-def chosen_pause_s(failures: int, rng: Rng, retry_delay_s: Sequence[float]) -> float:
+def chosen_backoff_s(failures: int, rng: Rng, retry_delay_s: Sequence[float]) -> float:
     """Return the pause after this number of failed attempts, for a call with `retry_delay_s`."""
     first_s = retry_delay_s[0]
-    longest_s = retry_delay_s[1] if len(retry_delay_s) > 1 else max(LONGEST_JOB_PAUSE_S, 2 * first_s)
+    longest_s = retry_delay_s[1] if len(retry_delay_s) > 1 else max(LONGEST_JOB_BACKOFF_S, 2 * first_s)
     usual_s = min(first_s * 2.0 ** min(failures - 1, 60), longest_s)
     least_s, most_s = max(usual_s / 2, first_s), min(1.5 * usual_s, longest_s)
     return least_s + (most_s - least_s) * rng.random()
 
 
-def asked_pause_s(answer: bytes) -> float | None:
+def requested_backoff_s(answer: bytes) -> float | None:
     """Return the pause that an error value names, if it does."""
     with contextlib.suppress(BadMessageError):
         error = parse(cb.Value, answer).error
@@ -94,18 +94,18 @@ def asked_pause_s(answer: bytes) -> float | None:
     return None
 
 
-def naming_pause(seconds: float) -> bytes:
+def encode_backoff(seconds: float) -> bytes:
     """Return what to append to an error value, so that it names a pause."""
     return cb.Value(error=cb.RemoteError(retry_after_s=seconds)).SerializeToString()
 
 
-def longest_job_pause_s(failures: int) -> float:
-    return _pause_s(failures, LONGEST_JOB_PAUSE_S, 1.0)
+def longest_job_backoff_s(failures: int) -> float:
+    return _backoff_s(failures, LONGEST_JOB_BACKOFF_S, 1.0)
 
 
-def _pause_s(failures: int, longest_s: float, chance: float) -> float:
-    usual_s = min(FIRST_PAUSE_S * 2.0 ** min(failures - 1, 20), longest_s)
-    return min(usual_s * (0.5 + chance), LONGEST_JOB_PAUSE_S)
+def _backoff_s(failures: int, longest_s: float, chance: float) -> float:
+    usual_s = min(FIRST_BACKOFF_S * 2.0 ** min(failures - 1, 20), longest_s)
+    return min(usual_s * (0.5 + chance), LONGEST_JOB_BACKOFF_S)
 
 
 class Attempts:
@@ -118,7 +118,7 @@ class Attempts:
         results: Results,
         given: GivenValues,
         inputs: Inputs,
-        pauses: Pauses,
+        delays: Delays,
         dag_runs: DagRuns,
         plans: Plans,
         stats: CallStats,
@@ -130,7 +130,7 @@ class Attempts:
         self._results = results
         self._given = given
         self._inputs = inputs
-        self._pauses = pauses
+        self._delays = delays
         self._dag_runs = dag_runs
         self._plans = plans
         self._stats = stats
@@ -184,7 +184,7 @@ class Attempts:
             self._stats.on_returned(call.header.target, 1)
         self._table.transition([call], RETURN if isinstance(call.state, Sent) else RELEASE, now, IN_QUEUE)
         try:
-            header, arguments = original_messages.continued(
+            header, arguments = cloudburst_messages.continued(
                 call.header, continuation, parse(cb.Value, answer), plan
             )
             if call.header.fields.has_futures:  # the results that its client has sent along
@@ -212,7 +212,7 @@ class Attempts:
                 self.end_as_cancelled(call, now, has_begun=True)
                 return
             if has_attempts_left and not call.marks:
-                self._pauses.hold(call, RETRY, Paused(now + self._pause_s(call, answer), error), now)
+                self._delays.hold(call, RETRY, Delayed(now + self._backoff_s(call, answer), error), now)
                 return
             kind = Outcome.FAILED
         # A client repeats a call that has not run, and one whose error it reads from the store.
@@ -223,13 +223,13 @@ class Attempts:
         is_long = not header.is_step and now - (call.sent_at() or now) >= LONG_CALL_S
         self.end(call, Ended(kind, error), Result(answer, is_kept=is_long), now)
 
-    def _pause_s(self, call: Call, answer: bytes) -> float:
+    def _backoff_s(self, call: Call, answer: bytes) -> float:
         header, failures = call.header, call.failures + 1
-        if (asked_s := asked_pause_s(answer)) is not None:
+        if (asked_s := requested_backoff_s(answer)) is not None:
             return asked_s
         if header.options.retry_delay_s:
-            return chosen_pause_s(failures, self._rng, header.options.retry_delay_s)
-        return pause_s(failures, self._rng, LONGEST_JOB_PAUSE_S if header.is_job else LONGEST_PAUSE_S)
+            return chosen_backoff_s(failures, self._rng, header.options.retry_delay_s)
+        return backoff_s(failures, self._rng, LONGEST_JOB_BACKOFF_S if header.is_job else LONGEST_BACKOFF_S)
 
     # --- the call has not started, so no attempt counts ---
 
@@ -256,7 +256,7 @@ class Attempts:
         if isinstance(error, SharedArgumentError):
             self.ask_for_arguments(call, now, into_message=True)
         elif type(error) is NoResourcesError and may_wait:
-            self._pauses.pause(call, now + NO_EXECUTOR_PAUSE_S, now)
+            self._delays.delay(call, now + NO_EXECUTOR_DELAY_S, now)
         else:
             self.fail(call, Outcome.NOT_RUN, str(error), failure(str(error), code_of(error)), now)
 
@@ -272,7 +272,7 @@ class Attempts:
             self._results.keep([whole], now)  # a program that was only out of reach may send it again
             self.fail(call, Outcome.NOT_RUN, PROGRAM_GONE, failure(PROGRAM_GONE), now)
         elif caller and not whole.has_ended:
-            self._pauses.hold(call, HOLD, NeedsArguments(now + ARGUMENTS_S), now)
+            self._delays.hold(call, HOLD, NeedsArguments(now + ARGUMENTS_S), now)
             self._given.ask_to_move(whole, now, into_message=into_message)
         else:  # a client of 0.2 makes a new call
             answer = failure(NOT_SHARED, cause=cb.RemoteError.NOT_SHARED)

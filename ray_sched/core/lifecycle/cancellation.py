@@ -5,13 +5,13 @@ from __future__ import annotations
 from ray_sched.core.calls.call import Call, Result
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.calls.states import CANCEL, DONE, HOLD, SENT, Ended, HandedOver, Paused, Queued, Sent
+from ray_sched.core.calls.states import CANCEL, DONE, HOLD, SENT, Delayed, Ended, HandedOver, Queued, Sent
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.dispatch.blocks import BlockSplitter
 from ray_sched.core.dispatch.dag_runs import DagRun, DagRuns
 from ray_sched.core.lifecycle.attempts import Attempts
+from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.mode import STOPS
-from ray_sched.core.lifecycle.pauses import Pauses
 from ray_sched.core.values.idempotency_keys import CallKeys
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -25,7 +25,7 @@ class Cancellations:
         waiting: WaitingCalls,
         sessions: Sessions,
         keys: CallKeys,
-        pauses: Pauses,
+        delays: Delays,
         dag_runs: DagRuns,
         attempts: Attempts,
         splitter: BlockSplitter,
@@ -34,7 +34,7 @@ class Cancellations:
         self._waiting = waiting
         self._sessions = sessions
         self._keys = keys
-        self._pauses = pauses
+        self._delays = delays
         self._dag_runs = dag_runs
         self._attempts = attempts
         self._splitter = splitter
@@ -80,7 +80,7 @@ class Cancellations:
     def take_back(self, call: Call, until: float, now: float) -> None:
         """Pause a call whose run was never sent. Do nothing if the call no longer has that run."""
         if self._sessions.take_back(call):
-            self._pauses.pause(call, until, now)
+            self._delays.delay(call, until, now)
             if self._attempts.is_unwanted(call):
                 self._attempts.end_as_cancelled(call, now)
 
@@ -102,5 +102,5 @@ class Cancellations:
             self.interrupt(call, Outcome.NOT_RUN, STOPS, failure(STOPS, cb.NO_RESOURCES), now)
         elif run is not None or isinstance(call.state, Queued):
             self._waiting.remove(call)
-            self._table.transition([call], HOLD, now, Paused(now))
+            self._table.transition([call], HOLD, now, Delayed(now))
             self.stop_steps(run, Cancellation.WAITING, now)

@@ -9,7 +9,7 @@ from ray_sched.core.calls.call import Header
 from ray_sched.core.lifecycle.drain import DrainRules
 
 STOPS: Final = "did not start before the group was stopped"
-STORE_PAUSE_S: Final = 5.0
+STORE_DELAY_S: Final = 5.0
 """A call that waits for the store looks again after this time."""
 
 

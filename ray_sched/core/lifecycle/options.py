@@ -29,11 +29,11 @@ def check_options(options: pb.CallOptions) -> None:
             "a job's delay must be between 0 and 100 years, and its start time before 2270, got "
             f"{delay_s:g} s and Unix time {at:g}"
         )
-    pauses_s = [*options.retry_delay_s]
-    if len(pauses_s) > 2 or not all(map(is_delay, pauses_s)) or pauses_s != sorted(pauses_s):
+    delays_s = [*options.retry_delay_s]
+    if len(delays_s) > 2 or not all(map(is_delay, delays_s)) or delays_s != sorted(delays_s):
         raise InvalidArgumentError(
             "retry_delay_s must be the initial and the maximum backoff, each between 0 and 100 years, got "
-            f"{pauses_s[:3]}"
+            f"{delays_s[:3]}"
         )
     if not is_delay(options.key_ttl_s):
         raise InvalidArgumentError(f"key_ttl_s must be between 0 and 100 years, got {options.key_ttl_s:g}")

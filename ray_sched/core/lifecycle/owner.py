@@ -13,32 +13,32 @@ from typing import Final
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, CallerId, Header, Holder
 from ray_sched.core.calls.effects import Effects
-from ray_sched.core.calls.notices import Notices, StepEnded, ToAdmit, ToPause, ToPlace, Unsendable
+from ray_sched.core.calls.notices import Notices, StepEnded, ToAdmit, ToDelay, ToPlace, Unsendable
 from ray_sched.core.calls.sessions import ExecutorSession, Sessions
 from ray_sched.core.calls.states import NeedsArguments, Queued
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.plans import Plans
+from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
 from ray_sched.core.cloudburst.handover import Handover
-from ray_sched.core.cloudburst.original_executors import CloudburstExecutors
 from ray_sched.core.dispatch.blocks import may_be_one_record
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.dispatch.dispatcher import Dispatcher
 from ray_sched.core.dispatch.pacing import Pacing
-from ray_sched.core.dispatch.queue_router import QueueRouter
-from ray_sched.core.dispatch.routes import Routes
+from ray_sched.core.dispatch.queue_selector import QueueSelector
 from ray_sched.core.dispatch.run_sender import RunSender
 from ray_sched.core.dispatch.shortage import Shortage
+from ray_sched.core.dispatch.targets import ResolvedTargets
 from ray_sched.core.lifecycle.acceptance import Acceptance
 from ray_sched.core.lifecycle.admission import Admission, Refusals
 from ray_sched.core.lifecycle.amendments import Amendments
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
+from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.drain import DrainRules
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.options import with_release
 from ray_sched.core.lifecycle.pause_gate import PauseGate
-from ray_sched.core.lifecycle.pauses import Pauses
 from ray_sched.core.lifecycle.queue_limits import QueueLimits
 from ray_sched.core.lifecycle.recovery import Recovery
 from ray_sched.core.lifecycle.reports import RunReports
@@ -108,7 +108,7 @@ class CallOwner:
         self.inputs = inputs = Inputs(table, blobs, holds, has_ledger=has_ledger)
         self.pacing = pacing = Pacing(config, executors, sessions, blobs, inputs)
         self.handed_over = handed_over = HandedOverCalls(config, table, holds, results, effects)
-        self.pauses = pauses = Pauses(table, sessions, shelved_s)
+        self.delays = delays = Delays(table, sessions, shelved_s)
         self.dag_runs = dag_runs = DagRuns(table, holds, rules, notices, nonce >> 32)
         self.plans = plans = Plans()
         self.stats = stats = CallStats(table.log, plans)
@@ -125,47 +125,47 @@ class CallOwner:
         self.mode = mode = GroupMode(
             is_durable=bool(config.kvs.path), is_joined=bool(config.join), drain=drain
         )
-        routes = Routes(plans, functions)
+        targets = ResolvedTargets(plans, functions)
         cloudburst = CloudburstExecutors(executors, known.traits, functions.has_settings)
         self.handover = handover = Handover(
             table, executors, cloudburst, sessions, handed_over, inputs, effects, policy, rng
         )
         self._shortage = Shortage(config, executors, waiting, functions, steps.filters.displaced, cloudburst)
-        router = QueueRouter(
-            config, executors, waiting, routes, cloudburst, self._shortage, handover, dag_runs, notices
+        selector = QueueSelector(
+            config, executors, waiting, targets, cloudburst, self._shortage, handover, dag_runs, notices
         )
         self.dispatcher = dispatcher = Dispatcher(
-            executors, inputs, router, steps, pacing, sender, handover, notices
+            executors, inputs, selector, steps, pacing, sender, handover, notices
         )
 
         self.attempts = attempts = Attempts(
-            mode, table, results, given, inputs, pauses, dag_runs, plans, stats, notices, rng
+            mode, table, results, given, inputs, delays, dag_runs, plans, stats, notices, rng
         )
         self._cancellations = cancellations = Cancellations(
-            table, waiting, sessions, results.keys, pauses, dag_runs, attempts, splitter
+            table, waiting, sessions, results.keys, delays, dag_runs, attempts, splitter
         )
         self._gate = gate = PauseGate(rules, known, plans, sessions, dag_runs)
         self._admission = admission = Admission(
-            config, mode, table, pauses, inputs, pacing, rules, depths, dag_runs, dispatcher, attempts,
+            config, mode, table, delays, inputs, pacing, rules, depths, dag_runs, dispatcher, attempts,
             cancellations, gate,
         )  # fmt: skip
         self._step_ends = StepEnds(blobs, dag_runs, attempts, cancellations, results)
-        self._queue_limits = QueueLimits(config, mode, waiting, router, inputs, rules, pauses, gate)
+        self._queue_limits = QueueLimits(config, mode, waiting, selector, inputs, rules, delays, gate)
         self._amendments = Amendments(
             table, waiting, results, given, depths, handed_over, plans, dag_runs, admission
         )
-        validation = Validation(routes, cloudburst, rules, gate, results.keys, dag_runs, inputs)
+        validation = Validation(targets, cloudburst, rules, gate, results.keys, dag_runs, inputs)
         self._acceptance = Acceptance(
             mode, table, results.keys, given, validation, self._queue_limits, self._amendments, admission
         )
         self._reports = RunReports(
             table, executors, sessions, results.callers, blobs, inputs, rules, stats, dag_runs, attempts,
-            splitter, preferences, steps.meter, router.leave_to_cloudburst,
+            splitter, preferences, steps.meter, selector.leave_to_cloudburst,
         )  # fmt: skip
-        self._store_failures = StoreFailures(mode, blobs, results, inputs, waiting, pauses, attempts)
-        self._shutdown = Shutdown(mode, table, waiting, sessions, blobs, dag_runs, pauses, cancellations)
+        self._store_failures = StoreFailures(mode, blobs, results, inputs, waiting, delays, attempts)
+        self._shutdown = Shutdown(mode, table, waiting, sessions, blobs, dag_runs, delays, cancellations)
         self._recovery = Recovery(
-            table, sessions, handed_over, results, blobs, given, inputs, pauses, dag_runs, admission
+            table, sessions, handed_over, results, blobs, given, inputs, delays, dag_runs, admission
         )
         self.pending: Final = *admission.pending, blobs.written, notices, executors.ahead
         """While all of these are empty and no call waits, there is nothing to decide."""
@@ -182,8 +182,8 @@ class CallOwner:
                     self._admission.place(call, now, first=first, has_begun=has_begun)
                 case ToAdmit(step) if isinstance(step.state, Queued):
                     self._admission.admit(step, now)
-                case ToPause(call, until) if isinstance(call.state, Queued):
-                    self.pauses.pause(call, until, now)
+                case ToDelay(call, until) if isinstance(call.state, Queued):
+                    self.delays.delay(call, until, now)
                 case Unsendable(call, error) if isinstance(call.state, Queued):
                     self.attempts.on_unsendable(call, error, now)
 
@@ -337,13 +337,13 @@ class CallOwner:
         for session in self.sessions.by_address.values():
             single = {run: call for run, call in session.calls.items() if not call.header.is_of_map}
             self.sessions.recall(session, [run for run, call in single.items() if self._gate.holding(call)])
-        return self._passing_on(self._admission.park_waiting(now), now)
+        return self._passing_on(self._admission.pause_waiting(now), now)
 
     # --- from executors ---
 
     def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
         """Process a status of a native executor. `ExecutorTable` must get it first."""
-        self.dispatcher.routes.learn_stateless(status.functions, status.stateless)
+        self.dispatcher.targets.learn_stateless(status.functions, status.stateless)
         self._reports.on_status(address, status, now)
         self._pass_on(now)
         if status.blobs or status.kept:  # only now does the table have the blobs of steps that have ended
@@ -429,7 +429,7 @@ class CallOwner:
         for call, error in self._shortage.take_expired(now):
             self.attempts.on_unsendable(call, error, now)
             self._pass_on(now)
-        self.pauses.drop_outdated()
+        self.delays.drop_outdated()
         self.results.expire(now)
         self.pacing.tick(now)
         self._store_failures.tick(now)
@@ -452,7 +452,7 @@ class CallOwner:
         self.rules.restore(
             self.table.calls.values(),
             starts,
-            lambda call: self.pauses.first_attempt_at(call.header, call.came_at),
+            lambda call: self.delays.first_attempt_at(call.header, call.came_at),
             now,
         )
         if self.mode.is_durable:

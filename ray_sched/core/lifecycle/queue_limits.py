@@ -12,10 +12,10 @@ from ray_sched.config import Config
 from ray_sched.core.calls.call import Header
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.dispatch.queue_router import QueueRouter
+from ray_sched.core.dispatch.queue_selector import QueueSelector
+from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.pause_gate import PauseGate
-from ray_sched.core.lifecycle.pauses import Pauses
 from ray_sched.core.placement.rules import Rules
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.errors import (
@@ -29,26 +29,26 @@ class QueueLimits:
         config: Config,
         mode: GroupMode,
         waiting: WaitingCalls,
-        router: QueueRouter,
+        selector: QueueSelector,
         inputs: Inputs,
         rules: Rules,
-        pauses: Pauses,
+        delays: Delays,
         gate: PauseGate,
     ) -> None:
         self._limits = config.scheduler
         self._mode = mode
         self._queued = waiting
-        self._router = router
+        self._selector = selector
         self._inputs = inputs
         self._rules = rules
-        self._pauses = pauses
+        self._delays = delays
         self._gate = gate
 
     def fitting(self, header: Header, arguments: list[bytes], now: float, *, is_held: bool) -> int:
         """Return how many of these new calls fit. `is_held` says that they cannot be sent at once."""
         if (
             header.is_delayed
-            and self._pauses.first_attempt_at(header, now) - now > self._pauses.longest_timer_s
+            and self._delays.first_attempt_at(header, now) - now > self._delays.longest_timer_s
         ):
             return len(arguments)  # such jobs are shelved, and need no memory yet
         if self._mode.waits_for_store(header):
@@ -68,7 +68,7 @@ class QueueLimits:
         fitting = sum(total <= free_bytes for total in sizes)
         if fitting or is_held or self._gate.covering(header):
             return fitting
-        return int(self._router.has_capacity(header, now))  # a call that need not wait always fits
+        return int(self._selector.has_capacity(header, now))  # a call that need not wait always fits
 
     def _capacity_of_function(self, header: Header) -> int:
         """Return how many further calls `max_waiting` allows. Those that wait for inputs do not count."""

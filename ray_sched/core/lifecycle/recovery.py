@@ -9,12 +9,12 @@ from ray_sched.core.calls.states import (
     END,
     FORGET,
     GONE,
+    Delayed,
     Ended,
     HandedOver,
     NeedsArguments,
     NeedsInputs,
     NeedsRules,
-    Paused,
     Queued,
     RunsSteps,
     Sent,
@@ -23,7 +23,7 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
 from ray_sched.core.dispatch.dag_runs import DagRuns, has_blob_for_next, position_of
 from ray_sched.core.lifecycle.admission import Admission
-from ray_sched.core.lifecycle.pauses import Pauses
+from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.slices import Work, in_slices
 from ray_sched.core.values.arguments import GivenValues
 from ray_sched.core.values.blobs import Blobs
@@ -43,7 +43,7 @@ class Recovery:
         blobs: Blobs,
         given: GivenValues,
         inputs: Inputs,
-        pauses: Pauses,
+        delays: Delays,
         dag_runs: DagRuns,
         admission: Admission,
     ) -> None:
@@ -54,7 +54,7 @@ class Recovery:
         self._blobs = blobs
         self._given = given
         self._inputs = inputs
-        self._pauses = pauses
+        self._delays = delays
         self._dag_runs = dag_runs
         self._admission = admission
 
@@ -131,8 +131,8 @@ class Recovery:
             case NeedsInputs():
                 self._inputs.due.append(call)
             case NeedsArguments():  # after its next run, the client is asked again
-                self._pauses.pause(call, now, now)
-            case Paused(until) if call.header.is_job:
-                self._pauses.pause(call, until, now)
-            case Paused(until):  # the clock may have begun anew with the machine
-                self._pauses.pause(call, until - max(0.0, call.changed_at - now), now)
+                self._delays.delay(call, now, now)
+            case Delayed(until) if call.header.is_job:
+                self._delays.delay(call, until, now)
+            case Delayed(until):  # the clock may have begun anew with the machine
+                self._delays.delay(call, until - max(0.0, call.changed_at - now), now)

@@ -11,7 +11,7 @@ from ray_sched.core.calls.states import STREAM, Ended
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.dispatch.blocks import BlockSplitter
 from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.lifecycle.attempts import Attempts, asked_pause_s
+from ray_sched.core.lifecycle.attempts import Attempts, requested_backoff_s
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import Rules
@@ -225,7 +225,9 @@ class RunReports:
         else:
             if kind != pb.Outcome.CANCELLED:
                 self._stats.on_failed(outcome.function or call.header.name)
-            if kind == pb.Outcome.MAY_RETRY and asked_pause_s(outcome.value) is None:  # else it only polls
+            if (
+                kind == pb.Outcome.MAY_RETRY and requested_backoff_s(outcome.value) is None
+            ):  # else it only polls
                 self._preferences.on_failed(call)
             self._attempts.fail(call, _judged(outcome, call.header), outcome.error, outcome.value, now)
 

@@ -7,12 +7,12 @@ from typing import Final
 from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.calls.states import HELD, QUEUED, SENT, Forgotten, Paused
+from ray_sched.core.calls.states import HELD, QUEUED, SENT, Delayed, Forgotten
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.lifecycle.cancellation import Cancellations
+from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.mode import STOPS, GroupMode
-from ray_sched.core.lifecycle.pauses import Pauses
 from ray_sched.core.slices import Work
 from ray_sched.core.values.blobs import Blobs
 from ray_sched.serialization.values import failure
@@ -31,7 +31,7 @@ class Shutdown:
         sessions: Sessions,
         blobs: Blobs,
         dag_runs: DagRuns,
-        pauses: Pauses,
+        delays: Delays,
         cancellations: Cancellations,
     ) -> None:
         self._mode = mode
@@ -40,7 +40,7 @@ class Shutdown:
         self._sessions = sessions
         self._blobs = blobs
         self._dag_runs = dag_runs
-        self._pauses = pauses
+        self._delays = delays
         self._cancellations = cancellations
 
     def drain(self, left_s: float, now: float, *, has_other_members: bool) -> Work[None]:
@@ -69,8 +69,8 @@ class Shutdown:
         for call in calls:
             if self._is_waiting(call) and not mode.may_start(call.header):
                 self._cancellations.turn_away(call, now)
-            elif isinstance(call.state, Paused) and call.state.until <= now:  # an earlier phase has held it
-                self._pauses.pause(call, now, now)
+            elif isinstance(call.state, Delayed) and call.state.until <= now:  # an earlier phase has held it
+                self._delays.delay(call, now, now)
             yield 1
 
     def _is_waiting(self, call: Call) -> bool:

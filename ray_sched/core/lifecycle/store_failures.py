@@ -11,8 +11,8 @@ from __future__ import annotations
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.lifecycle.attempts import Attempts
-from ray_sched.core.lifecycle.mode import STORE_PAUSE_S, GroupMode
-from ray_sched.core.lifecycle.pauses import Pauses
+from ray_sched.core.lifecycle.delays import Delays
+from ray_sched.core.lifecycle.mode import STORE_DELAY_S, GroupMode
 from ray_sched.core.values.blobs import LOST, Blobs, why_not_again
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.core.values.results import Results, is_current
@@ -29,7 +29,7 @@ class StoreFailures:
         results: Results,
         inputs: Inputs,
         waiting: WaitingCalls,
-        pauses: Pauses,
+        delays: Delays,
         attempts: Attempts,
     ) -> None:
         self._mode = mode
@@ -37,7 +37,7 @@ class StoreFailures:
         self._results = results
         self._inputs = inputs
         self._waiting = waiting
-        self._pauses = pauses
+        self._delays = delays
         self._attempts = attempts
 
     def end_writes(self, now: float) -> None:
@@ -68,4 +68,4 @@ class StoreFailures:
             return
         for call in [each for each in self._waiting if mode.waits_for_store(each.header)]:
             self._waiting.remove(call, may_return=True)
-            self._pauses.pause(call, now + STORE_PAUSE_S, now)
+            self._delays.delay(call, now + STORE_DELAY_S, now)

@@ -10,9 +10,9 @@ from ray_sched.core.calls.states import (
     SENT,
     HandedOver,
 )
-from ray_sched.core.cloudburst.original_executors import CloudburstExecutors
+from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
 from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.dispatch.routes import Routes
+from ray_sched.core.dispatch.targets import ResolvedTargets
 from ray_sched.core.lifecycle.options import limits_in
 from ray_sched.core.lifecycle.pause_gate import PauseGate, paused_error
 from ray_sched.core.placement.rules import Rules
@@ -33,7 +33,7 @@ NEEDS_VALUES: Final = pb.Advice(needs_values=True).SerializeToString()
 class Validation:
     def __init__(
         self,
-        routes: Routes,
+        targets: ResolvedTargets,
         cloudburst: CloudburstExecutors,
         rules: Rules,
         gate: PauseGate,
@@ -41,8 +41,8 @@ class Validation:
         dag_runs: DagRuns,
         inputs: Inputs,
     ) -> None:
-        self._routes = routes
-        self._plans = routes.plans
+        self._targets = targets
+        self._plans = targets.plans
         self._cloudburst = cloudburst
         self._rules = rules
         self._gate = gate
@@ -65,9 +65,9 @@ class Validation:
         Raise UnknownInputError if it can go there only after its client has replaced its futures with values.
         """
         if not header.is_dag:
-            kind = kinds.without_nameless(self._routes[header.target].kind)
+            kind = kinds.without_nameless(self._targets[header.target].kind)
             self._cloudburst.check_function(header, kind, now)
-        elif header.name in self._plans and (header.promise or self._routes[header.target].has_settings):
+        elif header.name in self._plans and (header.promise or self._targets[header.target].has_settings):
             self._cloudburst.check_dag(header, self._plans[header.name], now)
         if header.can_send_values and self._lacks_native(header, now):
             raise advised("Cloudburst executors do not support futures as arguments", NEEDS_VALUES)
@@ -80,7 +80,7 @@ class Validation:
 
     def _lacks_native(self, header: Header, now: float) -> bool:
         if not header.is_dag:
-            return not self._cloudburst.has_native(self._routes[header.target].kind, now)
+            return not self._cloudburst.has_native(self._targets[header.target].kind, now)
         plans = filter(None, [self._plans.of(*dag) for dag in header.dags])
         return not all(self._cloudburst.runs_on_native(plan, now) for plan in plans)
 

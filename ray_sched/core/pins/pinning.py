@@ -45,7 +45,7 @@ from ray_sched.core.pins.states import (
     TrackedPin,
 )
 from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import MAX_PAUSE_S, ExecutorTable
+from ray_sched.core.placement.executor_table import MAX_STALL_S, ExecutorTable
 from ray_sched.core.placement.scaling import Needed
 from ray_sched.core.policies import Rng, load_policy
 from ray_sched.core.policies.guard import GuardedPolicy
@@ -151,7 +151,7 @@ class Pinning:
                 self._pins.move(pin, HELD, now, "has it for the deleted DAG", address)
         return creation.transaction, self._advance(now)
 
-    def waits_for_room(self, transaction: int) -> bool:
+    def waits_for_capacity(self, transaction: int) -> bool:
         """Return whether a creation waits for executors that may start, or that a deleted DAG has."""
         dags = [dag for dag, creation in self._creations.items() if creation.transaction == transaction]
         pins = [pin for dag in dags for pin in self._pins.of(dag)]
@@ -206,14 +206,14 @@ class Pinning:
             (pin.address, pin.function)
             for pin in self._pins.of(*self._deleted)
             if pin.state is HELD
-            and not self._pins.is_ours(pin.address)
+            and not self._pins.is_native(pin.address)
             and all(p.request.deleted_dag for p in self._pins.of(pin.address) if p.function == pin.function)
         )
 
     def _is_needless(self, pin: TrackedPin, address: Address) -> bool:
         """Return whether a deleted DAG can do without a pin. Our executors need pins only for state."""
         request = pin.request
-        return bool(request.deleted_dag) and not request.traits.keeps_state and self._pins.is_ours(address)
+        return bool(request.deleted_dag) and not request.traits.keeps_state and self._pins.is_native(address)
 
     def _former_pins(self, dag: str) -> list[TrackedPin]:
         """Return the pins of the deleted DAGs that had this name."""
@@ -308,13 +308,13 @@ class Pinning:
 
     def _pins_awaiting_status(self) -> list[TrackedPin]:
         """Return the pins in flight whose outcome only a status can show."""
-        return [pin for pin in self._pins.of(SENT, CANCELLED) if not self._pins.is_ours(pin.address)]
+        return [pin for pin in self._pins.of(SENT, CANCELLED) if not self._pins.is_native(pin.address)]
 
     def _accepted(self, pin: TrackedPin, now: float) -> None:
         if pin.state is CANCELLED:
             self._leftovers.unpin(pin, now)
         else:
-            if self._pins.is_ours(pin.address):  # else a status has named the function
+            if self._pins.is_native(pin.address):  # else a status has named the function
                 self._executors.pinned(pin.address, pin.function, now, named=True)
             self._pins.move(pin, HELD, now, "accepted it")
 
@@ -378,7 +378,7 @@ class Pinning:
         gap_s = 0.0 if self._last_tick is None else now - self._last_tick
         self._last_tick = now
         for pin in self._pins.of(SENT, CANCELLED, LEAVING):
-            if gap_s > MAX_PAUSE_S:  # this process stood still, and answers may be waiting for it
+            if gap_s > MAX_STALL_S:  # this process stood still, and answers may be waiting for it
                 pin.due += gap_s
             elif now >= pin.due and pin.state is not ENDED:  # an earlier pin of this loop may have ended it
                 self._overdue(pin, now)
@@ -436,7 +436,9 @@ class Pinning:
         if not self._capacity or any(pin.state is not WANTED for pin in pins):
             return True
         by_kind = {pin.request.kind: pin for pin in pins}.values()
-        lacking = [p for p in by_kind if not (self._placement.has_room_for_all(p) or self._may_come_free(p))]
+        lacking = [
+            p for p in by_kind if not (self._placement.has_capacity_for_all(p) or self._may_come_free(p))
+        ]
         return not lacking or any(self._executors.to_add[pin.request.kind] for pin in lacking)
 
     def _place(self, pin: TrackedPin, now: float) -> None:

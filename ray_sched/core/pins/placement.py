@@ -60,7 +60,7 @@ class Placement:
         candidates = [e for e in self._executors.free[pin.request.kind] if self._may_take(pin, e)]
         if len(candidates) <= owed:
             return None
-        if pin.request.traits.is_ours:
+        if pin.request.traits.is_native:
             candidates = [executor for executor in candidates if executor.takes_runs] or candidates
         if pin.request.colocated:
             candidates = self._colocated(pin, candidates)
@@ -72,8 +72,8 @@ class Placement:
     def may_keep(self, pin: TrackedPin, address: Address) -> bool:
         """Return whether the pin may go to an executor that has its function already."""
         placed = self._placed(address)
-        has_room = not self._capacity or len(placed) < self._capacity
-        return has_room and not _conflicts(pin, placed)
+        has_capacity = not self._capacity or len(placed) < self._capacity
+        return has_capacity and not _conflicts(pin, placed)
 
     def to_share(self, pin: TrackedPin, former: Iterable[TrackedPin]) -> Address | None:
         """Return the executor of one of a deleted DAG's `former` pins that can serve this pin, too."""
@@ -81,14 +81,14 @@ class Placement:
         for other in former:
             digest, address = other.request.digest, other.address
             is_alike = other.request._replace(digest=pin.request.digest, deleted_dag="") == pin.request
-            is_current = self._pins.is_ours(address) or pin.request.digest == digest != ""
+            is_current = self._pins.is_native(address) or pin.request.digest == digest != ""
             is_near = not ips or address[0] in ips
             is_free = other.state is HELD and not _conflicts(pin, self._placed(address))
             if is_alike and is_current and is_near and is_free:
                 return address
         return None
 
-    def has_room_for_all(self, pin: TrackedPin) -> bool:
+    def has_capacity_for_all(self, pin: TrackedPin) -> bool:
         """Return whether executors have room for all pins of the pin's DAG and kind at once."""
         free = [executor.address for executor in self._executors.free[pin.request.kind]]
         needed = sum(other.request.kind == pin.request.kind for other in self._pins.of(pin.dag))
@@ -104,11 +104,11 @@ class Placement:
     def _delays(self, leaving: TrackedPin, function: str) -> bool:
         """Return whether a new pin of the function could overtake the unpin of another one."""
         same = leaving.function == function
-        return bool(self._capacity) or same or not self._pins.is_ours(leaving.address)
+        return bool(self._capacity) or same or not self._pins.is_native(leaving.address)
 
     def _restarts(self, address: Address) -> bool:
         """Return whether an executor may restart now, because it got an unpin message."""
-        return not self._pins.is_ours(address) and any(
+        return not self._pins.is_native(address) and any(
             pin.state in (CANCELLED, LOST) for pin in self._pins.of(address)
         )
 
@@ -122,14 +122,14 @@ class Placement:
         if any(pin.state is LEAVING and self._delays(pin, function) for pin in there):
             return False
         placed = [pin for pin in there if pin.state in PLACED]
-        is_ours = self._pins.is_ours(address)
-        if not is_ours and self._mixes_batches(pin, executor, placed):
+        is_native = self._pins.is_native(address)
+        if not is_native and self._mixes_batches(pin, executor, placed):
             return False
-        if not is_ours and any(p.function == function and p.request.deleted_dag == pin.dag for p in placed):
+        if not is_native and any(p.function == function and p.request.deleted_dag == pin.dag for p in placed):
             return False
         if self._capacity:
             # The capacity counts pins on our executors, and functions on original ones.
-            if is_ours and len(placed) >= self._capacity:
+            if is_native and len(placed) >= self._capacity:
                 return False
             if len(self._functions_at(executor) - {function}) >= self._capacity:
                 return False
@@ -162,16 +162,16 @@ class Placement:
         return {other.address[0] for other in together if other.address != NOWHERE}
 
     def _on_best_node(self, candidates: list[Executor], needed: int) -> list[Executor]:
-        room = Counter(executor.ip for executor in candidates)
+        capacity = Counter(executor.ip for executor in candidates)
         used = {
             executor.ip for executor in self._executors.executors.values() if self._functions_at(executor)
         }
 
         def rank(ip: str) -> tuple[bool, bool, int]:
-            fits = room[ip] >= needed or not self._capacity
-            return fits, fits and ip not in used, room[ip]
+            fits = capacity[ip] >= needed or not self._capacity
+            return fits, fits and ip not in used, capacity[ip]
 
-        best = max(map(rank, room))
+        best = max(map(rank, capacity))
         return [executor for executor in candidates if rank(executor.ip) == best]
 
     # --- why there is none ---

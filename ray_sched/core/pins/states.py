@@ -156,7 +156,7 @@ class PinTable:
 
     def _notify_executor(self, pin: TrackedPin, before: PinState, now: float) -> None:
         if pin.state is SENT:
-            request = pin.creation.request if pin.creation and self.is_ours(pin.address) else ""
+            request = pin.creation.request if pin.creation and self.is_native(pin.address) else ""
             self.emit(SendPin(pin.address, pin.function, pin.request.batching, request))
         elif pin.state in (CANCELLED, LEAVING) and not self._is_held_for_another(pin):
             pin.unpins += 1
@@ -182,7 +182,7 @@ class PinTable:
                 *(pin.function, pin.dag or "(unknown)", executor),
             )
 
-    def is_ours(self, address: Address) -> bool:
+    def is_native(self, address: Address) -> bool:
         """Return whether an executor is one of ray_sched, as far as is known."""
         return address in self.actors or address in self.named
 

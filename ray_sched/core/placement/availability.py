@@ -1,7 +1,7 @@
 """Which executors may get a call.
 
 - Executors of ray_sched report their load. They have room while their unfinished runs take less than
-  `ROOM_US` and a round trip to them: an idle executor always does, a busy one if its runs are known to be
+  `CAPACITY_US` and a round trip to them: an idle executor always does, a busy one if its runs are known to be
   short. While more calls wait than there are executors, one also has room when a longer run should end within
   that time, or within a tenth of its usual time.
 - Executors of the original Cloudburst report no load. They are free for a one-shot call while they hold no
@@ -30,7 +30,7 @@ from ray_sched.wire import internal_pb2 as internal
 PERIODS: Final = 10
 """The number of periods into which `policy.window_s` is divided, to count calls."""
 
-ROOM_US: Final = 1000
+CAPACITY_US: Final = 1000
 """Run time, in microseconds, that may be in flight to one executor. With more, calls would wait at one
 executor while others are idle; with less, executors would wait for the next report to arrive here."""
 
@@ -38,8 +38,8 @@ AHEAD_DIVISOR: Final = 10
 """The next call is sent in the last tenth of a long run. Run times are not known exactly, and many executors
 may need a call at the same moment."""
 
-RESERVED_ROOM_US: Final = 5000
-"""Replaces `ROOM_US` for the executor that is reserved for short calls.
+RESERVED_CAPACITY_US: Final = 5000
+"""Replaces `CAPACITY_US` for the executor that is reserved for short calls.
 
 It is larger, because on the other executors these calls may get behind long ones.
 """
@@ -114,7 +114,7 @@ class Availability:
         executor.left_us += run_us * runs
         if is_batch:
             executor.batch_runs = len(executor.runs)
-        if executor.left_us >= ROOM_US + executor.round_trip_us:  # else its room stays as it is
+        if executor.left_us >= CAPACITY_US + executor.round_trip_us:  # else its room stays as it is
             self._plan_ahead(executor, now + executor.round_trip_us / 1e6 if executor.was_idle else math.inf)
 
     def on_load(self, address: Address, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
@@ -135,7 +135,7 @@ class Availability:
         executor.foreign_runs = status.foreign_runs
         self._set_occupancy(executor, status.occupancy)
         self.on_runs(executor, status, in_flight, now)
-        self._update_room(executor)
+        self._update_capacity(executor)
 
     def on_runs(self, executor: Executor, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
         """Process the part of the load that changes with each run: see `on_load`."""
@@ -153,12 +153,12 @@ class Availability:
             executor.round_trip_us = max(1, min(measured_us, most_us, MAX_ROUND_TRIP_US))
         if len(runs) <= unfinished:
             executor.others = unfinished - len(runs)
-            self._update_room(executor)
+            self._update_capacity(executor)
             return
         if executor.batch_runs:
             executor.batch_runs = max(0, executor.batch_runs - len(runs) + unfinished)
         executor.left_us -= sum(map(deque.popleft, itertools.repeat(runs, len(runs) - unfinished)))
-        if not executor.has_capacity or executor.left_us >= ROOM_US or executor.ahead_at < math.inf:
+        if not executor.has_capacity or executor.left_us >= CAPACITY_US or executor.ahead_at < math.inf:
             executor.others = 0
             self._plan_ahead(executor, now)
 
@@ -171,11 +171,11 @@ class Availability:
             at, _, executor = heapq.heappop(self.ahead)
             if executor.ahead_at == at and waiting > len(self.reporting[executor.kind]):
                 executor.is_ahead = True
-                self._update_room(executor)
+                self._update_capacity(executor)
 
     def capacity_us(self, executor: Executor) -> int:
         """Return how much more work an executor has room for."""
-        capacity_us = RESERVED_ROOM_US if executor.is_reserved else ROOM_US
+        capacity_us = RESERVED_CAPACITY_US if executor.is_reserved else CAPACITY_US
         return capacity_us + executor.round_trip_us - executor.left_us
 
     def _plan_ahead(self, executor: Executor, began: float) -> None:
@@ -184,12 +184,12 @@ class Availability:
         `began` is when its status says, or would say, that its present runs have begun.
         """
         executor.is_ahead, executor.ahead_at = False, math.inf
-        may_be_full = ROOM_US <= executor.left_us < LONG_US
+        may_be_full = CAPACITY_US <= executor.left_us < LONG_US
         if may_be_full and began < math.inf and (missing_us := -self.capacity_us(executor)) >= 0:
-            earlier_us = max(0, executor.runs[-1] // AHEAD_DIVISOR - ROOM_US)
+            earlier_us = max(0, executor.runs[-1] // AHEAD_DIVISOR - CAPACITY_US)
             executor.ahead_at = began + (missing_us - earlier_us) / 1e6
             heapq.heappush(self.ahead, (executor.ahead_at, next(self._order), executor))
-        self._update_room(executor)
+        self._update_capacity(executor)
 
     def usual_us(self, function: str) -> int:
         return self.run_us.get(function, LONG_US)
@@ -210,12 +210,12 @@ class Availability:
 
     def set_reserved(self, executor: Executor, is_reserved: bool) -> None:
         executor.is_reserved = is_reserved
-        self._update_room(executor)
+        self._update_capacity(executor)
 
     def close(self, executor: Executor, below_depth: int) -> None:
         """Set `Executor.closed_below`."""
         executor.closed_below = below_depth
-        self._update_room(executor)
+        self._update_capacity(executor)
 
     def _set_occupancy(self, executor: Executor, occupancy: int) -> None:
         if occupancy != executor.occupancy:
@@ -227,13 +227,13 @@ class Availability:
         else:
             self.restricted.pop(executor, None)
 
-    def _update_room(self, executor: Executor) -> None:
+    def _update_capacity(self, executor: Executor) -> None:
         executor.can_run = can_run = (
             executor.reports
             and not executor.overloaded
             and not executor.others
             and not executor.is_late
-            and (executor.left_us < ROOM_US or executor.is_ahead or self.capacity_us(executor) > 0)
+            and (executor.left_us < CAPACITY_US or executor.is_ahead or self.capacity_us(executor) > 0)
         )
         if executor.closed_below or (executor.is_extra and not executor.least_depth):
             can_run = False  # it is in no pool, because only `DisplacedCalls` chooses it
@@ -261,7 +261,7 @@ class Availability:
         executor.takes_any, executor.foreign_runs = False, 0
         executor.runs.clear()
         self._set_occupancy(executor, 0)
-        self._update_room(executor)
+        self._update_capacity(executor)
 
     # --- executors that report no load ---
 
@@ -372,4 +372,4 @@ class Availability:
             self.functions[function].add(executor)
         if executor.free:
             self.free[executor.kind].add(executor)
-        self._update_room(executor)
+        self._update_capacity(executor)

@@ -61,7 +61,7 @@ class Executor:
     """The busy share of the executor's last period, 0 to 1."""
     reported: bool = False
     """True if the executor has sent a status. Others are known only from a pin or from other schedulers."""
-    is_ours: bool = False
+    is_native: bool = False
     """True if the executor has reported its load, or named itself in a pin's answer, as only ours do."""
 
     functions: set[str] = field(default_factory=set)

@@ -32,7 +32,7 @@ from ray_sched.wire.kinds import is_release
 
 __all__ = ["DEPARTED_KEPT", "ExecutorPool", "ExecutorTable"]
 
-MAX_PAUSE_S = 2.0
+MAX_STALL_S = 2.0
 """If two checks for silent executors are further apart than this, this process itself was suspended."""
 
 RESTART_S = 10.0
@@ -132,7 +132,7 @@ class ExecutorTable(Availability):
             executor.kind = status.kind
             executor.takes_runs = status.takes_runs
             if self._places_calls:
-                executor.is_ours = status.takes_runs
+                executor.is_native = status.takes_runs
             (self.native.add if status.takes_runs else self.native.discard)(address)
             (self.cloudburst.discard if status.takes_runs else self.cloudburst.add)(address)
             changed = True
@@ -175,7 +175,7 @@ class ExecutorTable(Availability):
             or executor.awaiting_status
             or executor.unpinned
             or (executor.suspected and not executor.full)
-            or (executor.unconfirmed and not executor.is_ours)
+            or (executor.unconfirmed and not executor.is_native)
             or executor.kind != kind
             or executor.takes_runs != takes_runs
             or ((labels or executor.labels) and executor.labels != dict(labels))
@@ -215,7 +215,7 @@ class ExecutorTable(Availability):
     def pinned(self, address: Address, function: str, now: float, *, named: bool = False) -> None:
         """Note that an executor has accepted a pin. `named` is true if it gave its own name, as ours do."""
         executor = self.executors.get(address) or self._add(address, now)
-        executor.is_ours |= named
+        executor.is_native |= named
         executor.unconfirmed[function] = now
         executor.peer_reported.discard(function)
         if function not in executor.functions:
@@ -227,7 +227,7 @@ class ExecutorTable(Availability):
         If it does not give its name, the Policy may need its next status as the answer.
         """
         executor = self.executors.get(address)
-        if executor is not None and not executor.is_ours:
+        if executor is not None and not executor.is_native:
             executor.awaiting_status = True
 
     def unpinned(self, address: Address, function: str) -> None:
@@ -290,7 +290,7 @@ class ExecutorTable(Availability):
         wanted = set(listed)
         executor.peer_reported -= wanted
         changed = executor.listed is None
-        if not executor.is_ours:
+        if not executor.is_native:
             for function in wanted & executor.unconfirmed.keys():
                 del executor.unconfirmed[function]
         for function in executor.functions - wanted:
@@ -308,7 +308,7 @@ class ExecutorTable(Availability):
 
         Original executors do not report restarts, so their statuses are believed sooner.
         """
-        is_own_pin = executor.is_ours and function not in executor.peer_reported
+        is_own_pin = executor.is_native and function not in executor.peer_reported
         grace_s = OURS_GRACE_S if is_own_pin else self._pin_grace_s
         return now - executor.unconfirmed.get(function, -math.inf) >= grace_s
 
@@ -393,11 +393,11 @@ class ExecutorTable(Availability):
 
         That includes those whose time-out will pass before the next check, in `period_s`.
         """
-        pause_s = now - self._checked_at
+        stall_s = now - self._checked_at
         self._checked_at = now
-        if pause_s > MAX_PAUSE_S:
+        if stall_s > MAX_STALL_S:
             for executor in self.executors.values():
-                executor.last_seen = min(executor.last_seen + pause_s, now)
+                executor.last_seen = min(executor.last_seen + stall_s, now)
         self.lost_at = {function: at for function, at in self.lost_at.items() if now - at < LOST_S}
         next_check = now + min(period_s, self._executor_timeout_s / 10)
         silent = [a for a, e in self.executors.items() if next_check - e.last_seen > self._executor_timeout_s]
@@ -405,7 +405,7 @@ class ExecutorTable(Availability):
             self.remove(address)
         return silent
 
-    def originals_for_one_shots(self, kind: str) -> list[Executor]:
+    def cloudburst_for_one_shots(self, kind: str) -> list[Executor]:
         """Return the original executors that can run one-shot calls, however busy they are now."""
         return [each for each in self.for_one_shots(kind) if each.reported and not each.takes_runs]
 

@@ -72,7 +72,7 @@ class FunctionQueues:
 
     def queue_for_cloudburst(self, function: str, kind: str) -> FunctionQueue:
         """Return the queue of a function that our executors cannot load."""
-        key = FunctionKey(function, kind, is_for_originals=True)
+        key = FunctionKey(function, kind, is_for_cloudburst=True)
         return self._queue_at(key)
 
     def _queue_at(self, key: FunctionKey) -> FunctionQueue:
@@ -82,7 +82,7 @@ class FunctionQueues:
     def batch_size(self, queue: CallQueue) -> int:
         """Return the size of a full batch; 0 if the calls of a queue form no batches."""
         home = queue.home
-        if type(home) is not FunctionQueue or home.key.is_for_originals:
+        if type(home) is not FunctionQueue or home.key.is_for_cloudburst:
             return 0
         size = self.known.settings_of(home.key.function).batch_size
         size = size or (self._size_in_dags if home.key.is_batching else 0)

@@ -13,7 +13,7 @@ from typing import Final
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.states import (
     REMAKE,
-    Paused,
+    Delayed,
 )
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.sorted_items import SortedItems
@@ -97,7 +97,7 @@ def _check_inputs(call: Call, ahead: Iterable[Call], inputs_of: Callable[[Call],
                 continue
             if (
                 each.header.lock == call.header.lock
-                and isinstance(each.state, Paused)
+                and isinstance(each.state, Delayed)
                 and each.header.is_delayed
             ):
                 raise BadMessageError(

@@ -62,7 +62,7 @@ def _keys_in(header: Header, arguments: bytes) -> tuple[str, ...]:
     with suppress(BadMessageError):
         given = [] if blocks.is_block(arguments) else header.parse_arguments(arguments)
         values = [value for each in given for value in each.values]
-        keys += references_of(values, in_lists=header.is_original)
+        keys += references_of(values, in_lists=header.is_cloudburst)
         for value in values:
             keys += [part.file for part in value.parts] or [value.shared]
     keys += [match[1].decode() for match in islice(_SHARED_KEY.finditer(arguments), MAX_INPUTS)]

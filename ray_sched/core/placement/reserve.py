@@ -50,9 +50,11 @@ class Reserve:
         elif client not in self._heavy:
             self._light, self._light_at = client, now
         if self._heavy and self.executor is None and self._is_needed(now):
-            with_room = self._table.with_capacity[self._kind].available.items
-            if with_room:
-                self.executor = max(with_room, key=lambda each: (each.client == self._light, each.sent_at))
+            with_capacity = self._table.with_capacity[self._kind].available.items
+            if with_capacity:
+                self.executor = max(
+                    with_capacity, key=lambda each: (each.client == self._light, each.sent_at)
+                )
                 self._table.set_reserved(self.executor, True)
 
     def is_light(self, client: CallerId, run_us: int) -> bool:

@@ -37,9 +37,9 @@ from ray_sched.core.calls.states import (
     RELEASE,
     RETRY,
     RETURN,
+    Delayed,
     Held,
     NeedsRules,
-    Paused,
     Queued,
     RunsSteps,
     Sent,
@@ -64,7 +64,7 @@ class Rules:
         """How many calls are held here, by `is_dag` and name."""
         self.paused: Final[dict[str, int]] = {}
         """The names of the pauses, each with the number of calls that it holds."""
-        self._parked: dict[Call, str] = {}
+        self._paused_calls: dict[Call, str] = {}
         """The `waiting` calls that a pause holds, each with its name."""
         self._woken: deque[Call] = deque()
         """Parked calls whose pauses may no longer hold them."""
@@ -102,35 +102,37 @@ class Rules:
 
     def set_paused(self, name: str, *, is_paused: bool) -> None:
         if is_paused and name not in self.paused:
-            self.paused[name] = countOf(self._parked.values(), name)  # an earlier resume may be under way
+            self.paused[name] = countOf(
+                self._paused_calls.values(), name
+            )  # an earlier resume may be under way
         elif not is_paused and self.paused.pop(name, None) is not None:
             self.wake_all()
 
-    def park(self, call: Call, pause: str) -> None:
+    def pause_call(self, call: Call, pause: str) -> None:
         """Hold a call for a pause. Its state is `NeedsRules`, and it has joined its lock."""
-        self._unpark(call)
+        self._unpause(call)
         self._start_holding(call)
         if (limit := self.limits.get(call.header.limit)) is not None:
             limit.waiting.pop(call, None)
-        self._parked[call] = pause
+        self._paused_calls[call] = pause
         self.paused[pause] += 1
 
     def wake(self, calls: Iterable[Call]) -> None:
         """Let `take_woken` yield those of these calls that are parked."""
-        self._woken += filter(self._parked.__contains__, calls)
+        self._woken += filter(self._paused_calls.__contains__, calls)
 
     def wake_all(self) -> None:
-        self._woken = deque(sorted(self._parked, key=attrgetter("came_at")))
+        self._woken = deque(sorted(self._paused_calls, key=attrgetter("came_at")))
 
     def take_woken(self) -> Iterator[Call]:
         """Yield a slice of the woken calls, which are no longer parked. The caller admits each again."""
         for _ in range(min(len(self._woken), SLICE)):
-            if (call := self._woken.popleft()) in self._parked:
-                self._unpark(call)
+            if (call := self._woken.popleft()) in self._paused_calls:
+                self._unpause(call)
                 yield call
 
-    def _unpark(self, call: Call) -> None:
-        if (pause := self._parked.pop(call, "")) in self.paused:
+    def _unpause(self, call: Call) -> None:
+        if (pause := self._paused_calls.pop(call, "")) in self.paused:
             self.paused[pause] -= 1
 
     # --- the way of a call ---
@@ -177,7 +179,7 @@ class Rules:
         if call in self.waiting:
             self.bytes -= self.waiting.pop(call)
             self._count_held(call, -1)
-            self._unpark(call)
+            self._unpause(call)
 
     def _count_held(self, call: Call, added: int) -> None:
         key = call.header.is_dag, call.header.name
@@ -189,7 +191,7 @@ class Rules:
             self._due_locks[call.header.lock] = None
             if call.header.limit:  # it queues for its limit now, so that no later call gets ahead of it
                 self._next_of(call.header.lock)
-        elif call not in self._lingering and call not in self._parked:
+        elif call not in self._lingering and call not in self._paused_calls:
             self._queue_for_limit(call, call.header.depth)
 
     def _queue_for_limit(self, call: Call, depth: int) -> None:
@@ -242,7 +244,7 @@ class Rules:
         is_deeper = depth > call.header.depth
         if is_deeper:
             self._depths.require(call, depth)
-        if call not in self.waiting or call in self._parked:  # it waits for inputs, a retry or a resume
+        if call not in self.waiting or call in self._paused_calls:  # it waits for inputs, a retry or a resume
             return None
         if not call.header.limit:
             return call
@@ -356,7 +358,7 @@ class Rules:
         for call in sorted(
             calls, key=lambda call: (not (_has_begun(call) or call.failures), min(due_at(call), now))
         ):
-            is_early = isinstance(call.state, Paused) and not call.failures and due_at(call) > now
+            is_early = isinstance(call.state, Delayed) and not call.failures and due_at(call) > now
             if self._keeps_place(call) if call.has_ended else not is_early:
                 self.join(call, lambda call: ())
             if _has_begun(call):
@@ -378,7 +380,7 @@ class Rules:
 
     def waits_for(self, call: Call, now: float) -> str:
         header = call.header
-        if (pause := self._parked.get(call)) is not None:
+        if (pause := self._paused_calls.get(call)) is not None:
             return "the end of the pause of " + ("all jobs" if pause == ALL_JOBS else repr(pause))
         if (lock := self.locks.get(header.lock)) is not None and lock.first is not call:
             return f"the lock {header.lock!r}: call {lock.first.id} is first of its {len(lock.calls)} calls"

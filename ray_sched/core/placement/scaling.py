@@ -121,11 +121,11 @@ class Scaling:
         *,
         least: int = 0,
         most: float = math.inf,
-        makes_room: bool = False,
+        frees_capacity: bool = False,
     ) -> Change:
         """Return what to do if `needed` executors can be used now, between `least` and `most`.
 
-        `executors` has all that Ray places, by name. For `makes_room` see rule 4.
+        `executors` has all that Ray places, by name. For `frees_capacity` see rule 4.
         """
         own = {name: e for name, e in executors.items() if e.kind == self._kind and not e.is_leaving}
         if self._needed_at is None:  # after a restart nobody knows since when they are idle
@@ -138,9 +138,9 @@ class Scaling:
         new = [name for name in starting if not own[name].is_restarting]
         withdraw = tuple(new[-surplus:]) if surplus > 0 else ()
         there = len(own) - len(starting)
-        staying = self._needed_within(SETTLE_S if makes_room else self._idle_timeout_s, now)
+        staying = self._needed_within(SETTLE_S if frees_capacity else self._idle_timeout_s, now)
         leave: tuple[str, ...] = ()
-        if (self._idle_timeout_s or makes_room) and there > staying:
+        if (self._idle_timeout_s or frees_capacity) and there > staying:
             leave = self._longest_idle(own, executors)[: there - staying]
         return Change(wanted, max(0, missing), withdraw, leave)
 

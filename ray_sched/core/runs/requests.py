@@ -182,7 +182,7 @@ class RunRequest:
         self.names = self.id, self.function, *self.names[2:]
 
 
-class OriginalRequest(RunRequest):
+class CloudburstRequest(RunRequest):
     """A one-shot call of the original protocol."""
 
     def __init__(self, header: pb.CallHeader, arguments: bytes, entry: int, answer_to: Destination) -> None:
@@ -192,7 +192,7 @@ class OriginalRequest(RunRequest):
         self.answer_to = answer_to
 
     @classmethod
-    def of_call(cls, call: cb.FunctionCall, entry: int) -> OriginalRequest:
+    def of_call(cls, call: cb.FunctionCall, entry: int) -> CloudburstRequest:
         header = pb.CallHeader(name=call.name, consistency=call.consistency, depth=call.depth)
         return cls(header, call.arguments.SerializeToString(), entry, Destination.of_call(call))
 
@@ -204,7 +204,7 @@ class Sink(NamedTuple):
     place: str
 
 
-class DagRequest(OriginalRequest):
+class DagRequest(CloudburstRequest):
     """A function of a DAG call of the original protocol."""
 
     def __init__(

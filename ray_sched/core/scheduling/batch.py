@@ -17,7 +17,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.queue import DeferredQueue, FunctionQueue, WaitingCalls
 from ray_sched.core.dispatch.blocks import BlockSplitter
-from ray_sched.core.placement.availability import BLOCK_US, RESERVED_ROOM_US
+from ray_sched.core.placement.availability import BLOCK_US, RESERVED_CAPACITY_US
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.core.scheduling.order import Offer
@@ -94,7 +94,7 @@ class Batcher:
         if header.chunk_size:
             return header.chunk_size
         # Half of its share, so that the last blocks are small, and all executors finish together.
-        fitting = (RESERVED_ROOM_US if executor.is_reserved else BLOCK_US) // run_us
+        fitting = (RESERVED_CAPACITY_US if executor.is_reserved else BLOCK_US) // run_us
         return max(1, min(max(share // 2, WAKING_US // run_us), fitting, MAX_ITEMS))
 
     def _take_batch(

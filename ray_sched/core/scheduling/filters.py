@@ -154,8 +154,8 @@ class Filters:
     def _needs_cloudburst(self, queue: CallQueue) -> bool:
         """Without Cloudburst executors, native ones give such calls the error that says why they fail."""
         home = queue.home
-        is_unloadable = type(home) is FunctionQueue and home.key.is_for_originals
-        return is_unloadable and bool(self._table.originals_for_one_shots(queue.kind))
+        is_unloadable = type(home) is FunctionQueue and home.key.is_for_cloudburst
+        return is_unloadable and bool(self._table.cloudburst_for_one_shots(queue.kind))
 
 
 def _least_blocked(executors: list[Executor]) -> list[Executor]:

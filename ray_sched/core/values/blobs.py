@@ -33,7 +33,7 @@ from ray_sched.core.calls.states import STORE
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import MAX_PAUSE_S
+from ray_sched.core.placement.executor_table import MAX_STALL_S
 from ray_sched.core.values.blob_states import (
     CACHE,
     CONFIRM,
@@ -489,11 +489,11 @@ class Blobs:
 
     def _check_machines(self, now: float) -> None:
         """Probe the machines without executors, and give up those that are gone."""
-        pause_s, self._checked_at = now - self._checked_at, now
+        stall_s, self._checked_at = now - self._checked_at, now
         for ip, machine in [*self.machines.items()]:
             if machine.sessions or self._sessions_on(ip):
                 continue
-            if pause_s > MAX_PAUSE_S:  # this process was suspended or busy, and has sent no probes
+            if stall_s > MAX_STALL_S:  # this process was suspended or busy, and has sent no probes
                 machine.on_alive(now)
             if now >= machine.gone_at:
                 for blob in [*machine.blobs]:

@@ -73,7 +73,7 @@ class LoadError(RaySchedError):
     """A function cannot be loaded. `summary` says why, without text from user code."""
 
     summary = ""
-    is_original = False
+    is_cloudburst = False
     """True if an original client has registered the function."""
 
 
@@ -92,10 +92,10 @@ class _Loaded:
     data_bytes: int = 0
     """The size of its large variables, which are not in `body`."""
     is_usual: bool = False
-    is_original: bool = False
+    is_cloudburst: bool = False
     """Whether an original client has registered it."""
     is_stateless: bool = False
-    """True if it `is_original`, and certainly keeps no state."""
+    """True if it `is_cloudburst`, and certainly keeps no state."""
     run: str = ""
     """The run of the program that has sent it; "" if it keeps no state."""
     classes: unpickling.SentClasses = field(default_factory=list)
@@ -121,16 +121,16 @@ class Functions:
         read: Callable[[str], Lattice | None],
         library: object,
         programs: LoadedPrograms | None = None,
-        original_library: object = None,
+        cloudburst_library: object = None,
         unpinned_limit: int = UNPINNED_LIMIT,
     ) -> None:
         """Without `programs`, functions use the modules of this process.
 
-        Functions that original clients have registered get the `original_library`.
+        Functions that original clients have registered get the `cloudburst_library`.
         """
         self._read = read
         self._library = library
-        self._original_library = original_library
+        self._cloudburst_library = cloudburst_library
         self._programs = programs
         self._unpinned_limit = unpinned_limit
         self._pinned: dict[str, _Loaded] = {}
@@ -242,10 +242,10 @@ class Functions:
         loaded = self._pinned.get(name) or self._others.get(name)
         return loaded is not None and loaded.is_usual and loaded.code >= code
 
-    def is_original(self, name: str) -> bool:
+    def is_cloudburst(self, name: str) -> bool:
         """Return whether a function is loaded, and an original client has registered it."""
         loaded = self._pinned.get(name) or self._others.get(name)
-        return loaded is not None and loaded.is_original
+        return loaded is not None and loaded.is_cloudburst
 
     def types_of(
         self, name: str, takes_batches: bool, slowly: Callable[[], AbstractContextManager[object]]
@@ -331,7 +331,7 @@ class Functions:
         Raises FunctionNotFoundError, LoadError, or an error of the key-value store.
         """
         loaded = self._pinned.get(name) or self._others.get(name)
-        if loaded is None or not loaded.is_original or not self._is_current(name, loaded):
+        if loaded is None or not loaded.is_cloudburst or not self._is_current(name, loaded):
             loaded = self._load_pinned(name)
         self._set_pinned(name, loaded)
         self._others.pop(name, None)
@@ -447,15 +447,15 @@ class Functions:
     def _loaded_from(self, body: bytes) -> _Loaded:
         """Unpickle a function in its program."""
         value = stored_value(body)
-        is_original = _is_original(value)
-        library = self._original_library if is_original else self._library
+        is_cloudburst = _is_cloudburst(value)
+        library = self._cloudburst_library if is_cloudburst else self._library
         variables = {each.name: each.value for each in value.variables if each.name != RUN}
         run = _run_of(value)
         program = self._entered(value, run)
         self.loading_since = time.monotonic()
         with unpickling.recording() as sent_code:
             made = self._object_in(value, program, variables)
-        call = self._callable(made, library, is_original)
+        call = self._callable(made, library, is_cloudburst)
         if program is not None:  # the program's objects are compared without reading their bytes
             sent = program.variables.sent
             variables = {name: sent[name] for name in variables if name in sent}
@@ -467,8 +467,8 @@ class Functions:
             variables=variables,
             data_bytes=value.data_bytes,
             is_usual=not hasattr(call, "is_async"),
-            is_original=is_original,
-            is_stateless=is_original and _keeps_no_state(made),
+            is_cloudburst=is_cloudburst,
+            is_stateless=is_cloudburst and _keeps_no_state(made),
             run=run,
             classes=sent_code.classes,
             lines=[*map(copy.deepcopy, value.lines)],  # a part of a message keeps all of it in memory
@@ -532,7 +532,7 @@ def _run_of(value: cb.Value) -> str:
     return next((each.value.decode() for each in value.variables if each.name == RUN), "")
 
 
-def _is_original(value: cb.Value) -> bool:
+def _is_cloudburst(value: cb.Value) -> bool:
     return not value.program and not value.sources
 
 
@@ -543,16 +543,16 @@ def _keeps_no_state(function: Any) -> bool:
 
 
 def _load_error(name: str, body: bytes, cause: BaseException) -> LoadError:
-    is_original = False
+    is_cloudburst = False
     hint = manager_hint(cause)
     with suppress(BadMessageError):
-        is_original = _is_original(stored_value(body))
+        is_cloudburst = _is_cloudburst(stored_value(body))
     if isinstance(cause, ModuleNotFoundError):
         hint = "; install it where the executors run"
-    elif is_original and any(sign in describe(cause) for sign in _SIGNS_OF_OTHER_VERSION):
+    elif is_cloudburst and any(sign in describe(cause) for sign in _SIGNS_OF_OTHER_VERSION):
         hint = OTHER_VERSION
     error = LoadError(f"function {name!r} cannot be loaded: {describe(cause)}{hint}")
-    error.summary, error.is_original = f"it cannot be loaded ({kind_of(cause)}){hint}", is_original
+    error.summary, error.is_cloudburst = f"it cannot be loaded ({kind_of(cause)}){hint}", is_cloudburst
     return error
 
 

@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 BUSY_S: Final = 0.05
 """The I/O thread receives if the run thread has not done so for this time. It checks that as often."""
-IDLE_PAUSE_S: Final = 0.2
+IDLE_POLL_S: Final = 0.2
 """The pause between the I/O thread's checks while the executor is idle."""
 IDLE_S: Final = 1.0
 """The executor counts as idle if nothing has run for this time."""
@@ -79,7 +79,7 @@ class IoThread:
                         threading.Thread(target=self._load_pins, daemon=True).start()
                 else:
                     is_idle = now - run_thread.last_work > IDLE_S and not run_thread.running.all
-                    parts.stopping.wait(IDLE_PAUSE_S if is_idle else BUSY_S)
+                    parts.stopping.wait(IDLE_POLL_S if is_idle else BUSY_S)
                 now = time.monotonic()
                 self._time_limits.check(now)
                 self._return_calls(now)

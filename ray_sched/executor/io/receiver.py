@@ -23,7 +23,7 @@ from ray_sched.core.runs.events import (
     TriggerArrived,
     UnpinArrived,
 )
-from ray_sched.core.runs.requests import OriginalRequest
+from ray_sched.core.runs.requests import CloudburstRequest
 from ray_sched.errors import BadMessageError
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -334,7 +334,7 @@ class Receiver:
     def _on_call(self, message: bytes) -> None:
         call = parse(cb.FunctionCall, message)
         self._check(message, call.response_key, call.name)
-        self._emit(OriginalRequest.of_call(call, self._begin(Destination.of_call(call))))
+        self._emit(CloudburstRequest.of_call(call, self._begin(Destination.of_call(call))))
 
     def _on_pin(self, message: bytes) -> None:
         pin = parse(internal.PinFunction, message)

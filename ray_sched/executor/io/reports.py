@@ -106,9 +106,9 @@ class Reports:
         self.was_told_to_depart = False
         """Whether a message came to the depart port. Only then does the management node expect an answer."""
         self._is_stopped = False
-        self._has_original_ports = tid < config.ports.threads
+        self._has_cloudburst_ports = tid < config.ports.threads
         """Original programs send to `base + tid`, so other threads stay hidden from them."""
-        self.has_mgmt = bool(config.mgmt) and self._has_original_ports
+        self.has_mgmt = bool(config.mgmt) and self._has_cloudburst_ports
         self._ip = ip
         self._tid = tid
         self._type = internal.GPU if kind == kinds.GPU else internal.CPU
@@ -232,7 +232,7 @@ class Reports:
         with self._lock:
             self._unsent_bytes += size
             if self._unsent_bytes >= DUE_BYTES:
-                self._make_room(size)
+                self._make_space(size)
             if isinstance(outcome, bytes):
                 self.outcomes.succeed(request, outcome)
             else:
@@ -243,7 +243,7 @@ class Reports:
         with self._lock:
             self.outcomes.save_result(request, value)
 
-    def _make_room(self, size: int) -> None:
+    def _make_space(self, size: int) -> None:
         """Make a status due for an outcome of this size. Those of a batch may not fit into one message."""
         if self._unsent_bytes > max(size, MAX_SAVED_BYTES):
             self._send_status(0.0)
@@ -433,8 +433,8 @@ class Reports:
             tid=self._tid,
             functions=self.functions if running else (),
             utilization=utilization,
-            running=running and self._has_original_ports,
-            serves_ours=running and not self._has_original_ports,
+            running=running and self._has_cloudburst_ports,
+            serves_ours=running and not self._has_cloudburst_ports,
             type=self._type,
             kind=self._kind,
             process=self._process,

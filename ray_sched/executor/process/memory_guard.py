@@ -26,7 +26,7 @@ SUFFIX = ".memory"
 
 The file has the process's id and start time, and then why it ended: see `previous_process.py`.
 """
-LONGEST_PAUSE_S, SHORTEST_PAUSE_S = 0.25, 0.01
+LONGEST_POLL_S, SHORTEST_POLL_S = 0.25, 0.01
 FASTEST_GROWTH = 10 * 2**30
 """The most bytes that functions fill in a second. The pause between two checks follows from it."""
 RESERVE, MAX_RESERVE = 0.05, 2**30
@@ -45,7 +45,7 @@ ControlGroup = tuple[str, ...]
 """The path of a memory control group, as its parts."""
 
 
-class Room(NamedTuple):
+class FreeMemory(NamedTuple):
     left: float
     """Bytes that may still be used."""
     total: int
@@ -98,28 +98,28 @@ class Guard:
             executors = self._executors()
             if not self._used:
                 return
-            room = self.room()
-            if room.left < 0:
-                has_ended = self._end_largest(executors, room)
-                time.sleep(SHORTEST_PAUSE_S if has_ended else LONGEST_PAUSE_S)
+            free_memory = self.free_memory()
+            if free_memory.left < 0:
+                has_ended = self._end_largest(executors, free_memory)
+                time.sleep(SHORTEST_POLL_S if has_ended else LONGEST_POLL_S)
             else:
-                time.sleep(min(max(room.left / FASTEST_GROWTH, SHORTEST_PAUSE_S), LONGEST_PAUSE_S))
+                time.sleep(min(max(free_memory.left / FASTEST_GROWTH, SHORTEST_POLL_S), LONGEST_POLL_S))
 
-    def room(self) -> Room:
+    def free_memory(self) -> FreeMemory:
         """Return the room of the machine or of the control group that has least left."""
         machine = _table(f"{self._root}/proc/meminfo")
-        found = [Room(1024 * machine["MemAvailable"], 1024 * machine["MemTotal"])]
+        found = [FreeMemory(1024 * machine["MemAvailable"], 1024 * machine["MemTotal"])]
         for group, total, used, stat, cached in self._limits:
             # A sandbox may show a limit without statistics. The file cache would then count as used.
             with suppress(OSError):
                 sizes = _table(stat)
                 reclaimable = sum(sizes.get(name, 0) for name in cached)
-                found.append(Room(total - _number(used) + reclaimable, total, group))
-        rooms = [
-            Room(free - total * self._rays_part - min(total * RESERVE, MAX_RESERVE), total, group)
+                found.append(FreeMemory(total - _number(used) + reclaimable, total, group))
+        usable = [
+            FreeMemory(free - total * self._rays_part - min(total * RESERVE, MAX_RESERVE), total, group)
             for free, total, group in found
         ]
-        return min(rooms, key=lambda room: room.left)
+        return min(usable, key=lambda each: each.left)
 
     def _executors(self) -> dict[str, int]:
         """Return the process id of each living executor, by its file. Note which ones the kernel killed."""
@@ -139,7 +139,7 @@ class Guard:
         if ended and time.monotonic() < self._awaits_end_until:
             self._awaits_end_until = 0.0
             for path in ended:
-                _note(path, self._used[path], self.room().total)
+                _note(path, self._used[path], self.free_memory().total)
         self._kernel_kills = kills
         # A dying process has no size, and version 1 of control groups shows it in the topmost group.
         self._used = {
@@ -149,7 +149,7 @@ class Guard:
         }
         return living
 
-    def _end_largest(self, executors: dict[str, int], room: Room) -> bool:
+    def _end_largest(self, executors: dict[str, int], free_memory: FreeMemory) -> bool:
         """Kill the largest executor that counts against the limit, with its child processes.
 
         Returns False if other processes use the memory, or if that executor has another guard.
@@ -159,14 +159,14 @@ class Guard:
         for pid in [int(name) for name in os.listdir("/proc") if name.isdecimal()]:
             with suppress(OSError):
                 children.setdefault(int(_stat(pid)[1]), []).append(pid)
-                if room.group is None or _is_within(_group_of(self._root, pid), room.group):
+                if free_memory.group is None or _is_within(_group_of(self._root, pid), free_memory.group):
                     sizes[pid] = _size(pid)
         families = {path: [*_family(pid, children)] for path, pid in executors.items()}
         used = {path: sum(sizes.pop(pid, 0) for pid in family) for path, family in families.items()}
         largest = max(used, key=used.__getitem__)
         if largest not in self._used or used[largest] < max(SMALL_BYTES, max(sizes.values(), default=0) // 2):
             return False
-        _note(largest, used[largest], room.total)
+        _note(largest, used[largest], free_memory.total)
         del self._used[largest]
         starts = {pid: _start_of(pid) for pid in families[largest]}
         for pid in starts:
@@ -174,7 +174,7 @@ class Guard:
                 os.kill(pid, signal.SIGKILL)
         deadline = time.monotonic() + END_S
         while time.monotonic() < deadline and any(_holds_memory(pid, start) for pid, start in starts.items()):
-            time.sleep(SHORTEST_PAUSE_S)
+            time.sleep(SHORTEST_POLL_S)
         return True
 
 

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from ray_sched.core.calls.sessions import ENDED
 from ray_sched.executor.process import memory_guard
-from ray_sched.runtime.remote_errors import is_ours
+from ray_sched.runtime.remote_errors import is_internal_frame
 from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -87,7 +87,7 @@ def _parsed(text: str) -> ProcessEnd:
         for file, line, function in reversed(_FRAME.findall(text))
     ]
     while frames and (
-        frames[0].filename == threading.__file__ or is_ours(frames[0].filename, frames[0].name)
+        frames[0].filename == threading.__file__ or is_internal_frame(frames[0].filename, frames[0].name)
     ):
         del frames[0]
     stack = "".join(traceback.format_list(frames))

@@ -200,13 +200,13 @@ class ArgumentReader:
         return lambda: _unless_error(key, self._cache.reveal(key, lattice, deserialize=True))
 
     def _referred(
-        self, reference: CloudburstReference, lattice: Lattice | CachedValue, is_original: bool
+        self, reference: CloudburstReference, lattice: Lattice | CachedValue, is_cloudburst: bool
     ) -> Any:
         """Return the value that was read for a reference. Raises ExecutionError if it is a failed call's."""
         key = reference.key
         if not reference.deserialize:
-            return self._cache.reveal(key, lattice, deserialize=False, as_original=is_original)
-        copies_by_default = self._copies_for_cloudburst or not is_original
+            return self._cache.reveal(key, lattice, deserialize=False, as_cloudburst=is_cloudburst)
+        copies_by_default = self._copies_for_cloudburst or not is_cloudburst
         copy = copies_by_default and reference.copy and not is_shared_without_copy(key)
         return _unless_error(key, self._loaded.get(key, lattice, copy=copy))
 
@@ -269,8 +269,8 @@ class ArgumentReader:
 
         A function of an original client also gets the values of references that are items of a list.
         """
-        is_original = self._functions.is_original(run.requests[0].function)
-        in_lists = is_original and not run.batched
+        is_cloudburst = self._functions.is_cloudburst(run.requests[0].function)
+        in_lists = is_cloudburst and not run.batched
         wanted = [[] if isinstance(each, Failed) else references_in(each[0], in_lists) for each in prepared]
         keys: dict[str, bool] = {}
         for references in wanted:
@@ -295,7 +295,7 @@ class ArgumentReader:
                     if place not in values:
                         assert lattice is not None
                         with self._unlocked:
-                            values[place] = self._referred(each, lattice, is_original)
+                            values[place] = self._referred(each, lattice, is_cloudburst)
                         if (dependencies := run.requests[index].dependencies) is not None:
                             dependencies.read(each.key, clock_of(lattice))
                 prepared[index] = _replaced(arguments[0], values, in_lists), arguments[1]

@@ -149,7 +149,7 @@ class AsyncCalls:
         thread = self._threads.acquire()
         caller = _copy_of_caller()
         call = AsyncCall(request, time.monotonic(), caller, finish, at_once, thread=thread.ident)
-        caller.make_room = partial(self._waiting, call)
+        caller.lend_capacity = partial(self._waiting, call)
         self._add(call)
         thread.submit(partial(contextvars.copy_context().run, self._run_in_thread, call, work, thread))
         if self._load.required_depth:
@@ -246,7 +246,7 @@ class AsyncCalls:
 
     def _context(self) -> tuple[nesting.Caller, contextvars.Context]:
         """Return the caller and the context for a task of the present function."""
-        caller = _copy_of_caller(make_room=self._refuse_blocking, is_async=True)
+        caller = _copy_of_caller(lend_capacity=self._refuse_blocking, is_async=True)
         context = contextvars.copy_context()
         context.run(nesting.caller.set, caller)
         return caller, context

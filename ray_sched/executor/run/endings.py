@@ -16,13 +16,13 @@ from typing import Any, Final
 from ray_sched.blobs import shared_files
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.registry import is_private
-from ray_sched.core.lifecycle.attempts import naming_pause
-from ray_sched.core.runs.requests import OriginalRequest, RunRequest
+from ray_sched.core.lifecycle.attempts import encode_backoff
+from ray_sched.core.runs.requests import CloudburstRequest, RunRequest
 from ray_sched.core.runs.retry_rule import outcome_after
 from ray_sched.core.runs.run_log import RunLog
 from ray_sched.core.values.blobs import COPY, blob_name
 from ray_sched.errors import HttpError, RaySchedError, Retry, TimeLimitError
-from ray_sched.executor.cloudburst.original_answers import OriginalAnswers
+from ray_sched.executor.cloudburst.cloudburst_answers import CloudburstAnswers
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
 from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.executor.io.prints import Prints
@@ -68,7 +68,7 @@ logger = logging.getLogger(__name__)
 MAX_KEPT_BYTES: Final = 2**24
 """Larger results of long calls are not kept."""
 MAX_ERROR_TEXT: Final = 1000
-NO_ROOM_S: Final = 60.0
+NO_SPACE_WARNING_S: Final = 60.0
 """Time between two warnings that large results have no room."""
 NO_ERROR: Final = "", ""
 
@@ -83,7 +83,7 @@ class Endings:
         self,
         functions: Functions,
         reports: Reports,
-        originals: OriginalAnswers,
+        cloudburst_answers: CloudburstAnswers,
         blobs: MachineBlobs,
         prints: Prints,
         history: History,
@@ -95,7 +95,7 @@ class Endings:
         self.counts = {"calls": 0, "dag_runs": 0, "errors": 0}
         self._functions = functions
         self._reports = reports
-        self._originals = originals
+        self._cloudburst_answers = cloudburst_answers
         self._prints = prints
         self._history = history
         self._unlocked = unlocked
@@ -121,12 +121,12 @@ class Endings:
             outcome = outcome if isinstance(outcome, pb.Outcome) else pb.Outcome(value=outcome)
             outcome.value += cb.Value(items=request.items).SerializeToString()
         is_done = True
-        if isinstance(request, OriginalRequest):
-            is_done = self._originals.end(
+        if isinstance(request, CloudburstRequest):
+            is_done = self._cloudburst_answers.end(
                 request, outcome if isinstance(outcome, pb.Outcome) else pb.Outcome(value=outcome)
             )
         elif request.header.executor_may_store and isinstance(outcome, bytes):
-            self._originals.store_result(request, outcome)
+            self._cloudburst_answers.store_result(request, outcome)
         else:
             self._reports.end(request, outcome)
         self.log_run(request, run_s, error)
@@ -235,16 +235,16 @@ class Endings:
             blob = self._blobs.add_to_store(name, parts)
         except RaySchedError as error:
             way = "pass through the scheduler, which needs several times their size in memory"
-            self._warn_of_no_room(request, f"{problem}, nor in the store ({error})", way)
+            self._warn_of_no_space(request, f"{problem}, nor in the store ({error})", way)
             return None
-        self._warn_of_no_room(request, problem, "are written to the store, which is slower")
+        self._warn_of_no_space(request, problem, "are written to the store, which is slower")
         return answer_forms.of_blob(blob)
 
-    def _warn_of_no_room(self, request: RunRequest, problem: str, way: str) -> None:
+    def _warn_of_no_space(self, request: RunRequest, problem: str, way: str) -> None:
         """Log a warning, and send it to the call's program as if the function had printed it."""
         if time.monotonic() < self._warn_at:
             return
-        self._warn_at = time.monotonic() + NO_ROOM_S
+        self._warn_at = time.monotonic() + NO_SPACE_WARNING_S
         text = (
             f"{problem}. Large results now {way}. Free space in /dev/shm or in executor.result_dir, or drop "
             "the futures that you no longer need."
@@ -255,7 +255,7 @@ class Endings:
     def _lattice(self, request: RunRequest, result: Any, value: bytes) -> Lattice | None:
         """Return the lattice in which a result is stored; None if it is not stored, or stored as bytes."""
         header = request.header
-        to = request.answer_to if isinstance(request, OriginalRequest) else header.destination(request.id)
+        to = request.answer_to if isinstance(request, CloudburstRequest) else header.destination(request.id)
         if not header.is_stored or header.is_continued or to.address:
             return None
         if to.causal and request.dependencies is not None:
@@ -265,7 +265,7 @@ class Endings:
             to.reply_to or to.causal or header.as_json
         ):  # as original clients expect
             with self._unlocked:
-                return set_lattice(result, self._functions.is_original(request.function))
+                return set_lattice(result, self._functions.is_cloudburst(request.function))
         return None
 
     def _for_next(self, request: RunRequest, result: Any) -> bytes:
@@ -273,8 +273,8 @@ class Endings:
         by_name, items = is_private(request.function), arguments_for_next(result)
         with self._unlocked:
             blob = self._blob_if_large(request, items[0] if len(items) == 1 else items, by_name)
-            may_go_to_original = isinstance(request, OriginalRequest) and not by_name
-            convert = to_value_for_all if may_go_to_original else partial(to_value, by_name=by_name)
+            may_go_to_cloudburst = isinstance(request, CloudburstRequest) and not by_name
+            convert = to_value_for_all if may_go_to_cloudburst else partial(to_value, by_name=by_name)
             values = [cb.Value() if blob else pickled(convert, each) for each in items]
             arguments = cb.Arguments(values=values)
         if isinstance(result, WholeTuple):
@@ -322,7 +322,7 @@ class Endings:
             self._log_failure(request, error)
         short = text[:MAX_ERROR_TEXT].encode(errors="replace").decode()
         outcome = pb.Outcome(kind=kind, value=value, error=short, function=request.function)
-        outcome.cannot_load = isinstance(error, LoadError) and error.is_original
+        outcome.cannot_load = isinstance(error, LoadError) and error.is_cloudburst
         return outcome, (text, traceback)
 
     def _log_failure(self, request: RunRequest, error: BaseException) -> None:
@@ -356,7 +356,7 @@ class Endings:
                 function=request.function,
             )
             if isinstance(error, Retry) and isinstance(error.after_s, (int, float)):
-                value += naming_pause(error.after_s)
+                value += encode_backoff(error.after_s)
             if status := _http_status(error):
                 value += cb.Value(error=cb.RemoteError(http_status=status)).SerializeToString()
         return f"{name}: {message}", traceback, value

@@ -27,7 +27,7 @@ SILENT_S: Final = 60.0
 """A paused generator is closed if its caller has not reported for this time. Slow readers report, too."""
 STALLED_S: Final = 1.0
 """After a pause of this length, the executor takes calls for which no other one has room."""
-PAUSE_S: Final = 0.02
+POLL_S: Final = 0.02
 UNREAD: Final = "was cancelled, because its stream has no consumer"
 
 
@@ -58,9 +58,9 @@ class Generators:
             for item in items:
                 self._add(stream, item)
                 if not self._check_capacity(stream):
-                    self._pause(stream)
+                    self._block(stream)
 
-    def _pause(self, stream: _ItemStream) -> None:
+    def _block(self, stream: _ItemStream) -> None:
         with nesting.waiting():
             if self._wait(stream, time.monotonic() + STALLED_S):
                 return
@@ -72,7 +72,7 @@ class Generators:
         while not self._check_capacity(stream):
             if time.monotonic() >= until:
                 return False
-            stream.changed.wait(PAUSE_S)
+            stream.changed.wait(POLL_S)
             stream.changed.clear()
         return True
 
@@ -84,7 +84,7 @@ class Generators:
                     self._add(stream, item)
                     await asyncio.sleep(0)  # the generator may never wait
                     while not self._check_capacity(stream):
-                        await asyncio.sleep(PAUSE_S)
+                        await asyncio.sleep(POLL_S)
 
     @contextlib.contextmanager
     def _stream(self, request: RunRequest) -> Iterator[_ItemStream]:

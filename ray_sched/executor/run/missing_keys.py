@@ -15,9 +15,9 @@ from ray_sched.core.runs.requests import DagRequest, RunRequest
 from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 
-FIRST_PAUSE_S: Final = 0.002
+FIRST_BACKOFF_S: Final = 0.002
 """The first pause between two reads of the missing store keys. Each further pause is twice as long."""
-LONGEST_PAUSE_S: Final = 0.1
+LONGEST_BACKOFF_S: Final = 0.1
 """The longest pause between two reads, unless a read itself takes longer."""
 
 MAX_WAITING: Final = 100_000
@@ -46,7 +46,7 @@ class MissingKeys:
         self._lock = threading.Lock()
         self._requests: list[tuple[RunRequest, frozenset[str]]] = []
         """The waiting requests, each with its missing store keys. A thread runs while there are any."""
-        self._pause_s = FIRST_PAUSE_S
+        self._backoff_s = FIRST_BACKOFF_S
 
     def check(self, request: RunRequest, keys: Sequence[str]) -> None:
         """Raise TimedOutError if a request has waited for too long, NoResourcesError if too many wait."""
@@ -64,17 +64,17 @@ class MissingKeys:
     def wait(self, request: RunRequest, keys: Collection[str]) -> None:
         """Let a request go on when these store keys exist, when it is cancelled, or after the time-out."""
         with self._lock:
-            self._pause_s = FIRST_PAUSE_S
+            self._backoff_s = FIRST_BACKOFF_S
             if not self._requests:
                 threading.Thread(target=self._work, name="executor-keys", daemon=True).start()
             self._requests.append((request, frozenset(keys)))
 
     def _work(self) -> None:
-        while not self._stopping.wait(self._pause_s):
+        while not self._stopping.wait(self._backoff_s):
             began = time.monotonic()
             found = self._found({key for _, keys in self._requests.copy() for key in keys})
             now = time.monotonic()
-            self._pause_s = max(min(2 * self._pause_s, LONGEST_PAUSE_S), now - began)
+            self._backoff_s = max(min(2 * self._backoff_s, LONGEST_BACKOFF_S), now - began)
             with self._lock:
                 requests, self._requests = self._requests, []
                 for request, keys in requests:

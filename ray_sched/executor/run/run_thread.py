@@ -130,8 +130,8 @@ class RunThread:
             if not self.is_abandoned:
                 self._receiver.finish()  # the I/O thread must not take a call after the last answers
                 parts.reports.end_all(DIED)
-                parts.original_answers.executor_died(DIED)
-                parts.original_answers.finish_writes(parts.config.kvs.timeout_s)
+                parts.cloudburst_answers.executor_died(DIED)
+                parts.cloudburst_answers.finish_writes(parts.config.kvs.timeout_s)
                 parts.close()
             parts.close_sockets()
 
@@ -139,7 +139,9 @@ class RunThread:
         """Report what became of the calls of the previous process."""
         parts = self._parts
         parts.endings.runs.restore(saved_runs.take(parts.runs_path))
-        self.counts["recovered"] = parts.recovered + parts.original_answers.executor_died(parts.previous_end)
+        self.counts["recovered"] = parts.recovered + parts.cloudburst_answers.executor_died(
+            parts.previous_end
+        )
         self._reports.status()
 
     def _load_release(self, release: LoadedRelease | LoadedNamelessRelease) -> None:
@@ -198,7 +200,7 @@ class RunThread:
                 if now >= self._next_tick:
                     self._next_tick = now + TICK_S
                     self._handle(Tick())
-                    self._parts.original_answers.retry()
+                    self._parts.cloudburst_answers.retry()
                     if self._parts.occupancy.update(now):
                         self._reports.status()
                     if self._nameless is not None:
@@ -313,7 +315,7 @@ class RunThread:
                 self.counts["expired"] += 1
                 self._history.expired(effect)
                 logger.warning("a call expired", extra=fields(id=effect.schedule.id, reason=effect.reason))
-                self._parts.original_answers.expired(effect)
+                self._parts.cloudburst_answers.expired(effect)
             case DropDuplicate(entry):
                 self._parts.unfinished.remove(entry)
             case CountDropped():
@@ -380,7 +382,7 @@ class RunThread:
             return
         is_long = self._load.usual_s(first.function) >= SHORT_S
         if is_long:  # it may end the process, and then such a result would be lost
-            parts.original_answers.await_writes(STORE_S)
+            parts.cloudburst_answers.await_writes(STORE_S)
         caller = nesting.Caller(0, contextlib.nullcontext, parts.library, report_work=self._reports.work_done)
         is_done = nesting.run(caller, partial(self._run_batch, run, caller, is_long))
         if self._load.occupancy and parts.occupancy.update(time.monotonic()):
@@ -411,7 +413,7 @@ class RunThread:
             function = running.begin(run)
             if is_long and self._outcomes.has_news:
                 self._reports.status()
-            caller.depth, caller.make_room = function.depth, partial(self._waits.waiting, function)
+            caller.depth, caller.lend_capacity = function.depth, partial(self._waits.waiting, function)
             caller.requests = run.requests
             if parts.notices.read_by_setup:
                 parts.notices.report_setup()
@@ -497,7 +499,7 @@ class RunThread:
 
     def _leave(self) -> None:
         self._parts.endings.failure_log.flush()
-        self._parts.original_answers.finish_writes(self._parts.config.kvs.timeout_s)
+        self._parts.cloudburst_answers.finish_writes(self._parts.config.kvs.timeout_s)
         self._reports.wants_receipt = True
         self._reports.end_all(DIED)
         until = time.monotonic() + RECEIPT_S

@@ -42,7 +42,7 @@ from ray_sched.executor.run.failure_log import traceback_of
 from ray_sched.executor.run.generators import UNREAD
 from ray_sched.executor.run.invocation import Failed, StoppedError
 from ray_sched.runtime import nesting
-from ray_sched.runtime.remote_errors import is_ours
+from ray_sched.runtime.remote_errors import is_internal_frame
 from ray_sched.wire import cloudburst_pb2 as cb
 
 logger = logging.getLogger(__name__)
@@ -235,7 +235,7 @@ class TimeLimits:
         self._return_calls()
         parts.load.is_late = True
         parts.reports.status()
-        parts.original_answers.await_writes(parts.config.kvs.timeout_s)
+        parts.cloudburst_answers.await_writes(parts.config.kvs.timeout_s)
         logger.warning("executor %s exits %s", parts.place, parts.occupancy.restart_reason)
         parts.endings.failure_log.flush()
         parts.stopping.wait(SEND_S)
@@ -245,7 +245,7 @@ class TimeLimits:
 def _raise_in(thread: int) -> bool:
     """Raise `Abandoned` in a thread. Return False instead if it is in our code, which other calls share."""
     frame = sys._current_frames().get(thread)
-    if frame is None or is_ours(frame.f_code.co_filename, frame.f_code.co_name):
+    if frame is None or is_internal_frame(frame.f_code.co_filename, frame.f_code.co_name):
         return False
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(Abandoned))
     return True

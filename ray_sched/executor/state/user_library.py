@@ -15,7 +15,7 @@ from ray_sched.errors import BadMessageError, InvalidArgumentError, KeyMissingEr
 from ray_sched.executor.state.value_cache import ValueCache
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
-from ray_sched.runtime.anna_client import AnnaClient, keys_in, put_as_original
+from ray_sched.runtime.anna_client import AnnaClient, keys_in, put_as_cloudburst
 from ray_sched.serialization.numpy_pickles import for_numpy_1
 from ray_sched.serialization.values import PROTOCOL, dumps_for_all, loads_stored
 from ray_sched.wire.codec import check_name
@@ -35,7 +35,7 @@ class UserLibrary:
         receive: Moves the messages from the socket to the inbox.
     """
 
-    _is_original = False
+    _is_cloudburst = False
 
     def __init__(
         self,
@@ -69,7 +69,9 @@ class UserLibrary:
         """
         found = self._cache.get_many(dict.fromkeys(keys_in(ref), deserialize), are_inputs=False)
         values = {
-            key: None if lattice is None else self._cache.reveal(key, lattice, deserialize, self._is_original)
+            key: None
+            if lattice is None
+            else self._cache.reveal(key, lattice, deserialize, self._is_cloudburst)
             for key, lattice in found.items()
         }
         return values if isinstance(ref, list) else values[ref]
@@ -151,16 +153,16 @@ class UserLibrary:
         self._inbox.clear()
 
 
-class OriginalLibrary(UserLibrary):
+class CloudburstLibrary(UserLibrary):
     """The library for functions of original clients. Sets that are put at one store key are united."""
 
-    _is_original = True
+    _is_cloudburst = True
 
     def __init__(self, library: UserLibrary) -> None:
         self.__dict__ = library.__dict__
 
     def _put(self, key: str, value: Any) -> Any:
-        put_as_original(self._kvs, key, value)
+        put_as_cloudburst(self._kvs, key, value)
         return {key: True}
 
     def send(self, dest: Address, bytestr: bytes) -> None:

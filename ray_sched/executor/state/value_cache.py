@@ -166,19 +166,19 @@ class ValueCache:
         key: str,
         lattice: Lattice | CachedValue,
         deserialize: bool,
-        as_original: bool = False,
+        as_cloudburst: bool = False,
         load: Callable[[Lattice | CachedValue], Any] = load_object,
     ) -> Any:
         """Return the object in a key's lattice and `keep` it, or return its bytes. A set is a sorted list.
 
-        With `as_original`, the bytes of an unordered set are a Python set.
+        With `as_cloudburst`, the bytes of an unordered set are a Python set.
         Raises BadMessageError if a value does not load.
         """
         if isinstance(lattice, CachedValue):
             self._log.count_hit()
             return load(lattice)
         began = time.perf_counter()
-        obj = load(lattice) if deserialize else _bytes_in(lattice, as_original)
+        obj = load(lattice) if deserialize else _bytes_in(lattice, as_cloudburst)
         is_cached = deserialize and self.keep(key, lattice, obj)
         if (read_s := self._read_s.pop((key, id(lattice)), None)) is not None:
             self._log.fetched(key, read_s + time.perf_counter() - began, is_cached=is_cached)
@@ -251,8 +251,8 @@ class ValueCache:
             return False
 
 
-def _bytes_in(lattice: Lattice, as_original: bool) -> bytes | set[bytes] | list[bytes]:
-    if as_original and type(lattice) is SetLattice:
+def _bytes_in(lattice: Lattice, as_cloudburst: bool) -> bytes | set[bytes] | list[bytes]:
+    if as_cloudburst and type(lattice) is SetLattice:
         return set(lattice.values)
     return sorted(lattice.values) if isinstance(lattice, SetLattice) else payload_of(lattice)
 

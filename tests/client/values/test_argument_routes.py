@@ -9,10 +9,10 @@ import pytest
 
 from ray_sched.client.values.argument_routes import (
     TRANSITIONS,
+    ArgumentRoute,
     CallType,
     Event,
     Files,
-    Route,
     Size,
     Store,
     choose_route,
@@ -57,10 +57,10 @@ def test_the_first_route(row: str) -> None:
         ("message", "accepted", "message"),
         ("files", "upload failed", "message"),
         ("message, then store", "upload failed", "message"),
-        *[(route, "send inline", "message") for route in get_args(Route)],
+        *[(route, "send inline", "message") for route in get_args(ArgumentRoute)],
     ],
 )
-def test_the_fallbacks(route: Route, event: Event, expected: Route) -> None:
+def test_the_fallbacks(route: ArgumentRoute, event: Event, expected: ArgumentRoute) -> None:
     before, after = TRANSITIONS[event]
     assert (after if route in before else route) == expected
 

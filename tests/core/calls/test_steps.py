@@ -17,7 +17,7 @@ from tests.world.group import Group
 from tests.world.messages import DIAMOND, RUNNING, arguments, functions, given, header, value
 from tests.world.pipelines import SIZE, Pipelines, inputs_of, ip
 
-ORIGINAL = "tcp://10.0.0.8:1"
+CLOUDBURST = "tcp://10.0.0.8:1"
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ def test_a_dag_waits_until_one_of_its_steps_was_sent() -> None:
 def test_a_running_call_keeps_its_dag_if_that_is_replaced(group: Group) -> None:
     b, c = branches(group)
     group.plans[DIAMOND] = plan_of(dag(DIAMOND, "x"))
-    group.dispatcher.routes.clear()
+    group.dispatcher.targets.clear()
     assert functions(group.finish(b) + group.finish(c)) == ["d"]
 
 
@@ -124,9 +124,9 @@ def test_a_job_fails_if_a_later_sink_does(group: Group) -> None:
 
 
 def test_a_response_address_gets_the_result_of_each_sink(group: Group) -> None:
-    for run in branches(group, "fork", caller="", reply_to="", response_address=ORIGINAL):
+    for run in branches(group, "fork", caller="", reply_to="", response_address=CLOUDBURST):
         group.finish(run, run.function)
-    assert (group.answers, group.calls) == ({ORIGINAL: [value("b"), value("c")]}, {})
+    assert (group.answers, group.calls) == ({CLOUDBURST: [value("b"), value("c")]}, {})
 
 
 # --- MULTIEXEC ---

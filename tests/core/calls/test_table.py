@@ -18,12 +18,12 @@ from ray_sched.core.calls.states import (
     MARKS,
     SUCCEEDED,
     TRANSITIONS,
+    Delayed,
     Ended,
     HandedOver,
     NeedsArguments,
     NeedsInputs,
     NeedsRules,
-    Paused,
     Queued,
     RunsSteps,
     Sent,
@@ -35,14 +35,14 @@ from tests.world.messages import header
 THERE = "10.0.0.1", 0
 AFTER: dict[str, State] = {
     "send": Sent(THERE, 5, ((1, 0),)), "hand over": HandedOver((THERE,), ((1, 0),)), "return": IN_QUEUE,
-    "expand": RunsSteps(3, b"dag"), "retry": Paused(9.0, "it broke"), "hold": Paused(9.0),
+    "expand": RunsSteps(3, b"dag"), "retry": Delayed(9.0, "it broke"), "hold": Delayed(9.0),
     "release": IN_QUEUE, "end": Ended(1, "it broke"), "store": SUCCEEDED, "remake": NeedsInputs(),
     "forget": GONE, "shelve": GONE,
 }  # fmt: skip
 WHILE_HELD = {"retry", "hold", "release", "end"}
 LEGAL = {
     Queued: {"send", "hand over", "expand", "hold", "end"},
-    Paused: {*WHILE_HELD, "shelve"},
+    Delayed: {*WHILE_HELD, "shelve"},
     RunsSteps: WHILE_HELD,
     NeedsInputs: WHILE_HELD,
     Sent: {"return", "retry", "hold", "cancel", "stream", "end"},
@@ -135,8 +135,8 @@ def test_only_the_latest_forgotten_calls_are_remembered_and_not_their_results() 
     [
         ("send", ((THERE,), 5, ((1, 0),)), [7], AFTER["send"]),
         ("hand over", ((THERE,), 0, ((1, 0),)), None, AFTER["hand over"]),
-        ("hold", ("pause", 9.0), None, Paused(9.0)),
-        ("hold", ("pause", 9.0, ""), None, Paused(9.0, "")),
+        ("hold", ("pause", 9.0), None, Delayed(9.0)),
+        ("hold", ("pause", 9.0, ""), None, Delayed(9.0, "")),
         ("hold", ("arguments", 9.0), None, NeedsArguments(9.0)),
         ("hold", ("inputs",), None, NeedsInputs()),
         ("hold", ("rules",), None, NeedsRules()),

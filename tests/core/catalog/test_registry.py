@@ -68,11 +68,11 @@ def test_functions_are_listed_by_prefix(registry: Registry) -> None:
 
 def test_the_numbers_of_functions_and_dags_are_limited(registry: Registry) -> None:
     for name in "gh":
-        registry.check_room_for_function(name)
+        registry.check_capacity_for_function(name)
         registry.add_function(name)
-    registry.check_room_for_function("f")
+    registry.check_capacity_for_function("f")
     with pytest.raises(NoResourcesError, match="3 functions"):
-        registry.check_room_for_function("i")
+        registry.check_capacity_for_function("i")
     registry.begin_create(dag("one", "f"))
     registry.begin_create(dag("two", "f"))
     with pytest.raises(NoResourcesError, match="2 DAGs"):

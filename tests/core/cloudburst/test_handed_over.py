@@ -16,8 +16,8 @@ from tests.world.messages import CHAIN, error_of
 @pytest.fixture
 def group() -> Group:
     group = Group()
-    group.original(0, "a", "b")
-    group.original(1, "c")
+    group.cloudburst(0, "a", "b")
+    group.cloudburst(1, "c")
     return group
 
 
@@ -30,7 +30,7 @@ def test_callers_learn_where_the_result_will_be(group: Group) -> None:
     group.call(CHAIN, "1", key="k")
     group.call(CHAIN, "2", key="k")
     assert group.answers == {id: [answer_forms.will_be_at(ONCE + "1")] for id in "12"}
-    schedules = [body for _, port, body in group.effects.to_originals if port == "schedule"]
+    schedules = [body for _, port, body in group.effects.to_cloudburst if port == "schedule"]
     assert [cb.DagSchedule.FromString(body).output_key for body in schedules] == [ONCE + "1"] * 3
 
 
@@ -54,7 +54,7 @@ def test_a_status_after_a_restart_ends_only_the_one_shot_calls_of_the_earlier_in
     group.call(CHAIN, "last")
     group.restart()
     group.now += 1
-    group.original(0, "a", "b")
+    group.cloudburst(0, "a", "b")
     group.call("f", "new")
     group.owner.handed_over.on_between_calls(
         ("10.0.0.1", 0), group.now, group.owner.handed_over.last_restored_at

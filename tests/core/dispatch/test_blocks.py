@@ -172,9 +172,9 @@ def test_items_count_one_by_one_for_a_limit_a_lock_and_a_batch() -> None:
 
 def test_an_original_executor_gets_one_item() -> None:
     group = Group()
-    group.original(0)
+    group.cloudburst(0)
     send(group, 5)
-    assert len(group.effects.to_originals) == 1 and group.dispatcher.waiting.count == 4
+    assert len(group.effects.to_cloudburst) == 1 and group.dispatcher.waiting.count == 4
 
 
 def test_a_block_that_does_not_fit_into_the_queue_is_refused_as_a_whole() -> None:

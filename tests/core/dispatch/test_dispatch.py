@@ -124,7 +124,7 @@ def test_a_waiting_call_runs_if_its_dag_is_replaced_by_one_for_gpu_executors() -
     for name in CHAIN, CHAIN, ON_GPU:
         group.call(name)
     group.plans[CHAIN] = plan_of(dag(CHAIN, "h", gpu="h"))
-    group.dispatcher.routes.clear()
+    group.dispatcher.targets.clear()
     assert group.finish(0) == [], "the GPU executor is busy"
     assert functions(group.finish(7)) == ["h"]
 
@@ -173,7 +173,7 @@ def test_calls_name_the_latest_version_of_the_code() -> None:
     group = Group(1)
     for code in 7, 8:
         group.owner.known.codes["a"] = code
-        group.dispatcher.routes.clear()
+        group.dispatcher.targets.clear()
         for name, codes in ("a", (code,)), (CHAIN, (code, 0, 0)):
             (run,) = group.call(name)
             assert run.header.codes == codes
@@ -185,7 +185,7 @@ def test_a_waiting_call_fails_if_its_dag_is_deleted() -> None:
     group.call()
     group.call(CHAIN, "waits")
     del group.plans[CHAIN]
-    group.dispatcher.routes.clear()
+    group.dispatcher.targets.clear()
     assert group.finish(0) == []
     assert "no DAG 'chain' exists" in group.error("waits")
 
@@ -215,34 +215,34 @@ def test_calls_fail_if_no_executor_comes_for_a_minute() -> None:
 def test_an_original_executor_that_replaces_one_of_ours_gets_calls() -> None:
     group = Group(1)
     assert group.call()  # its end is never reported
-    group.original(0)
+    group.cloudburst(0)
     group.call("g", caller="", reply_to="")
-    ((executor, _, message),) = group.effects.to_originals
+    ((executor, _, message),) = group.effects.to_cloudburst
     assert (executor.address, cb.FunctionCall.FromString(message).name) == (FIRST, "g")
 
 
 # --- original executors ---
 
 
-class Originals(Group):
+class CloudburstGroup(Group):
     def __init__(self, chain: str = "f", mgmt: str = "", **policy: object) -> None:
         settings = {f"policy.{name}": each for name, each in {"name": "random", **LIMITS, **policy}.items()}
         super().__init__(0, dag("d", chain), mgmt=mgmt, **settings)
 
     def receivers(self, name: str, *given: object) -> set[int]:
         """Return the executors that get a message for a call; none if it waits."""
-        self.effects.to_originals.clear()
+        self.effects.to_cloudburst.clear()
         self.call(name, "", *given)
-        return {executor.tid for executor, _, _ in self.effects.to_originals}
+        return {executor.tid for executor, _, _ in self.effects.to_cloudburst}
 
 
 @pytest.mark.parametrize("known", ["has a function", "has a GPU", "none"])
 def test_a_one_shot_call_is_refused_if_no_executor_could_ever_run_it(known: str) -> None:
-    group = Originals(mgmt="10.0.0.254")
+    group = CloudburstGroup(mgmt="10.0.0.254")
     if known == "has a function":
-        group.original(1, "g")
+        group.cloudburst(1, "g")
     elif known == "has a GPU":
-        group.original(1, kind="gpu")
+        group.cloudburst(1, kind="gpu")
     with pytest.raises(NoResourcesError, match="no executor is available to run 'f'"):
         group.call()
     assert not group.calls
@@ -250,19 +250,19 @@ def test_a_one_shot_call_is_refused_if_no_executor_could_ever_run_it(known: str)
 
 def test_a_call_whose_messages_would_fill_the_memory_is_refused() -> None:
     names = [f"f{number}" for number in range(200)]
-    group = Originals("->".join(names))
-    group.original(0, *names)
+    group = CloudburstGroup("->".join(names))
+    group.cloudburst(0, *names)
     with pytest.raises(BadMessageError, match="too large"):
         group.receivers("d", bytes(6 * 2**20))
 
 
 @pytest.mark.parametrize("name", ["f", "d"])
 def test_calls_are_refused_if_all_executors_are_overloaded(name: str) -> None:
-    group = Originals(max_recent_calls=3)
+    group = CloudburstGroup(max_recent_calls=3)
     for _ in range(4):
-        group.original(0, "f")
+        group.cloudburst(0, "f")
         assert group.receivers(name) == {0}
-    group.original(0, "f")
+    group.cloudburst(0, "f")
     with pytest.raises(
         NoResourcesError, match="no executor is available for" if name == "d" else "overloaded"
     ):
@@ -271,14 +271,14 @@ def test_calls_are_refused_if_all_executors_are_overloaded(name: str) -> None:
 
 @pytest.mark.parametrize("overload", ["refuse", "keep-last"])
 def test_a_blocked_executor_gets_no_calls_even_if_some_go_to_overloaded_ones(overload: str) -> None:
-    group = Originals(random_threshold=1.0, overload=overload)
+    group = CloudburstGroup(random_threshold=1.0, overload=overload)
 
     def report() -> None:
-        group.original(0, "f")
-        group.original(1, "f", utilization=0.9)
+        group.cloudburst(0, "f")
+        group.cloudburst(1, "f", utilization=0.9)
 
     report()
-    group.original(2, "f")
+    group.cloudburst(2, "f")
     group.table.suspect(("10.0.0.1", 2), full=True)
     for _ in range(50):
         assert group.receivers("d") | group.receivers("f") <= {0, 1}

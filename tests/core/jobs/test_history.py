@@ -53,11 +53,11 @@ def test_the_wait_for_a_limit_counts_and_a_delay_does_not(head: Head) -> None:
 def test_each_call_is_in_its_minute_and_stays_for_a_week(head: Head) -> None:
     head.later(0)
     minutes = []
-    for id, pause_s in ("1", 5 * 60), ("2", HOUR), ("3", 0):
+    for id, interval_s in ("1", 5 * 60), ("2", HOUR), ("3", 0):
         minutes.append(head.unix_s // 60 * 60)
         head.submit(id, detached=False)
         head.finish()
-        head.later(pause_s)
+        head.later(interval_s)
     assert [(each.at, each.calls) for each in history(head).by_time] == [(each, 1) for each in minutes]
     assert counts(head, minutes=30) == {"f": (1, 0, 0)}
     assert sum(each.calls for each in history(head, step_minutes=60).by_time) == 3

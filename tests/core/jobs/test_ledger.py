@@ -209,15 +209,15 @@ def test_jobs_wait_for_executors_after_a_start(head: Head) -> None:
 
 def test_pauses_grow_to_an_hour_and_outlive_the_machine(head: Head) -> None:
     head.submit("a", retries=30)
-    pauses = []
+    delays = []
     for _ in range(20):
         head.fail()
-        pauses.append(head.jobs()["a"].due_at - head.unix_s)
-        if pauses[-1] > 100:
-            head.lose_power(pauses[-1] - 20)
+        delays.append(head.jobs()["a"].due_at - head.unix_s)
+        if delays[-1] > 100:
+            head.lose_power(delays[-1] - 20)
             assert not head.running and head.jobs()["a"].error == "ValueError: no"
         head.later(100)
-    assert pauses[0] < 1 and pauses[-1] > HOUR / 2 - 1 and max(pauses) <= HOUR
+    assert delays[0] < 1 and delays[-1] > HOUR / 2 - 1 and max(delays) <= HOUR
     assert head.states() == {"a": ("running", 21)}
 
 
@@ -248,7 +248,7 @@ def test_a_job_that_is_not_nearly_due_is_only_a_row(stopped: Head) -> None:
     head = stopped.up(**{"scheduler.max_waiting_calls": 1})
     ids = [f"{PROGRAM}-{number}" for number in range(4)]
     head.submit(*ids, delay_s=DAY)
-    assert not head.calls and not head.owner.pauses.timers
+    assert not head.calls and not head.owner.delays.timers
     head.submit(ids[0], delay_s=1)
     head.later(5)
     assert not head.calls and not head.running
@@ -320,9 +320,9 @@ def test_an_input_stays_the_call_that_it_has_joined_when_another_has_the_key(hea
 def test_a_cancelled_job_with_an_input_leaves_no_timer(head: Head) -> None:
     head.submit("a")
     head.submit("b", inputs=["a"], delay_s=DAY)
-    assert head.handler.owner.pauses.timers and head.cancel("b")
+    assert head.handler.owner.delays.timers and head.cancel("b")
     head.later(1)
-    assert not head.handler.owner.pauses.timers
+    assert not head.handler.owner.delays.timers
 
 
 def test_the_key_of_a_cancelled_job_is_free(head: Head) -> None:

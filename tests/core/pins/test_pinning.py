@@ -7,7 +7,7 @@ import random
 import pytest
 
 from ray_sched.config import PolicyConfig
-from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_FUNCTION
+from ray_sched.core.catalog.function_settings import CLOUDBURST_FUNCTION, NATIVE_FUNCTION
 from ray_sched.core.pins.events import (
     Effect,
     Forget,
@@ -429,13 +429,13 @@ def test_replicas_that_others_have_pinned_leave_with_the_last_dag_of_their_funct
 def test_a_function_of_our_client_is_pinned_on_our_executor_if_that_has_room() -> None:
     cluster = Cluster(A, B)
     cluster.table.on_status(Status(*C, takes_runs=True), cluster.now)
-    pins = cluster.create("d", *[PinRequest(name, traits=OUR_FUNCTION) for name in "fg"])
+    pins = cluster.create("d", *[PinRequest(name, traits=NATIVE_FUNCTION) for name in "fg"])
     assert [pin.address == C for pin in pins] == [True, False]
 
 
 def test_an_idle_executor_stays_only_for_a_function_with_state() -> None:
     cluster = Cluster(A, B, local=True, capacity=0)
-    requests = PinRequest("f", traits=OUR_FUNCTION), PinRequest("g", traits=ORIGINAL_FUNCTION)
+    requests = PinRequest("f", traits=NATIVE_FUNCTION), PinRequest("g", traits=CLOUDBURST_FUNCTION)
     _, with_state = cluster.create("d", *requests)
     assert cluster.pinning.holders() == {with_state.address}
 
@@ -443,27 +443,27 @@ def test_an_idle_executor_stays_only_for_a_function_with_state() -> None:
 # --- a deleted DAG with open calls, and the next DAG of its name ---
 
 
-def with_deleted_dag(request: PinRequest, is_ours: bool) -> Cluster:
+def with_deleted_dag(request: PinRequest, is_native: bool) -> Cluster:
     c = Cluster(A)
     pin = sent(c.create("d", request))
-    assert finished(c.answer(True, pin if is_ours else None)).pins
+    assert finished(c.answer(True, pin if is_native else None)).pins
     assert c.pinning.retire("d", "deleted", c.now) == []
     return c
 
 
-@pytest.mark.parametrize(("is_ours", "digest"), [(False, "old"), (True, "new")])
-def test_the_next_dag_shares_a_pin_that_has_or_loads_its_code(is_ours: bool, digest: str) -> None:
-    request = PinRequest("f", traits=ORIGINAL_FUNCTION, digest="old")
-    c = with_deleted_dag(request=request, is_ours=is_ours)
+@pytest.mark.parametrize(("is_native", "digest"), [(False, "old"), (True, "new")])
+def test_the_next_dag_shares_a_pin_that_has_or_loads_its_code(is_native: bool, digest: str) -> None:
+    request = PinRequest("f", traits=CLOUDBURST_FUNCTION, digest="old")
+    c = with_deleted_dag(request=request, is_native=is_native)
     assert finished(c.create("d", request._replace(digest=digest))).pins == (Pin("d", "f", A),)
     assert (c.pinning.retired(), c.pinning.release("deleted", c.now, ["f"])) == (frozenset(), [])
 
 
 @pytest.mark.parametrize("digest", ["old", ""])
 def test_the_next_dag_waits_for_the_only_original_executor_if_the_code_may_differ(digest: str) -> None:
-    c = with_deleted_dag(request=PinRequest("f", digest=digest), is_ours=False)
+    c = with_deleted_dag(request=PinRequest("f", digest=digest), is_native=False)
     transaction, effects = c.pinning.create("d", [PinRequest("f", digest=digest and "new")], c.now)
-    assert (effects, c.pinning.waits_for_room(transaction)) == ([], True)
+    assert (effects, c.pinning.waits_for_capacity(transaction)) == ([], True)
     assert c.pinning.retired() == {(A, "f")}
     assert c.pinning.release("deleted", c.now) == [SendUnpin(A, "f")]
     assert sent(c.status(A)).address == A
@@ -471,7 +471,7 @@ def test_the_next_dag_waits_for_the_only_original_executor_if_the_code_may_diffe
 
 def test_a_deleted_dag_keeps_no_pin_of_a_function_that_runs_on_any_of_our_executors() -> None:
     c = Cluster(A)
-    c.answer(True, sent(c.create("d", PinRequest("f", traits=OUR_FUNCTION))))
+    c.answer(True, sent(c.create("d", PinRequest("f", traits=NATIVE_FUNCTION))))
     assert c.pinning.retire("d", "deleted", c.now) == [SendUnpin(A, "f")]
 
 

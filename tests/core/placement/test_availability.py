@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ray_sched.config import Config
-from ray_sched.core.placement.availability import LONG_US, ROOM_US
+from ray_sched.core.placement.availability import CAPACITY_US, LONG_US
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.wire.internal_pb2 import ThreadStatus
@@ -131,49 +131,49 @@ def reporting(*addresses: Address) -> ExecutorTable:
     return t
 
 
-def with_room(t: ExecutorTable) -> set[Address]:
+def with_capacity(t: ExecutorTable) -> set[Address]:
     check_table(t)
     return {e.address for e in t.with_capacity["cpu"]}
 
 
 def test_an_executor_has_room_when_it_is_idle_and_not_during_a_long_run() -> None:
     t = reporting()
-    assert with_room(t) == {A} and free(t) == set()
-    t.add_runs(t.executors[A], 10 * ROOM_US, 1, 1.0)
-    assert with_room(t) == set()
+    assert with_capacity(t) == {A} and free(t) == set()
+    t.add_runs(t.executors[A], 10 * CAPACITY_US, 1, 1.0)
+    assert with_capacity(t) == set()
     load(t, 1.0, open=1)
-    assert with_room(t) == set()
+    assert with_capacity(t) == set()
     load(t, 1.2)
-    assert with_room(t) == {A}
+    assert with_capacity(t) == {A}
 
 
 def test_an_executor_has_room_for_short_runs_that_take_a_millisecond_together() -> None:
     t = reporting()
     for _ in range(10):
-        assert with_room(t) == {A}
+        assert with_capacity(t) == {A}
         t.add_runs(t.executors[A], 100, 1, 1.0)
-    assert with_room(t) == set()
+    assert with_capacity(t) == set()
     load(t, 1.0, in_flight=3)  # it has finished seven runs
     assert t.executors[A].left_us == 300
-    assert with_room(t) == {A}
+    assert with_capacity(t) == {A}
 
 
 @pytest.mark.parametrize("fields", [{"open": 3}, {"is_late": True}])
 def test_runs_from_other_schedulers_and_late_functions_take_the_room(fields: dict[str, int]) -> None:
     t = reporting()
     load(t, 1.0, **fields)
-    assert with_room(t) == set()
+    assert with_capacity(t) == set()
     load(t, 1.0)
-    assert with_room(t) == {A}
+    assert with_capacity(t) == {A}
 
 
 def test_while_a_function_waits_for_a_nested_call_there_is_only_room_for_nested_calls() -> None:
     t = reporting()
     load(t, 1.0, least_depth=1)
-    assert with_room(t) == set()
+    assert with_capacity(t) == set()
     assert [e.address for e in t.limited_capacity] == [A]
     load(t, 1.0)
-    assert with_room(t) == {A} and not t.limited_capacity
+    assert with_capacity(t) == {A} and not t.limited_capacity
 
 
 def test_the_first_run_on_a_new_executor_does_not_make_a_function_long() -> None:
@@ -193,7 +193,7 @@ def test_the_first_run_on_a_new_executor_does_not_make_a_function_long() -> None
 def test_an_executor_that_is_gone_or_unreachable_has_no_room(how: str) -> None:
     t = reporting(A, B)
     getattr(t, how)(A)
-    assert with_room(t) == {B}
+    assert with_capacity(t) == {B}
 
 
 # --- sending ahead ---
@@ -215,7 +215,7 @@ def test_the_round_trip_falls_at_once_and_rises_slowly() -> None:
 def test_a_distant_executor_has_room_for_the_runs_of_a_round_trip() -> None:
     t = reporting()
     round_trip_us = measure(t, 0.002)
-    assert t.capacity_us(t.executors[A]) == ROOM_US + round_trip_us
+    assert t.capacity_us(t.executors[A]) == CAPACITY_US + round_trip_us
 
 
 @pytest.mark.parametrize(
@@ -227,11 +227,11 @@ def test_the_next_run_is_sent_so_that_it_arrives_just_before_the_end(
     t = reporting()
     measure(t, 0.002)
     t.add_runs(t.executors[A], run_us, 1, 1.0)
-    due = 1.0 + (run_us - ROOM_US) / 1e6  # both runs take equally long to get there
+    due = 1.0 + (run_us - CAPACITY_US) / 1e6  # both runs take equally long to get there
     t.look_ahead(due - 0.0001, waiting)
-    assert with_room(t) == set()
+    assert with_capacity(t) == set()
     t.look_ahead(due + 0.0001, waiting)
-    assert with_room(t) == ({A} if is_sent_ahead else set())
+    assert with_capacity(t) == ({A} if is_sent_ahead else set())
 
 
 def test_the_next_run_is_sent_in_the_last_tenth_of_a_long_one() -> None:
@@ -239,9 +239,9 @@ def test_the_next_run_is_sent_in_the_last_tenth_of_a_long_one() -> None:
     measure(t, 0.002)
     t.add_runs(t.executors[A], 100_000, 1, 1.0)
     t.look_ahead(1.089, 2)
-    assert with_room(t) == set()
+    assert with_capacity(t) == set()
     t.look_ahead(1.091, 2)
-    assert with_room(t) == {A}
+    assert with_capacity(t) == {A}
 
 
 def test_only_one_long_run_is_sent_ahead_and_the_next_one_after_a_status() -> None:
@@ -250,9 +250,9 @@ def test_only_one_long_run_is_sent_ahead_and_the_next_one_after_a_status() -> No
     for now in 1.0, 1.009:
         t.add_runs(t.executors[A], 10_000, 1, now)
     t.look_ahead(1.0119, 100)
-    assert with_room(t) == set()
+    assert with_capacity(t) == set()
     load(t, 1.012, open=1, last_run_age_us=1000)
     t.look_ahead(1.0189, 100)
-    assert with_room(t) == set()
+    assert with_capacity(t) == set()
     t.look_ahead(1.0191, 100)
-    assert with_room(t) == {A}
+    assert with_capacity(t) == {A}

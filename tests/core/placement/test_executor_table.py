@@ -214,8 +214,8 @@ def test_the_short_cut_for_unchanged_statuses_has_no_other_effect(events: list[A
     short, long = (table(local=local, max_recent_calls=2) for _ in range(2))
     long.on_unchanged_status = lambda *_: False  # type: ignore[method-assign]
     now = 0.0
-    for pause_s, event, address, function in events:
-        now += pause_s
+    for stall_s, event, address, function in events:
+        now += stall_s
         outcomes, fields = [], []
         for t in (short, long):
             if isinstance(event, Status):

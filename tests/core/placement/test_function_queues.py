@@ -145,10 +145,10 @@ def test_calls_of_one_lock_are_never_in_one_batch_and_stay_on_their_executor() -
 
 def test_original_executors_get_no_call_of_a_batch_function() -> None:
     group = group_with(0, b=FunctionSettings(4))
-    group.original(0, "a", "b", "c")
+    group.cloudburst(0, "a", "b", "c")
     for name in "b", CHAIN:
         with pytest.raises(
             BadMessageError, match="Cloudburst executor, which supports neither batch_size nor setup"
         ):
             group.call(name)
-    assert not group.effects.to_originals
+    assert not group.effects.to_cloudburst

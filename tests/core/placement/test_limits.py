@@ -126,7 +126,7 @@ def test_held_calls_count_against_the_size_of_the_queue():
 
 def test_original_executors_are_refused_in_words():
     group = Group()
-    group.original(0)
+    group.cloudburst(0)
     with pytest.raises(BadMessageError, match=r"Cloudburst executor, .* neither limits nor locks"):
         group.call(lock="stock")
 

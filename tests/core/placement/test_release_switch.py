@@ -14,7 +14,7 @@ from tests.world.messages import CHAIN, functions, header, ids
 
 def serve(group: Group, **kinds: str) -> None:
     group.owner.known.learn({}, kinds)
-    group.dispatcher.routes.clear()
+    group.dispatcher.targets.clear()
 
 
 def test_a_running_call_ends_on_the_old_release_and_waiting_ones_move_in_order() -> None:
@@ -95,7 +95,7 @@ PROGRAM = "0123456789abcdef"
 
 def set_up(group: Group, versions: dict[str, FunctionVersions] | None, *public: str) -> None:
     group.owner.known.learn(dict.fromkeys(public, FunctionSettings(replicas=1)), {}, versions)
-    group.dispatcher.routes.clear()
+    group.dispatcher.targets.clear()
 
 
 def test_only_the_calls_and_jobs_of_its_program_wait_for_a_new_version() -> None:

@@ -86,9 +86,9 @@ def test_running_calls_keep_their_executors() -> None:
 class Fleet:
     """Ray places up to `room` executors, two on each node."""
 
-    def __init__(self, room: float = math.inf, idle_timeout_s: float = IDLE_S) -> None:
+    def __init__(self, capacity: float = math.inf, idle_timeout_s: float = IDLE_S) -> None:
         self.scaling = Scaling("cpu", idle_timeout_s)
-        self.with_capacity = room
+        self.with_capacity = capacity
         self.now = 100.0
         self.executors: dict[str, Placed] = {}
         self.started = 0
@@ -151,7 +151,7 @@ def test_an_executor_that_restarts_is_not_withdrawn() -> None:
 
 
 def test_what_finds_no_room_is_withdrawn_when_it_is_not_needed_any_more() -> None:
-    fleet = Fleet(room=2)
+    fleet = Fleet(capacity=2)
     assert fleet.step(5, 30) == 5 and fleet.started == 5
     soon = fleet.scaling.change(3, fleet.executors, fleet.now - 1.0 + SETTLE_S / 2)
     assert not soon.withdraw, "the next calls may come soon"
@@ -168,7 +168,7 @@ def test_limits() -> None:
     forever = Fleet(idle_timeout_s=0.0)
     forever.step(3)
     assert forever.step(0, 10_000) == 3
-    assert Fleet(room=0).step(10 * MAX_STARTING) == MAX_STARTING
+    assert Fleet(capacity=0).step(10 * MAX_STARTING) == MAX_STARTING
 
 
 def test_a_short_call_counts_as_a_long_one_while_it_runs_on() -> None:
@@ -197,4 +197,4 @@ def test_idle_executors_make_room_for_another_kind() -> None:
     )
     scaling.change(2, executors, 0.0)
     assert scaling.change(1, executors, 5.0).leave == ()
-    assert scaling.change(1, executors, 5.0, makes_room=True).leave == ("idle",)
+    assert scaling.change(1, executors, 5.0, frees_capacity=True).leave == ("idle",)

@@ -75,9 +75,9 @@ def test_an_idle_executor_repeats_its_report() -> None:
     load.ran("f", 1.0, 0.0)
     report(load, 0.0, runs=1)
     assert load.due_at is None
-    for pause_s in (*REPEATS_S, None):
+    for interval_s in (*REPEATS_S, None):
         report(load, 1.0)
-        assert load.due_at == (None if pause_s is None else 1.0 + pause_s)
+        assert load.due_at == (None if interval_s is None else 1.0 + interval_s)
 
 
 def test_the_next_status_has_the_latest_cache_events_in_order() -> None:

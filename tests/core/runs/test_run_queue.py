@@ -26,7 +26,7 @@ from ray_sched.core.runs.events import (
     Tick,
     TriggerArrived,
 )
-from ray_sched.core.runs.requests import DagRequest, OriginalRequest
+from ray_sched.core.runs.requests import CloudburstRequest, DagRequest
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
@@ -168,7 +168,7 @@ def test_at_most_a_thousand_pins_wait() -> None:
 def test_only_deeper_calls_run_while_a_function_waits() -> None:
     queue = new_queue()
     for entry, depth in enumerate((0, 2, 1)):
-        feed(queue, OriginalRequest.of_call(cb.FunctionCall(name="f", depth=depth), entry))
+        feed(queue, CloudburstRequest.of_call(cb.FunctionCall(name="f", depth=depth), entry))
     assert queue.queued_from(1) == 2
     deep = queue.next_work(2)
     assert isinstance(deep, Run)
@@ -181,8 +181,8 @@ def test_a_call_without_its_keys_lets_others_run_and_keeps_a_departing_executor(
     queue = new_queue()
     feed(
         queue,
-        OriginalRequest.of_call(cb.FunctionCall(name="waits"), 1),
-        OriginalRequest.of_call(cb.FunctionCall(name="next"), 2),
+        CloudburstRequest.of_call(cb.FunctionCall(name="waits"), 1),
+        CloudburstRequest.of_call(cb.FunctionCall(name="next"), 2),
     )
     run = queue.next_work()
     assert isinstance(run, Run) and run.requests[0].function == "waits"

@@ -6,7 +6,7 @@ import pytest
 
 from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.cloudburst.original_messages import split
+from ray_sched.core.cloudburst.cloudburst_messages import split
 from ray_sched.core.values import idempotency_keys
 from ray_sched.core.values.idempotency_keys import REMEMBERED_S
 from ray_sched.errors import BadMessageError, QueueFullError

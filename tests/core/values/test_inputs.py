@@ -84,13 +84,13 @@ def test_a_dag_call_waits_for_its_inputs(name: str) -> None:
 def test_an_input_at_an_original_executor_is_read_from_the_store() -> None:
     group = Pipelines(0)
     group.table.to_add.clear()
-    group.original(5)
+    group.cloudburst(5)
     group.needs("a")
     group.needs("b", "a")
-    group.original(6)
+    group.cloudburst(6)
     group.flush()
     group.flush()
-    assert len(group.effects.to_originals) == 1, "an original executor cannot take inputs"
+    assert len(group.effects.to_cloudburst) == 1, "an original executor cannot take inputs"
     [b] = group.join(0)
     assert inputs_of(b) == {"a": answer_forms.will_be_at("a")}
 

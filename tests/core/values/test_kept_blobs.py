@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ray_sched.core.calls.destination import ONCE, RESULTS
-from ray_sched.core.lifecycle.mode import STORE_PAUSE_S
+from ray_sched.core.lifecycle.mode import STORE_DELAY_S
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.values.blobs import COPY, LINGER_S, LOST, REPEAT_S, blob_name
 from ray_sched.core.values.results import NOT_IN_STORE, STORE_AWAY_S
@@ -192,12 +192,12 @@ def test_results_do_not_pile_up_while_the_store_is_away(is_large: bool) -> None:
     group.later(STORE_AWAY_S)
     with pytest.raises(QueueFullError, match="the store is not responding"):
         group.needs("new", detached=True)
-    assert group.finish(plain) + group.later(2 * STORE_PAUSE_S) == []
+    assert group.finish(plain) + group.later(2 * STORE_DELAY_S) == []
     assert group.finish(*group.needs("another plain one")) == []
     if is_large:
         group.kept(0, "first" + COPY)
     group.store()
-    assert ids(group.later(STORE_PAUSE_S + 1)) == ["queued"]
+    assert ids(group.later(STORE_DELAY_S + 1)) == ["queued"]
 
 
 def test_a_call_that_has_paused_for_the_store_is_in_the_queue_once() -> None:
@@ -207,5 +207,5 @@ def test_a_call_that_has_paused_for_the_store_is_in_the_queue_once() -> None:
     assert group.needs("before") + group.needs("paused", detached=True) + group.needs("behind") == []
     group.later(STORE_AWAY_S)
     group.store()
-    group.later(STORE_PAUSE_S + 1)
+    group.later(STORE_DELAY_S + 1)
     assert [call.id for call in group.dispatcher.waiting] == ["before", "behind", "paused"]

@@ -238,8 +238,8 @@ def test_global_variables_stay() -> None:
 
 def test_items_of_one_message_do_not_see_each_other_either(bench: Bench) -> None:
     functions = Functions(bench.kvs.get, None)
-    bench.register_ours("add", plain(Counter().add))
-    bench.register_ours("with a library", lambda library, seen=[]: add_to(seen))
+    bench.register_native("add", plain(Counter().add))
+    bench.register_native("with a library", lambda library, seen=[]: add_to(seen))
     assert [functions.get("add")(None, 2) for _ in range(3)] == [2, 2, 2]
     bench.start()
     runs = bench.ingress.send(pb.CallHeader(name="add"), [*map(arguments_of, (1, 2, 3))])

@@ -258,7 +258,7 @@ def test_a_release_runs_its_setup_once_and_keeps_what_that_has_assigned(
 def test_a_release_whose_setup_fails_gets_ready_when_a_call_has_set_it_up(
     bench: Bench, programs: LoadedPrograms, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(served, "SETUP_PAUSE_S", 0)
+    monkeypatch.setattr(served, "SETUP_BACKOFF_S", 0)
     functions, states = Functions(bench.kvs.get, None, programs), []
     release = loaded_release(bench, functions, states)
     assert states[-1].phase is ReleasePhase.FAILED and "AttributeError" in states[-1].error

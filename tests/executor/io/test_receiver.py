@@ -18,7 +18,7 @@ from ray_sched.core.runs.events import (
     PinArrived,
     UnpinArrived,
 )
-from ray_sched.core.runs.requests import OriginalRequest
+from ray_sched.core.runs.requests import CloudburstRequest
 from ray_sched.executor.io.receiver import BATCH, Receiver
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
@@ -104,7 +104,7 @@ def test_unwanted_messages_stay_in_their_sockets(fixture: Fixture, pusher: Pushe
     assert sorted(map(type, control), key=str) == sorted((UnpinArrived, DepartArrived), key=str)
     fixture.receiver.receive(0.05, calls=False, control=False)
     request = fixture.until(3)[2]
-    assert isinstance(request, OriginalRequest)
+    assert isinstance(request, CloudburstRequest)
     assert (request.function, request.entry, request.answer_to) == ("f", 1, Destination.of_call(call))
     assert [destination.key for destination in fixture.noted] == ["key"]
 
@@ -127,7 +127,7 @@ def test_an_exception_loses_one_message_only(fixture: Fixture, pusher: Pusher) -
         pusher.push(tcp(IP, WIDE.call + TID), call.SerializeToString())
     with pytest.raises(RuntimeError, match="a bug"):
         fixture.until(4)
-    assert [event.entry for event in fixture.events if isinstance(event, OriginalRequest)] == [1]
+    assert [event.entry for event in fixture.events if isinstance(event, CloudburstRequest)] == [1]
     fixture.until(3)
     assert [destination.key for destination in fixture.noted] == ["0", "2", "3"]
 

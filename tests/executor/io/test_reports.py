@@ -43,14 +43,14 @@ def test_large_results_of_a_batch_do_not_share_a_status(bench: Bench) -> None:
 def test_calls_run_while_the_disk_is_full_and_the_journal_is_written_again_later(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def no_room(*arguments: Any) -> None:
+    def no_space(*arguments: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     bench.register("large", lambda library: bytes(MAX_SAVED_BYTES // 2))
     bench.start(config=bench.config.replace(**{"constants.status_period_s": 0.1}))
     (journal,) = tmp_path.glob("*.outcomes")
     with monkeypatch.context() as full:
-        full.setattr(os, "posix_fallocate", no_room)
+        full.setattr(os, "posix_fallocate", no_space)
         for _ in range(3):
             run = bench.ingress.run("large", reply_to="tcp://127.0.0.1:9")  # so the result is in the status
             assert len(bench.ingress.result(run)) == MAX_SAVED_BYTES // 2

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import pytest
 
 from ray_sched.executor.process import memory_guard
-from ray_sched.executor.process.memory_guard import Guard, Room
+from ray_sched.executor.process.memory_guard import FreeMemory, Guard
 from tests.memory_limit import memory_limit
 from tests.waiting import WAIT_S
 
@@ -63,7 +63,7 @@ def play(root: Path, files: dict[str, str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("files", "monitor", "room", "total"),
+    ("files", "monitor", "free_memory", "total"),
     [
         ({}, "0", 31, 64),
         ({}, "250", 31 - 3.2, 64),
@@ -79,14 +79,14 @@ def test_the_smallest_limit_counts(
     monkeypatch: pytest.MonkeyPatch,
     files: dict[str, str],
     monitor: str,
-    room: float,
+    free_memory: float,
     total: int,
 ) -> None:
     monkeypatch.setenv("RAY_memory_monitor_refresh_ms", monitor)
     monkeypatch.delenv("RAY_memory_usage_threshold", raising=False)
     play(tmp_path, {**MACHINE, **files})
-    found, size, _ = Guard("", str(tmp_path)).room()
-    assert (found / GIB, size / GIB) == (pytest.approx(room), total)
+    found, size, _ = Guard("", str(tmp_path)).free_memory()
+    assert (found / GIB, size / GIB) == (pytest.approx(free_memory), total)
 
 
 @pytest.mark.parametrize(
@@ -130,8 +130,10 @@ def test_a_small_executor_is_not_the_cause_unless_the_kernel_killed_it(
 ) -> None:
     path, kills = tmp_path / "a.memory", [3]
     monkeypatch.setattr(memory_guard, "_kernel_kills", lambda root: kills[0])
-    monkeypatch.setattr(Guard, "room", lambda guard: Room(-1, 2 * GIB) if path.exists() else Room(0, 0))
-    monkeypatch.setattr(memory_guard, "LONGEST_PAUSE_S", 0.01)
+    monkeypatch.setattr(
+        Guard, "free_memory", lambda guard: FreeMemory(-1, 2 * GIB) if path.exists() else FreeMemory(0, 0)
+    )
+    monkeypatch.setattr(memory_guard, "LONGEST_POLL_S", 0.01)
     monkeypatch.setattr(memory_guard, "DYING_S", WAIT_S)
     with subprocess.Popen([sys.executable, "-c", EXECUTOR, path], stdin=PIPE, stdout=PIPE) as executor:
         assert executor.stdout is not None and executor.stdout.readline() == b"\n"
@@ -152,7 +154,7 @@ def test_a_dying_executor_keeps_its_guard_and_its_size(
     seen = {"_kernel_kills": 0, "_start_of": 7, "_size": 10**9, "_group_of": ("job",)}
     for name in seen:
         monkeypatch.setattr(memory_guard, name, lambda *given, name=name: seen[name])
-    monkeypatch.setattr(Guard, "room", lambda guard: Room(GIB, 2 * GIB))
+    monkeypatch.setattr(Guard, "free_memory", lambda guard: FreeMemory(GIB, 2 * GIB))
     changes = iter([{"_kernel_kills": 1, "_size": 0, "_group_of": ()}, {"_start_of": 0}])
     clock = SimpleNamespace(sleep=lambda seconds: seen.update(next(changes)), monotonic=float)
     monkeypatch.setattr(memory_guard, "time", clock)

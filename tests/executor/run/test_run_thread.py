@@ -36,11 +36,11 @@ def test_runs_behind_a_long_function_are_returned_and_those_before_it_are_report
     assert ingress.result(before) == 1
     assert ingress.outcome(behind).kind == pb.Outcome.RETURNED
     bench.statuses(lambda status: status.is_late)
-    original = bench.call("one")
+    cloudburst = bench.call("one")
     assert ingress.outcome(ingress.run("one")).kind == pb.Outcome.RETURNED
     bench.scheduler.clear()
     go.touch()
-    assert (ingress.result(held), bench.result(original)) == (None, 1)
+    assert (ingress.result(held), bench.result(cloudburst)) == (None, 1)
     bench.statuses(lambda status: not status.is_late and not status.open)
     assert [run.function for run in executor.runs_after(0)] == ["one", "hold", "one"]
 

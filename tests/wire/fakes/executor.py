@@ -24,7 +24,7 @@ class Verdict(enum.Enum):
     """Answer when the test calls `answer_held`."""
 
 
-def _read_as_original(message: object) -> None:
+def _read_as_cloudburst(message: object) -> None:
     """Fail if a message means something else without the fields from 100 on."""
     if isinstance(message, m.FunctionCall):
         assert message.name and not message.calls and not message.cancel, "it is no single call"
@@ -172,7 +172,7 @@ class FakeExecutor:
 
     def _on_message(self, kind: str, message: Any) -> None:
         if self._name_in_answers is None:
-            _read_as_original(message)
+            _read_as_cloudburst(message)
         with self._lock:
             if kind == "pin":
                 verdict = self.verdict if isinstance(self.verdict, Verdict) else self.verdict(message)

@@ -38,7 +38,7 @@ def neighbours(tmp_path: Path) -> Iterator[Neighbours]:
 
 
 def test_the_management_node_survives_one_shot_calls_and_deleted_dags(neighbours: Neighbours) -> None:
-    neighbours.our_executor()
+    neighbours.native_executor()
     client = neighbours.client
     assert client.submit(abs, -1).result(WAIT_S) == 1
     client.register(lambda library, x: x + 1, "increase")
@@ -53,7 +53,7 @@ def test_the_management_node_survives_one_shot_calls_and_deleted_dags(neighbours
 
 def test_only_an_executor_that_was_told_to_depart_answers_the_management_node(neighbours: Neighbours) -> None:
     departed = threading.Semaphore(0)
-    idle, _ = (neighbours.our_executor(tid, on_departed=departed.release) for tid in range(2))
+    idle, _ = (neighbours.native_executor(tid, on_departed=departed.release) for tid in range(2))
     idle.depart(is_last=True)
     assert departed.acquire(timeout=WAIT_S)
     neighbours.await_reports()
@@ -62,27 +62,27 @@ def test_only_an_executor_that_was_told_to_depart_answers_the_management_node(ne
 
 
 def test_an_executor_that_is_stopped_tells_an_original_scheduler(neighbours: Neighbours) -> None:
-    neighbours.our_executor().stop()
+    neighbours.native_executor().stop()
     neighbours.scheduler.wait_for("status", where=lambda status: not status.running)
     running = [status.running for status in neighbours.scheduler.all("status")]
     assert running[0] and running == sorted(running, reverse=True)
 
 
 def test_an_executor_that_ray_places_serves_only_our_scheduler(neighbours: Neighbours) -> None:
-    neighbours.our_executor(ports.FIRST_PLACED)
+    neighbours.native_executor(ports.FIRST_PLACED)
     assert neighbours.client.submit(abs, -1).result(WAIT_S) == 1
     assert not any(status.running for status in neighbours.scheduler.wait_for("status", 3))
     assert neighbours.management.mailbox.all("status") == []
 
 
 def test_continuations_of_our_calls_do_not_go_to_an_original_scheduler(neighbours: Neighbours) -> None:
-    neighbours.our_executor()
+    neighbours.native_executor()
     neighbours.client.register(lambda library, x=0: x + 1, "increase")
     neighbours.client.register_dag("step", ["increase"], [])
-    with LegacyClient(HOST) as original:
+    with LegacyClient(HOST) as cloudburst:
         for number in range(10):
             then = m.Continuation(name="step", call=m.DagCall(name="step", output_key=f"end{number}"))
-            assert original.call_dag("step", continuation=then).success
+            assert cloudburst.call_dag("step", continuation=then).success
     eventually(lambda: len(neighbours.client._kvs.existing([f"end{n}" for n in range(10)])) == 10)
     assert [neighbours.client.get(f"end{number}") for number in range(10)] == [2] * 10
     assert neighbours.scheduler.all("continuation") == []
@@ -92,7 +92,7 @@ def test_continuations_of_our_calls_do_not_go_to_an_original_scheduler(neighbour
 def test_an_original_executor_gets_a_large_argument_in_the_message(
     neighbours: Neighbours, waits: bool
 ) -> None:
-    executor = neighbours.original_executor(reports_calls=False)
+    executor = neighbours.cloudburst_executor(reports_calls=False)
     if waits:
         neighbours.client.submit(len, b"")
         executor.wait_for("call")
@@ -109,7 +109,7 @@ def test_an_original_executor_gets_a_large_argument_in_the_message(
 
 
 def test_an_original_executor_gets_a_large_argument_of_a_dag_in_the_message(neighbours: Neighbours) -> None:
-    executor = neighbours.original_executor()
+    executor = neighbours.cloudburst_executor()
     neighbours.client.register(lambda library, x: len(x), "size")
     neighbours.client.register_dag("sizes", ["size"], [])
     neighbours.client.call_dag("sizes", {"size": [LARGE]})
@@ -124,8 +124,8 @@ class WithoutRaySched(pickle.Unpickler):
 
 
 def test_an_original_executor_that_joins_late_can_load_closures(neighbours: Neighbours) -> None:
-    neighbours.connect_as_before_originals()
-    executor = neighbours.original_executor()
+    neighbours.connect_before_cloudburst_joins()
+    executor = neighbours.cloudburst_executor()
     for number in range(3):
         neighbours.client.submit(lambda x, number=number: x + number, 10)
         neighbours.client.submit(partial(max, 20 + number), 10)
@@ -143,7 +143,7 @@ def test_an_original_executor_that_joins_late_can_load_closures(neighbours: Neig
 
 
 def test_an_original_executor_gets_the_results_of_futures_wherever_they_are(neighbours: Neighbours) -> None:
-    executor, client = neighbours.original_executor(), neighbours.client
+    executor, client = neighbours.cloudburst_executor(), neighbours.client
     first = client.submit(abs, -2)
     common = [first]
     client.submit(print, first, {"key": first}, common, (common,), [first, LARGE])
@@ -156,13 +156,13 @@ def test_an_original_executor_gets_the_results_of_futures_wherever_they_are(neig
 
 
 def test_an_original_executor_that_joins_late_gets_no_call_with_futures(neighbours: Neighbours) -> None:
-    neighbours.connect_as_before_originals()
-    executor, client = neighbours.original_executor(), neighbours.client
+    neighbours.connect_before_cloudburst_joins()
+    executor, client = neighbours.cloudburst_executor(), neighbours.client
     first: Future[int] = Future("an earlier call", "earlier", None, HOST)
     first.set_result(dumps(2))
     second = client.submit(sum, [first, first])
     eventually(lambda: neighbours.actors[names.INGRESS].status()["waiting_calls"], "the call waits")
-    neighbours.our_executor()
+    neighbours.native_executor()
     assert not executor.received("call")
     assert second.result(WAIT_S) == 4
 
@@ -170,19 +170,19 @@ def test_an_original_executor_that_joins_late_gets_no_call_with_futures(neighbou
 def test_a_call_with_futures_waits_in_a_group_that_has_both_kinds_of_executors(
     neighbours: Neighbours,
 ) -> None:
-    original = neighbours.original_executor()
-    neighbours.our_executor()
+    cloudburst = neighbours.cloudburst_executor()
+    neighbours.native_executor()
     with closing(ray_sched.connect(HOST)) as client:
         first = client.function(abs).options(delay_s=3600)(-2)
         second = client.function(str).options(detached=True)(first)
     assert neighbours.client.cancel(first.id)
     with pytest.raises(ray_sched.RaySchedError, match="cancelled"):
         neighbours.client.future(second.id).result(WAIT_S)
-    assert not original.received("call")
+    assert not cloudburst.received("call")
 
 
 def test_arguments_that_an_original_executor_would_misread_are_refused(neighbours: Neighbours) -> None:
-    executor = neighbours.original_executor()
+    executor = neighbours.cloudburst_executor()
     with pytest.raises(ray_sched.RaySchedError, match="does not support keyword arguments"):
         neighbours.client.submit(lambda **keywords: keywords, b=5).result(WAIT_S)
     with LegacyClient(HOST) as client:
@@ -192,7 +192,7 @@ def test_arguments_that_an_original_executor_would_misread_are_refused(neighbour
 
 
 def test_original_clients_find_their_ports_free_on_the_machine_of_the_group(neighbours: Neighbours) -> None:
-    neighbours.our_executor()
+    neighbours.native_executor()
     with zmq.Context() as context, context.socket(zmq.PULL) as socket:
         for tid in range(100):
             for base in (ports.KVS_CLIENT_RESPONSE, ports.KVS_CLIENT_ADDRESS):
@@ -200,7 +200,7 @@ def test_original_clients_find_their_ports_free_on_the_machine_of_the_group(neig
 
 
 def test_numpy_1_loads_the_arrays_of_our_client(neighbours: Neighbours) -> None:
-    executor, client = neighbours.original_executor(), neighbours.client
+    executor, client = neighbours.cloudburst_executor(), neighbours.client
     client.submit(len, np.ones(3))
     (call,) = executor.wait_for("call")
     client.register(lambda library, x: len(x), "size")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION
+from ray_sched.core.catalog.function_settings import CLOUDBURST_FUNCTION
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -16,7 +16,7 @@ from tests.world.messages import CHAIN, PEER, value
 
 def with_chain(stateless: str = "abc") -> Group:
     group = Group()
-    group.owner.known.traits.update(dict.fromkeys("abc", ORIGINAL_FUNCTION))
+    group.owner.known.traits.update(dict.fromkeys("abc", CLOUDBURST_FUNCTION))
     group.join(0, "a", "b", "c")
     group.report(0, stateless=dict.fromkeys(stateless, 0))
     return group

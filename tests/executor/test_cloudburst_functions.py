@@ -35,7 +35,7 @@ def run(bench: Bench, function: Callable[..., Any], *arguments: Any) -> Any:
     return bench.result(bench.call(name, *arguments))
 
 
-def original(obj: Any) -> bytes:
+def cloudburst(obj: Any) -> bytes:
     """Return an object as an original program serializes it."""
     if isinstance(obj, str):
         return cb.Value(body=obj.encode(), type=cb.STRING).SerializeToString()
@@ -46,7 +46,7 @@ MEMBERS = {2, 2.5, None, "text", b"bytes", b"", (1, "a")}
 
 
 def test_a_member_that_an_original_program_has_put_too_is_there_once(bench: Bench) -> None:
-    theirs = SetLattice(frozenset(map(original, MEMBERS)))
+    theirs = SetLattice(frozenset(map(cloudburst, MEMBERS)))
     bench.kvs.put("set", theirs)
     assert run(bench, lambda library, members: library.put("set", members), MEMBERS) == {"set": True}
     assert bench.kvs.get("set") == theirs
@@ -63,7 +63,7 @@ def test_put_stores_the_bytes_of_the_original(bench: Bench, value: Any) -> None:
     def put(library: Any, value: Any) -> Any:
         return [library.put(ref="k", value=value), library.get(ref="k"), library.get("k", deserialize=False)]
 
-    assert run(bench, put, value) == [{"k": True}, value, original(value)]
+    assert run(bench, put, value) == [{"k": True}, value, cloudburst(value)]
 
 
 def test_empty_bytes_do_not_delete_a_key(bench: Bench) -> None:
@@ -71,8 +71,10 @@ def test_empty_bytes_do_not_delete_a_key(bench: Bench) -> None:
 
 
 def test_put_of_our_functions_takes_both_names_and_returns_true(bench: Bench) -> None:
-    bench.register_ours("put", lambda library: [library.put(key="a", value=1), library.put(ref="b", value=2)])
-    bench.register_ours("wrong", lambda library: library.put("a", 1, ref="b"))
+    bench.register_native(
+        "put", lambda library: [library.put(key="a", value=1), library.put(ref="b", value=2)]
+    )
+    bench.register_native("wrong", lambda library: library.put("a", 1, ref="b"))
     bench.start()
     assert bench.result(bench.call("put")) == [True, True]
     assert [bench.result("a"), bench.result("b")] == [1, 2]
@@ -88,14 +90,14 @@ def test_the_raw_value_of_a_set_is_a_set(bench: Bench) -> None:
     bench.kvs.put("ordered", OrderedSetLattice(frozenset([b"b", b"a"])))
     references = CloudburstReference("set", False), CloudburstReference("ordered", False)
     assert run(bench, raw, *references) == [{b"a", b"b"}, {b"a", b"b"}, [b"a", b"b"]]
-    bench.register_ours("ours", raw)
+    bench.register_native("ours", raw)
     assert bench.result(bench.call("ours", *references)) == [[b"a", b"b"]] * 3
 
 
 @both_ways
 def test_references_in_lists_are_replaced(bench: Bench) -> None:
     bench.register("theirs", lambda library, *lists: [*lists])
-    bench.register_ours("ours", lambda library, *lists: [*lists])
+    bench.register_native("ours", lambda library, *lists: [*lists])
     bench.start()
     reference = CloudburstReference("late")
     waiting = bench.call("theirs", [reference, 1], [[reference]])

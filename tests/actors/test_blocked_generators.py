@@ -19,7 +19,7 @@ def endless() -> Iterator[int]:
 def test_the_only_executor_runs_calls_beside_paused_generators(tmp_path: Path) -> None:
     with ExitStack() as stack:
         neighbours = Neighbours(stack, tmp_path)
-        neighbours.our_executor()
+        neighbours.native_executor()
         client = neighbours.client
         with client.function(endless).stream() as first:
             assert next(first) == 0

@@ -25,7 +25,7 @@ from typing import Final
 
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.catalog.dag_plans import Plan
-from ray_sched.core.catalog.function_settings import OUR_FUNCTION, Traits, traits_of
+from ray_sched.core.catalog.function_settings import NATIVE_FUNCTION, Traits, traits_of
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.policies import Request, Rng, any_reachable
@@ -77,7 +77,7 @@ class CloudburstExecutors:
     def check_dag(self, header: Header, plan: Plan, now: float) -> None:
         """Raise BadMessageError if a new DAG call needs original executors, and would lose a guarantee."""
         promise = self._promise_of(header, plan.names)
-        if promise and self._has_original_holder(plan) and not self.runs_on_native(plan, now):
+        if promise and self._has_cloudburst_holder(plan) and not self.runs_on_native(plan, now):
             raise BadMessageError(
                 f"DAG {plan.name!r} is pinned on a Cloudburst executor, which {promise}: create it again "
                 "when native executors have capacity for it"
@@ -87,7 +87,7 @@ class CloudburstExecutors:
         """Return whether an original executor may get the call of a function."""
         header = call.header
         if self.has_native(kind, now):
-            return header.is_original and not header.is_step and not self._traits_of(header.name).is_ours
+            return header.is_cloudburst and not header.is_step and not self._traits_of(header.name).is_native
         return not (header.is_step or self._needs_native(call) or self._has_settings(header.name))
 
     def may_stand_in(self, call: Call, kind: str) -> bool:
@@ -95,7 +95,7 @@ class CloudburstExecutors:
         header = call.header
         if header.is_dag or header.is_step or header.is_of_map or self._needs_native(call):
             return False
-        return not self._traits_of(header.name).is_ours and bool(self._table.originals_for_one_shots(kind))
+        return not self._traits_of(header.name).is_native and bool(self._table.cloudburst_for_one_shots(kind))
 
     def should_get_dag(self, call: Call, plan: Plan, was_for_native: bool, now: float) -> bool:
         """Return whether a DAG call goes to the executors that hold its functions, by the original protocol.
@@ -105,7 +105,7 @@ class CloudburstExecutors:
         """
         if self.runs_on_native(plan, now) or self._needs_native(call):
             return False
-        return not was_for_native or self._has_original_holder(plan)
+        return not was_for_native or self._has_cloudburst_holder(plan)
 
     def without_native_pin(self, plan: Plan) -> str:
         """Return a function of a DAG that steps cannot reach; "" if there is none.
@@ -169,13 +169,13 @@ class CloudburstExecutors:
             elif table.native and any([executor.takes_runs for executor in holders]):
                 is_on_native = True
             else:
-                is_free = self._traits_of(function.name) == OUR_FUNCTION
+                is_free = self._traits_of(function.name) == NATIVE_FUNCTION
                 is_on_native = is_free and self.has_native(function.kind, now)
             if not is_on_native:
                 return False
         return True
 
-    def _has_original_holder(self, plan: Plan) -> bool:
+    def _has_cloudburst_holder(self, plan: Plan) -> bool:
         return any(map(self.hold, plan.names))
 
 
@@ -267,7 +267,7 @@ def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) 
         )
 
 
-def has_our_fields(given: Mapping[str, cb.Arguments]) -> bool:
+def has_native_fields(given: Mapping[str, cb.Arguments]) -> bool:
     """Return False if the arguments of a DAG call certainly pass `check_arguments`."""
     for arguments in given.values():
         if arguments.keywords:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_CLASS, OUR_FUNCTION
+from ray_sched.core.catalog.function_settings import CLOUDBURST_FUNCTION, NATIVE_CLASS, NATIVE_FUNCTION
 from ray_sched.core.placement.executor import Status
 from ray_sched.core.placement.executor_table import NO_EXECUTOR_S
 from ray_sched.core.runs.requests import RunRequest
@@ -18,7 +18,7 @@ from tests.dags import dag
 from tests.world.group import Group
 from tests.world.messages import CHAIN, functions, ids
 
-OF_ORIGINAL_CLIENT = {"caller": "", "reply_to": ""}
+OF_CLOUDBURST_CLIENT = {"caller": "", "reply_to": ""}
 PROMISES = {
     "time limit": {"time_limit_ms": 500},
     "neither limits nor locks": {"lock": "stock"},
@@ -29,8 +29,8 @@ PROMISES = {
 
 def busy_and_mixed() -> Group:
     group = Group(1)
-    group.owner.known.traits.update(f=ORIGINAL_FUNCTION, ours=OUR_FUNCTION)
-    group.original(5)
+    group.owner.known.traits.update(f=CLOUDBURST_FUNCTION, ours=NATIVE_FUNCTION)
+    group.cloudburst(5)
     assert group.call(id="long")
     return group
 
@@ -38,83 +38,83 @@ def busy_and_mixed() -> Group:
 @pytest.mark.parametrize("options", [{}, {"retries": 3}, {"key": "k"}, {"caller": ""}, *PROMISES.values()])
 def test_a_call_of_our_client_waits_for_our_executors(options: dict[str, Any]) -> None:
     group = busy_and_mixed()
-    assert group.call(id="waits", **options) == group.effects.to_originals == []
+    assert group.call(id="waits", **options) == group.effects.to_cloudburst == []
     assert ids(group.finish(0)) == ["waits"]
 
 
 def test_an_original_client_reaches_an_original_executor_only_with_an_original_function() -> None:
     group = busy_and_mixed()
-    group.call("ours", "waits", **OF_ORIGINAL_CLIENT)
-    assert group.effects.to_originals == []
-    group.call("f", "goes", **OF_ORIGINAL_CLIENT)
-    assert [executor.tid for executor, _, _ in group.effects.to_originals] == [5]
+    group.call("ours", "waits", **OF_CLOUDBURST_CLIENT)
+    assert group.effects.to_cloudburst == []
+    group.call("f", "goes", **OF_CLOUDBURST_CLIENT)
+    assert [executor.tid for executor, _, _ in group.effects.to_cloudburst] == [5]
     assert ids(group.finish(0)) == ["waits"]
 
 
 def test_affinity_does_not_exclude_original_executors() -> None:
     group = Group(0)
-    group.original(5)
+    group.cloudburst(5)
     group.call(affinity="customer-17")
-    assert [executor.tid for executor, _, _ in group.effects.to_originals] == [5]
+    assert [executor.tid for executor, _, _ in group.effects.to_cloudburst] == [5]
 
 
 def test_calls_keep_waiting_for_ours_if_an_original_executor_joins() -> None:
     group = Group(1)
     for id in "long", "first", "second":
         group.call(id=id)
-    group.original(5)
-    assert group.flush() == group.effects.to_originals == []
+    group.cloudburst(5)
+    assert group.flush() == group.effects.to_cloudburst == []
     assert ids(group.finish(0) + group.finish(0)) == ["first", "second"]
 
 
 def test_calls_wait_for_our_executors_while_these_restart() -> None:
     group = Group(1)
-    group.original(5)
+    group.cloudburst(5)
     group.table.remove(("10.0.0.1", 0))
-    assert group.call(id="waits", time_limit_ms=500) == group.effects.to_originals == []
+    assert group.call(id="waits", time_limit_ms=500) == group.effects.to_cloudburst == []
     assert ids(group.join(0)) == ["waits"]
 
 
 def test_a_kind_with_only_original_executors_gets_calls_beside_ours_of_another_kind() -> None:
     group = Group(1)
-    group.original(5, kind="gpu")
+    group.cloudburst(5, kind="gpu")
     group.call(kind="gpu")
-    assert [executor.tid for executor, _, _ in group.effects.to_originals] == [5]
+    assert [executor.tid for executor, _, _ in group.effects.to_cloudburst] == [5]
 
 
 @pytest.mark.parametrize("name", ["f", CHAIN])
 @pytest.mark.parametrize("reason", PROMISES)
 def test_original_executors_alone_refuse_what_they_cannot_keep(name: str, reason: str) -> None:
     group = Group()
-    group.original(0, "a", "b", "c")
+    group.cloudburst(0, "a", "b", "c")
     with pytest.raises(BadMessageError, match=reason):
         group.call(name, **PROMISES[reason])
-    assert not group.calls and not group.effects.to_originals
+    assert not group.calls and not group.effects.to_cloudburst
     group.call(name, retries=3)
-    assert group.effects.to_originals
+    assert group.effects.to_cloudburst
 
 
 def test_a_dag_of_our_functions_runs_on_ours_wherever_it_is_pinned() -> None:
     group = Group(1)
-    group.owner.known.traits.update(dict.fromkeys("abc", OUR_FUNCTION))
-    group.original(5, "a", "b", "c")
+    group.owner.known.traits.update(dict.fromkeys("abc", NATIVE_FUNCTION))
+    group.cloudburst(5, "a", "b", "c")
     assert group.tids(group.call(CHAIN, time_limit_ms=500)) == [0]
 
 
 def test_a_dag_with_state_on_an_original_executor_runs_there_or_is_refused() -> None:
     group = Group()
-    group.owner.known.traits.update(a=OUR_FUNCTION, b=ORIGINAL_FUNCTION, c=OUR_FUNCTION)
+    group.owner.known.traits.update(a=NATIVE_FUNCTION, b=CLOUDBURST_FUNCTION, c=NATIVE_FUNCTION)
     group.join(0, "a", "c")
-    group.original(5, "b")
+    group.cloudburst(5, "b")
     with pytest.raises(BadMessageError, match="is pinned on a Cloudburst executor"):
         group.call(CHAIN, lock="stock")
     assert group.call(CHAIN) == []
-    assert {executor.tid for executor, _, _ in group.effects.to_originals} == {0, 5}
+    assert {executor.tid for executor, _, _ in group.effects.to_cloudburst} == {0, 5}
 
 
 def test_the_client_learns_that_its_unnamed_dag_has_lost_its_pins() -> None:
     group = Group(0, dag("d~1", "f~1"))
-    group.original(0)
+    group.cloudburst(0)
     with pytest.raises(NoSuchDagError, match="lost its pins"):
         group.call("d~1")
 
@@ -122,18 +122,18 @@ def test_the_client_learns_that_its_unnamed_dag_has_lost_its_pins() -> None:
 # --- functions with state ---
 
 
-def with_counter(traits: Any = ORIGINAL_FUNCTION) -> Group:
+def with_counter(traits: Any = CLOUDBURST_FUNCTION) -> Group:
     group = Group(3, dag("count", "counter"), dag("two", "a->counter"))
     group.owner.known.traits["counter"] = traits
     group.join(7, "counter")
     return group
 
 
-@pytest.mark.parametrize("traits", [ORIGINAL_FUNCTION, OUR_CLASS])
+@pytest.mark.parametrize("traits", [CLOUDBURST_FUNCTION, NATIVE_CLASS])
 @pytest.mark.parametrize("name", ["count", "two"])
 def test_a_function_with_state_runs_only_where_it_is_pinned(name: str, traits: Any) -> None:
     group = with_counter(traits)
-    runs = [run for _ in range(10) for run in group.call(name, **OF_ORIGINAL_CLIENT)]
+    runs = [run for _ in range(10) for run in group.call(name, **OF_CLOUDBURST_CLIENT)]
     while runs:
         runs += group.finish(runs.pop(0))
     assert group.tids([run for run in group.runs if run.function == "counter"]) == [7] * 10
@@ -177,19 +177,19 @@ def test_its_calls_wait_for_a_new_pin_and_fail_if_none_comes() -> None:
 
 def mixed_chain() -> Group:
     group = Group()
-    group.owner.known.traits.update(dict.fromkeys("abc", ORIGINAL_FUNCTION))
+    group.owner.known.traits.update(dict.fromkeys("abc", CLOUDBURST_FUNCTION))
     group.join(0, "a")
-    group.original(5, "b", "c")
+    group.cloudburst(5, "b", "c")
     return group
 
 
 def test_a_dag_waits_for_a_lost_pin_before_it_goes_to_original_executors() -> None:
     group = mixed_chain()
     group.join(0)
-    assert group.call(CHAIN, **OF_ORIGINAL_CLIENT) == group.effects.to_originals == []
-    group.original(5, "a", "b", "c")
+    assert group.call(CHAIN, **OF_CLOUDBURST_CLIENT) == group.effects.to_cloudburst == []
+    group.cloudburst(5, "a", "b", "c")
     assert group.later(1) == []
-    assert {executor.tid for executor, _, _ in group.effects.to_originals} == {5}
+    assert {executor.tid for executor, _, _ in group.effects.to_cloudburst} == {5}
 
 
 def test_no_function_of_a_dag_runs_if_a_pin_does_not_come_back() -> None:
@@ -202,14 +202,14 @@ def test_no_function_of_a_dag_runs_if_a_pin_does_not_come_back() -> None:
 def test_an_executor_that_is_ending_gets_no_dag() -> None:
     group = mixed_chain()
     group.report(0, is_ending=True)
-    assert group.call(CHAIN) == group.effects.to_originals == []
+    assert group.call(CHAIN) == group.effects.to_cloudburst == []
 
 
 def test_a_step_fails_at_once_if_its_pin_moves_to_an_original_executor() -> None:
     group = with_counter()
     [first] = group.call("two", "fails")
     group.join(7)
-    group.original(5, "counter")
+    group.cloudburst(5, "counter")
     group.finish(first)
     group.later(1)
     assert "not pinned on any native executor" in group.error("fails")
@@ -226,18 +226,18 @@ def cannot_load(group: Group, run: RunRequest) -> list[RunRequest]:
 
 def with_old_function() -> Group:
     group = Group(1)
-    group.owner.known.traits["old"] = ORIGINAL_FUNCTION
-    group.original(5)
-    [run] = group.call("old", "first", **OF_ORIGINAL_CLIENT)
-    assert cannot_load(group, run) == [] and len(group.effects.to_originals) == 1
+    group.owner.known.traits["old"] = CLOUDBURST_FUNCTION
+    group.cloudburst(5)
+    [run] = group.call("old", "first", **OF_CLOUDBURST_CLIENT)
+    assert cannot_load(group, run) == [] and len(group.effects.to_cloudburst) == 1
     return group
 
 
 def test_its_calls_wait_for_original_executors_and_delay_no_others() -> None:
     group = with_old_function()
     assert group.call("old", "second") == [] and functions(group.call()) == ["f"]
-    group.original(5)
-    assert group.flush() == [] and len(group.effects.to_originals) == 2
+    group.cloudburst(5)
+    assert group.flush() == [] and len(group.effects.to_cloudburst) == 2
 
 
 def test_its_calls_get_the_error_if_no_original_executor_can_run_them() -> None:
@@ -252,7 +252,7 @@ def test_its_calls_get_the_error_if_no_original_executor_can_run_them() -> None:
 def test_our_executors_try_it_again_after_a_new_registration() -> None:
     group = with_old_function()
     group.handler.on_registered("old")
-    assert functions(group.call("old", **OF_ORIGINAL_CLIENT)) == ["old"]
+    assert functions(group.call("old", **OF_CLOUDBURST_CLIENT)) == ["old"]
 
 
 @pytest.mark.parametrize("policy", ["locality", "random", "round-robin"])
@@ -266,7 +266,7 @@ def test_the_colocated_functions_of_a_call_run_on_one_machine(policy: str) -> No
         for tid, function in enumerate(held):
             group.table.on_status(Status(ip, tid, (function,)), group.now)
     for _ in range(50):
-        group.call("together", **OF_ORIGINAL_CLIENT)
+        group.call("together", **OF_CLOUDBURST_CLIENT)
     used = {tuple(ip for ip, _ in call.state.executors) for call in group.owner.table.calls.values()}
     assert used == {(ip, "10.0.0.4", ip) for ip in ("10.0.0.1", "10.0.0.2")}
 
@@ -277,5 +277,5 @@ def test_colocated_functions_that_no_machine_holds_together_still_run() -> None:
     group = Group(0, together)
     for ip, function in ("10.0.0.1", "f"), ("10.0.0.2", "g"):
         group.table.on_status(Status(ip, 0, (function,)), group.now)
-    group.call("together", **OF_ORIGINAL_CLIENT)
-    assert {executor.ip for executor, _, _ in group.effects.to_originals} == {"10.0.0.1", "10.0.0.2"}
+    group.call("together", **OF_CLOUDBURST_CLIENT)
+    assert {executor.ip for executor, _, _ in group.effects.to_cloudburst} == {"10.0.0.1", "10.0.0.2"}

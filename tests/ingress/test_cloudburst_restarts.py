@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ray_sched.cluster.messages import ExecutorEnded
-from ray_sched.core.catalog.function_settings import ORIGINAL_FUNCTION, OUR_FUNCTION
+from ray_sched.core.catalog.function_settings import CLOUDBURST_FUNCTION, NATIVE_FUNCTION
 from ray_sched.core.placement.executor_table import NO_EXECUTOR_S
 from ray_sched.ingress.executor_updates import DRAIN_S
 from ray_sched.ingress.port_watch import BROKEN, GONE, OPEN, PortState
@@ -20,7 +20,7 @@ from tests.world.messages import ADDRESS, PEER
 A = "10.0.0.1", 0
 
 
-class Originals(Group):
+class CloudburstGroup(Group):
     """An original executor holds the functions of two DAGs."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Originals(Group):
 
     @property
     def handed_over(self) -> list[str]:
-        sends = self.effects.to_originals
+        sends = self.effects.to_cloudburst
         return [cb.DagSchedule.FromString(body).id for _, port, body in sends if port == "schedule"]
 
     @property
@@ -56,9 +56,9 @@ class Originals(Group):
         return [to.key for to, _ in self.effects.fallbacks]
 
 
-@pytest.mark.parametrize("traits", [ORIGINAL_FUNCTION, OUR_FUNCTION])
+@pytest.mark.parametrize("traits", [CLOUDBURST_FUNCTION, NATIVE_FUNCTION])
 def test_calls_wait_from_an_unpin_until_their_function_is_pinned_again(traits: Any) -> None:
-    group = Originals()
+    group = CloudburstGroup()
     group.owner.known.traits["k"] = traits
     group.call("kept", "before")
     group.handler.executors.send(((*A, "unpin", b"d"),), group.now)
@@ -81,7 +81,7 @@ def test_calls_wait_from_an_unpin_until_their_function_is_pinned_again(traits: A
 
 
 def test_an_unpin_also_waits_for_the_latest_call_of_its_own_dag() -> None:
-    group = Originals()
+    group = CloudburstGroup()
     group.status("d")
     group.call("deleted", "with a direct response", response_address=ADDRESS)
     group.handler.executors.send(((*A, "unpin", b"d"),), group.now)
@@ -91,7 +91,7 @@ def test_an_unpin_also_waits_for_the_latest_call_of_its_own_dag() -> None:
 
 
 def test_calls_fail_if_no_executor_takes_the_function() -> None:
-    group = Originals()
+    group = CloudburstGroup()
     group.port(BROKEN, GONE)
     group.call("kept", "fails")
     group.later(NO_EXECUTOR_S + 1)
@@ -99,7 +99,7 @@ def test_calls_fail_if_no_executor_takes_the_function() -> None:
 
 
 def test_a_connection_that_comes_back_fails_no_call() -> None:
-    group = Originals()
+    group = CloudburstGroup()
     group.call("kept", "before")
     group.port(BROKEN)
     group.call("kept", "meanwhile")
@@ -111,7 +111,7 @@ def test_a_connection_that_comes_back_fails_no_call() -> None:
 
 
 def test_a_status_without_the_functions_shows_a_restart() -> None:
-    group = Originals()
+    group = CloudburstGroup()
     group.call("kept", "before")
     group.status()
     group.call("kept", "waits")
@@ -121,7 +121,7 @@ def test_a_status_without_the_functions_shows_a_restart() -> None:
 
 
 def test_the_reply_waits_with_a_call_that_has_a_direct_response() -> None:
-    group = Originals()
+    group = CloudburstGroup()
     group.port(BROKEN, GONE)
     call = cb.DagCall(name="kept", response_address=ADDRESS).SerializeToString()
     assert group.handler.requests.on_dag_call(call, PEER, group.now) is None

@@ -23,11 +23,11 @@ from ray_sched.core.catalog.registry import arguments_of, kept_arguments_of
 from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.errors import NoSuchDagError
 
-MAX_ROUTES: Final = 10_000
+MAX_TARGETS: Final = 10_000
 """Callers choose the names, so the routes need a limit."""
 
 
-class Route(NamedTuple):
+class ResolvedTarget(NamedTuple):
     kind: str
     """The kind of executor; for a DAG, that of its first function."""
     functions: tuple[str, ...]
@@ -45,7 +45,7 @@ class Route(NamedTuple):
     """True if the call may run only where its function is pinned."""
 
 
-class Routes(dict[Target, Route]):
+class ResolvedTargets(dict[Target, ResolvedTarget]):
     """The route of each target. Call `clear` after a change of `plans`, or of what `queues` knows.
 
     Looking up a DAG that does not exist raises NoSuchDagError.
@@ -66,18 +66,18 @@ class Routes(dict[Target, Route]):
                 if known.pop(name, None) is not None:
                     self.clear()
             elif stateless[name] > known.get(name, -1):
-                if len(known) >= MAX_ROUTES:  # executors repeat it
+                if len(known) >= MAX_TARGETS:  # executors repeat it
                     known.clear()
                 known[name] = stateless[name]
                 self.clear()
 
-    def __missing__(self, target: Target) -> Route:
-        if len(self) >= MAX_ROUTES:
+    def __missing__(self, target: Target) -> ResolvedTarget:
+        if len(self) >= MAX_TARGETS:
             self.clear()
-        route = self[target] = self.work_out(target)
-        return route
+        resolved = self[target] = self.work_out(target)
+        return resolved
 
-    def work_out(self, target: Target) -> Route:
+    def work_out(self, target: Target) -> ResolvedTarget:
         name = target.name
         if not target.is_dag:
             kind = self.queues.known.kind_of(name, target.kind)
@@ -86,7 +86,7 @@ class Routes(dict[Target, Route]):
             if dag in self.plans.draining and name == arguments_of(dag.name):
                 name = kept_arguments_of(dag)
             codes, is_pinned = self._codes_of((name,)), self.queues.is_pinned(target)
-            return Route(kind, (name,), codes, None, is_usual, has_settings, is_pinned=is_pinned)
+            return ResolvedTarget(kind, (name,), codes, None, is_usual, has_settings, is_pinned=is_pinned)
         if (plan := self.plans.of(name, target.generation)) is None:
             raise NoSuchDagError(f"no DAG {name!r} exists: create it first; ray-sched status lists the DAGs")
         others = [name for name in plan.names if self._stateless.get(name, -1) < self._codes.get(name, 0)]
@@ -95,7 +95,7 @@ class Routes(dict[Target, Route]):
         )
         is_whole = plan.is_chain and not needs_copy and not self.queues.needs_steps(others)
         codes, has_settings = self._codes_of(plan.chain), any(map(self.queues.has_settings, plan.names))
-        return Route(
+        return ResolvedTarget(
             plan.kinds[0], plan.chain, codes, plan, is_whole, has_settings, len(others) < len(plan.names)
         )
 

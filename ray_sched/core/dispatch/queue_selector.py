@@ -1,6 +1,6 @@
 """Decides which queue a call waits in, and how a DAG call runs.
 
-`core/cloudburst/original_executors.py` says which calls may go to Cloudburst executors. For functions with
+`core/cloudburst/cloudburst_executors.py` says which calls may go to Cloudburst executors. For functions with
 batches or state see `core/placement/function_queues.py`.
 """
 
@@ -10,37 +10,37 @@ from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Header
-from ray_sched.core.calls.notices import Notices, ToPause
+from ray_sched.core.calls.notices import Notices, ToDelay
 from ray_sched.core.calls.queue import CallQueue, WaitingCalls
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.registry import arguments_of
+from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
 from ray_sched.core.cloudburst.handover import Handover, given_to_functions
-from ray_sched.core.cloudburst.original_executors import CloudburstExecutors
 from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.dispatch.routes import Route, Routes
 from ray_sched.core.dispatch.shortage import NO_PIN, Shortage
+from ray_sched.core.dispatch.targets import ResolvedTarget, ResolvedTargets
 from ray_sched.core.placement.executor_table import NO_EXECUTOR_S, ExecutorTable
 from ray_sched.errors import InvalidArgumentError, NoResourcesError
 from ray_sched.wire import kinds
 
-PIN_PAUSE_S: Final = 0.25
+PIN_DELAY_S: Final = 0.25
 """Time after which a DAG call looks again where its functions are pinned."""
 
 
-class QueueRouter:
+class QueueSelector:
     def __init__(
         self,
         config: Config,
         executors: ExecutorTable,
         waiting: WaitingCalls,
-        routes: Routes,
+        targets: ResolvedTargets,
         cloudburst: CloudburstExecutors,
         shortage: Shortage,
         handover: Handover,
         dag_runs: DagRuns,
         notices: Notices,
     ) -> None:
-        self.routes = routes
+        self.targets = targets
         self.cloudburst = cloudburst
         self._configured_kinds = tuple(config.kinds)
         self._executors = executors
@@ -52,31 +52,31 @@ class QueueRouter:
 
     def has_capacity(self, header: Header, now: float) -> bool:
         """Return whether a new call would not have to wait."""
-        if header.is_dag and header.name not in self.routes.plans:
+        if header.is_dag and header.name not in self.targets.plans:
             return True  # it is refused
-        route = self.routes[header.target]
-        if route.plan is not None and not self.cloudburst.runs_on_native(route.plan, now):
+        resolved = self.targets[header.target]
+        if resolved.plan is not None and not self.cloudburst.runs_on_native(resolved.plan, now):
             return True  # it is handed over at once
-        pools = self._executors.with_capacity[route.kind], self._executors.free[route.kind]
-        is_first = not any(queue.count or queue.deferred for queue in self._waiting.lanes[route.kind])
+        pools = self._executors.with_capacity[resolved.kind], self._executors.free[resolved.kind]
+        is_first = not any(queue.count or queue.deferred for queue in self._waiting.lanes[resolved.kind])
         is_first &= not any(key.function == header.name for key in self._waiting.by_function)
         return is_first and any(pool.available.items for pool in pools)
 
     # --- functions ---
 
-    def route_function(self, call: Call, route: Route, now: float, *, is_new: bool) -> CallQueue:
+    def for_function(self, call: Call, resolved: ResolvedTarget, now: float, *, is_new: bool) -> CallQueue:
         """Return the queue for the call of a function. Raises RaySchedError to refuse the call."""
         header = call.header
-        kind = route.kind
+        kind = resolved.kind
         if kind not in self._configured_kinds:  # a release, which may depend on the client
-            kind = self.routes.queues.known.release_of_call(
+            kind = self.targets.queues.known.release_of_call(
                 header.name, header.kind, call.id, self._configured_kinds
             )
         queue: CallQueue
-        if not route.is_usual:
-            queue = self.routes.queues.queue_for(call, kind)
-        elif self.cloudburst.unloadable and self._is_unloadable(call, route):
-            queue = self.routes.queues.queue_for_cloudburst(header.name, kind)
+        if not resolved.is_usual:
+            queue = self.targets.queues.queue_for(call, kind)
+        elif self.cloudburst.unloadable and self._is_unloadable(call, resolved):
+            queue = self.targets.queues.queue_for_cloudburst(header.name, kind)
         elif header.is_step or (self._executors.cloudburst and not self.cloudburst.may_run(call, kind, now)):
             queue = self._waiting.lanes[kind].native
         else:  # without Cloudburst executors, all clients take turns in one queue
@@ -85,24 +85,24 @@ class QueueRouter:
             self._shortage.check_may_wait(queue, header.name, now)
         return queue
 
-    def _is_unloadable(self, call: Call, route: Route) -> bool:
-        is_same_code = self.cloudburst.unloadable.get(call.header.name) == route.codes
-        return is_same_code and self.cloudburst.may_stand_in(call, route.kind)
+    def _is_unloadable(self, call: Call, resolved: ResolvedTarget) -> bool:
+        is_same_code = self.cloudburst.unloadable.get(call.header.name) == resolved.codes
+        return is_same_code and self.cloudburst.may_stand_in(call, resolved.kind)
 
     def leave_to_cloudburst(self, call: Call) -> bool:
         """Note that native executors cannot load a call's function. Return False if no others can run it."""
         if call.header.is_dag:
             return False
-        route = self.routes[call.header.target]
-        if not route.is_usual or not self.cloudburst.may_stand_in(call, route.kind):
+        resolved = self.targets[call.header.target]
+        if not resolved.is_usual or not self.cloudburst.may_stand_in(call, resolved.kind):
             return False
-        self.cloudburst.unloadable[call.header.name] = route.codes
+        self.cloudburst.unloadable[call.header.name] = resolved.codes
         return True
 
     # --- DAGs ---
 
-    def route_dag(
-        self, call: Call, route: Route, now: float, *, is_new: bool, again: bool
+    def for_dag(
+        self, call: Call, resolved: ResolvedTarget, now: float, *, is_new: bool, again: bool
     ) -> CallQueue | None:
         """Start a DAG call in the first of these ways that applies. Raises RaySchedError to refuse it.
 
@@ -111,11 +111,13 @@ class QueueRouter:
         3. Return a queue, if one native executor can run the whole chain. The other ways return None.
         4. Begin its steps.
         """
-        plan = route.plan
+        plan = resolved.plan
         assert plan is not None
         if is_new and call.header.reply_to:  # Cloudburst itself ignores arguments for unknown functions
             _check_functions(plan, call.arguments)
-        is_for_cloudburst = not route.has_settings and self.cloudburst.should_get_dag(call, plan, again, now)
+        is_for_cloudburst = not resolved.has_settings and self.cloudburst.should_get_dag(
+            call, plan, again, now
+        )
         if is_for_cloudburst and self._handover.send_dag(plan, call, now):
             return None
         restarting = (
@@ -125,11 +127,11 @@ class QueueRouter:
             if now - call.came_at >= NO_EXECUTOR_S:
                 why = "its executor exited, and it was not pinned on another one" if restarting else NO_PIN
                 raise NoResourcesError(f"no executor can run {name!r} of DAG {plan.name!r}: {why}")
-            self._notices.append(ToPause(call, now + PIN_PAUSE_S))
+            self._notices.append(ToDelay(call, now + PIN_DELAY_S))
             return None
         # Pinned functions take their calls in order, so the latest call's result stays at a chosen store key.
-        if route.is_usual and not (route.has_cloudburst_functions and call.header.to.key):
-            return self._waiting.lanes[route.kind].native
+        if resolved.is_usual and not (resolved.has_cloudburst_functions and call.header.to.key):
+            return self._waiting.lanes[resolved.kind].native
         for kind in plan.kinds[1:] if is_new else ():  # or its first functions would run in vain
             if not self._executors.reporting[kind] and not self._executors.may_come(kind, now):
                 raise NoResourcesError(f"no {kinds.noun(kind)} is available: {self._executors.to_add[kind]}")

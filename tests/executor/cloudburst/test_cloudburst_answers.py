@@ -13,9 +13,9 @@ import zmq
 
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.runs.requests import OriginalRequest
-from ray_sched.executor.cloudburst import original_answers
-from ray_sched.executor.cloudburst.original_answers import OriginalAnswers
+from ray_sched.core.runs.requests import CloudburstRequest
+from ray_sched.executor.cloudburst import cloudburst_answers
+from ray_sched.executor.cloudburst.cloudburst_answers import CloudburstAnswers
 from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.run.call_history import History
 from ray_sched.journal.record_file import PendingRecords
@@ -38,7 +38,7 @@ class Sender:
         self.journal = PendingRecords(folder / "journal", Destination)
         self.answered = 0
         self.outbox = Outbox(zmq.Context.instance(), 8)
-        self.answers = OriginalAnswers(
+        self.answers = CloudburstAnswers(
             Config(), kvs, self.outbox, Mock(), self.journal, History(10), f"{IP}:0", Mock()
         )
 
@@ -46,7 +46,7 @@ class Sender:
         to = Destination(key, address, key, False, "base", False)
         self.answered += 1
         self.journal.add(self.answered, to)
-        request = OriginalRequest(pb.CallHeader(name="f"), b"", self.answered, to)
+        request = CloudburstRequest(pb.CallHeader(name="f"), b"", self.answered, to)
         self.answers.end(request, pb.Outcome(value=dumps(result)))
         return to
 
@@ -109,8 +109,8 @@ def test_an_error_is_stored_if_a_result_cannot_be_sent(
 def test_if_too_many_writes_fail_the_oldest_are_left_to_the_next_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in (("MAX_WRITES", 2), ("MAX_RETRIES", 5), ("PAUSE_S", 0.001)):
-        monkeypatch.setattr(original_answers, name, value)
+    for name, value in (("MAX_WRITES", 2), ("MAX_RETRIES", 5), ("BACKOFF_S", 0.001)):
+        monkeypatch.setattr(cloudburst_answers, name, value)
     with new_sender(tmp_path, timeout_s=0.01) as sender:
         for number in range(20):
             sender.answer(f"{number}", number)

@@ -11,7 +11,7 @@ from ray_sched.errors import NotRunningError
 from ray_sched.wire import ports
 
 
-class GroupRoute(NamedTuple):
+class GroupAddress(NamedTuple):
     """Where a connection leads."""
 
     host: str
@@ -19,7 +19,7 @@ class GroupRoute(NamedTuple):
     relay_port: int = 0
 
     @classmethod
-    def parse(cls, address: str) -> GroupRoute:
+    def parse(cls, address: str) -> GroupAddress:
         """Return the route for `HOST` or `HOST:PORT`. A port that no scheduler has is that of a relay."""
         name, _, port = address.partition(":")
         if not port.isdecimal() or int(port) in {layout.connect for layout in ports.LAYOUTS.values()}:
@@ -27,9 +27,9 @@ class GroupRoute(NamedTuple):
         return cls(name, int(port))
 
     @property
-    def through_relay(self) -> GroupRoute:
+    def through_relay(self) -> GroupAddress:
         """The route to the same group through its relay."""
-        return self if self.relay_port else GroupRoute(*ports.endpoint(self.host, ports.RELAY))
+        return self if self.relay_port else GroupAddress(*ports.endpoint(self.host, ports.RELAY))
 
     def __str__(self) -> str:
         return f"{self.host}:{self.relay_port}" if self.relay_port else self.host

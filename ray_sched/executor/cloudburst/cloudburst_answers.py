@@ -20,7 +20,7 @@ from typing import Any, Final
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.runs.events import Fail, TriggerArrived
-from ray_sched.core.runs.requests import DagRequest, OriginalRequest, RunRequest, Sink
+from ray_sched.core.runs.requests import CloudburstRequest, DagRequest, RunRequest, Sink
 from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, RaySchedError, TimedOutError
 from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.io.reports import Reports
@@ -39,13 +39,13 @@ logger = logging.getLogger(__name__)
 
 MAX_RETRIES: Final = 100_000
 """Failed writes that may wait to be repeated."""
-PAUSE_S: Final = 0.05
+BACKOFF_S: Final = 0.05
 """Pause before the next result if too many writes have failed."""
 MAX_WRITES: Final = 1000
 """Writes in flight or failed. The next one waits until one of them is done."""
 
 
-class OriginalAnswers:
+class CloudburstAnswers:
     """Only the thread that holds the executor's lock may use it.
 
     `place` is this executor, `ip:tid`, and `arrive` takes the triggers for it.
@@ -77,7 +77,7 @@ class OriginalAnswers:
         self._retries: deque[tuple[Destination, str, Lattice, int, bool]] = deque()
         self._closing = False
 
-    def end(self, request: OriginalRequest, outcome: pb.Outcome) -> bool:
+    def end(self, request: CloudburstRequest, outcome: pb.Outcome) -> bool:
         """Deliver an outcome. Returns False if it is an invalid result."""
         if outcome.kind == pb.Outcome.INVALID:
             return False
@@ -260,7 +260,7 @@ class OriginalAnswers:
         if writes:
             concurrent.futures.wait(writes, self._write_timeout_s, concurrent.futures.FIRST_COMPLETED)
         elif self._retries:
-            time.sleep(PAUSE_S)
+            time.sleep(BACKOFF_S)
         if len(self._retries) > MAX_RETRIES:
             to, *_ = self._retries.popleft()
             # The entry stays open: the next process answers the call.

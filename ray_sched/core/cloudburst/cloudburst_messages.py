@@ -34,12 +34,12 @@ _ARGUMENTS: Final = cb.DagSchedule.ARGUMENTS_FIELD_NUMBER
 _START_TIME: Final = Struct("<Bd").pack
 _START_TIME_TAG: Final = cb.DagSchedule.START_TIME_FIELD_NUMBER << 3 | FIXED_64
 
-OriginalCall = cb.FunctionCall | cb.DagCall
+CloudburstCall = cb.FunctionCall | cb.DagCall
 
 # --- from the original protocol ---
 
 
-def split(call: OriginalCall, body: bytes = b"") -> tuple[Header, bytes]:
+def split(call: CloudburstCall, body: bytes = b"") -> tuple[Header, bytes]:
     """Return the header and the arguments of a call, and leave neither arguments nor an id in it.
 
     `body` is the serialized call, if the caller has it.
@@ -58,7 +58,7 @@ def split(call: OriginalCall, body: bytes = b"") -> tuple[Header, bytes]:
     return convert(is_dag, rest, extra), arguments
 
 
-def _about(call: OriginalCall) -> bytes:
+def _about(call: CloudburstCall) -> bytes:
     """Return the fields of a header that a client of 0.2 has put into the arguments."""
     given = call.function_args if isinstance(call, cb.DagCall) else {"": call.arguments}
     return pb.CallHeader(

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from ray_sched.core.lifecycle.attempts import chosen_pause_s
+from ray_sched.core.lifecycle.attempts import chosen_backoff_s
 from ray_sched.errors import RaySchedError
 from tests.core.jobs.test_clock_steps import YEAR, both_ways, step
 from tests.world.head import DAY, HOUR, Head
@@ -31,10 +31,10 @@ def test_pauses_double_and_vary_within_the_option(
     option: list[float], failures: int, least_s: float, most_s: float
 ) -> None:
     rng = random.Random(1)
-    pauses_s = [chosen_pause_s(failures, rng, option) for _ in range(200)]
+    delays_s = [chosen_backoff_s(failures, rng, option) for _ in range(200)]
     margin_s = (most_s - least_s) / 10
-    assert least_s <= min(pauses_s) <= least_s + margin_s
-    assert most_s - margin_s <= max(pauses_s) <= most_s
+    assert least_s <= min(delays_s) <= least_s + margin_s
+    assert most_s - margin_s <= max(delays_s) <= most_s
 
 
 @pytest.mark.parametrize(("option", "state"), [([], "failed"), ([10], "done")])

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.calls.states import HOLD, NeedsArguments, Paused
+from ray_sched.core.calls.states import HOLD, Delayed, NeedsArguments
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.slices import SLICE
 
 
-class Pauses:
+class Delays:
     """The timers of waiting calls.
 
     A job with a pause above `longest_timer_s` has none: the `Ledger` resumes it.
@@ -22,7 +22,7 @@ class Pauses:
 
     def __init__(self, table: CallTable, sessions: Sessions, longest_timer_s: float) -> None:
         self.longest_timer_s = longest_timer_s
-        self.timers: list[tuple[float, int, Call, Paused | NeedsArguments]] = []
+        self.timers: list[tuple[float, int, Call, Delayed | NeedsArguments]] = []
         """A heap of timers. An entry counts only while its call is in the entry's state."""
         self._table = table
         self._sessions = sessions
@@ -37,20 +37,20 @@ class Pauses:
         options = header.options
         return max(accepted_at + options.delay_s, options.at_unix_s - self._sessions.unix_offset_s)
 
-    def hold(self, call: Call, event: str, state: Paused | NeedsArguments, now: float) -> None:
+    def hold(self, call: Call, event: str, state: Delayed | NeedsArguments, now: float) -> None:
         """Let a call that is in no queue wait until the time in `state`."""
         self._table.transition([call], event, now, state)
         if not self.is_far(call):
             heapq.heappush(self.timers, (state.until, next(self._serials), call, state))
 
-    def pause(self, call: Call, until: float, now: float) -> None:
+    def delay(self, call: Call, until: float, now: float) -> None:
         """Let a call that is in no queue wait for a time. No attempt counts."""
-        error = call.state.error if isinstance(call.state, Paused) else None
-        self.hold(call, HOLD, Paused(until, error), now)
+        error = call.state.error if isinstance(call.state, Delayed) else None
+        self.hold(call, HOLD, Delayed(until, error), now)
 
     def is_far(self, call: Call) -> bool:
         """Return whether a job has a pause that is too long for a timer."""
-        if not isinstance(call.state, Paused) or not call.header.is_job:
+        if not isinstance(call.state, Delayed) or not call.header.is_job:
             return False
         has_place_in_lock = call.header.lock and (call.failures or not call.header.is_delayed)
         if call.inputs or has_place_in_lock:  # inputs and places in a lock are only in memory
