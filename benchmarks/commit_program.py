@@ -1,4 +1,4 @@
-"""The program that `commits.py` runs with each version. So it uses only the API of the last release.
+"""The program that `commits.py` runs with each version. So it uses only the API of version 0.4.0.
 
 It starts a group, and prints the seconds until its first result. For each name of a row on its standard
 input, it then prints the seconds of a short burst of calls.
@@ -24,11 +24,13 @@ import ray_sched
 ROWS: Final = (
     "one call",
     "a chain of three",
+    "a DAG with two branches",
     "a map of 10,000 tiny calls",
     "1,000 futures",
     "200 new closures",
     "500 async calls",
     "100 MB there and back",
+    "f(f(f(x))) with 20 MB",
     "one job",
     "one HTTP call",
 )
@@ -36,6 +38,14 @@ ROWS: Final = (
 
 def increment(x: Any) -> Any:
     return x + 1
+
+
+def double(x: int) -> int:
+    return 2 * x
+
+
+def add(x: int, y: int) -> int:
+    return x + y
 
 
 async def increment_async(x: int) -> int:
@@ -61,7 +71,9 @@ def bursts(client: ray_sched.Client) -> dict[str, tuple[Callable[[], object], in
     assert client.group is not None
     one, waiting = client.function(increment, name="one"), client.function(increment_async)
     chain = client.dag(lambda x: one(one(one(x))), name="chain")
-    array = np.zeros(100_000_000 // 8)
+    twice, total = client.function(double), client.function(add)
+    branches = client.dag(lambda x: total(one(x), twice(x)), name="branches")
+    array, smaller_array = np.zeros(100_000_000 // 8), np.zeros(20_000_000 // 8)
     page = urllib.parse.urlsplit(client.group.url)
     headers = {"Authorization": f"Bearer {page.query.partition('=')[2]}", "Content-Type": "application/json"}
 
@@ -72,6 +84,10 @@ def bursts(client: ray_sched.Client) -> dict[str, tuple[Callable[[], object], in
         array[0] += 1  # so that no cache has these bytes
         one(array).result()
 
+    def pass_futures() -> None:
+        smaller_array[0] += 1
+        one(one(one(smaller_array))).result()
+
     def post() -> None:
         connection = http.client.HTTPConnection(page.netloc)
         connection.request("POST", "/functions/one", '{"x": 1}', headers)
@@ -81,11 +97,13 @@ def bursts(client: ray_sched.Client) -> dict[str, tuple[Callable[[], object], in
     jobs: list[tuple[Callable[[], object], int]] = [
         (lambda: one(1).result(), 100),
         (lambda: chain(1).result(), 100),
+        (lambda: branches(1).result(), 50),
         (lambda: list(client.map(increment, range(10_000))), 1),
         (lambda: results([one(x) for x in range(1000)]), 1),
         (lambda: results([client.submit(closure(random.random())) for _ in range(200)]), 1),
         (lambda: results([waiting(x) for x in range(500)]), 1),
         (send_array, 1),
+        (pass_futures, 3),
         (lambda: one.enqueue(1).result(), 30),
         (post, 30),
     ]

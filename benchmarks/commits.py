@@ -1,6 +1,6 @@
-"""The main rows, compared with the last release or another commit. The limit is 10 % more.
+"""The main rows, compared with the last release or another version. The limit is 10 % more.
 
-    python -m benchmarks.commits [COMMIT] [--starts N] [--bursts N] [--only TEXT]
+    python -m benchmarks.commits [RELEASE or COMMIT] [--starts N] [--bursts N] [--only TEXT]
 
 The two versions take turns, and each goes first in half of the rounds. Only one group runs during a start.
 For the other rows, both groups run, and each gets a short burst of calls in its turn (`commit_program.py`).
@@ -104,22 +104,24 @@ def report(what: str, pairs: Pairs, earlier: Path) -> bool:
     return check.passed
 
 
-def last_release() -> str:
-    """Return the commit of the release that `make test-released` uses, too."""
-    latest, *_ = yaml.safe_load((ROOT / "tests/released/releases.yaml").read_text()).values()
-    return str(latest["commit"])
+def releases() -> dict[str, str]:
+    """Return the commit of each release that `make test-released` knows. The latest is first."""
+    listed = yaml.safe_load((ROOT / "tests/released/releases.yaml").read_text())
+    return {version: str(each["commit"]) for version, each in listed.items() if "commit" in each}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.commits", description=__doc__)
-    parser.add_argument("commit", nargs="?", default=last_release())
+    commits = releases()
+    parser.add_argument("version", nargs="?", default=next(iter(commits)), help="such as 0.4.0, or a commit")
     parser.add_argument("--starts", type=int, default=5, help="rounds for the start; 0 for none")
     parser.add_argument("--bursts", type=int, default=40, help="rounds for the other rows")
     parser.add_argument("--only", default="", help="only the bursts whose name contains this; a|b for either")
     options = parser.parse_args()
+    commit = commits.get(options.version, options.version)
     with tempfile.TemporaryDirectory() as folder:
         earlier = Path(folder)
-        archive = subprocess.check_output(["git", "archive", options.commit, "ray_sched"], cwd=ROOT)
+        archive = subprocess.check_output(["git", "archive", commit, "ray_sched"], cwd=ROOT)
         subprocess.run(["tar", "-x"], input=archive, cwd=earlier, check=True)
         versions = earlier, ROOT
         for version in versions:
