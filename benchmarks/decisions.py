@@ -32,7 +32,7 @@ RUNS: Final = 60
 
 
 def group(is_native: bool) -> CallOwner:
-    """Return an owner whose executors have room for all calls of a run."""
+    """Return an owner whose executors have capacity for all calls of a run."""
     config = Config(policy=PolicyConfig(max_recent_calls=0))
     table = ExecutorTable(config, places_calls=True)
     owner = CallOwner(config, table, load_policy(config.policy), random.Random(1), 1, 1.6e9)

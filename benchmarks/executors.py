@@ -1,4 +1,4 @@
-"""Played original executors: one process that takes what executors get, and throws it away.
+"""Played Cloudburst executors: one process that takes what executors get, and throws it away.
 
     python -m benchmarks.executors IP SCHEDULER_IP COUNT
 
@@ -28,7 +28,7 @@ from ray_sched.wire.ports import PIN_ACCEPT, STATUS, WIDE, tcp
 CONTROL: Final = 4998
 STATUS_PERIOD_S: Final = 1.0
 LAYOUT: Final = WIDE
-"""Of all that is measured here: it has room for thousands of executors on a few addresses."""
+"""Of all that is measured here: it has capacity for thousands of executors on a few addresses."""
 
 
 class Drain:

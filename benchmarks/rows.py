@@ -53,7 +53,7 @@ def echo(ip: str, executors: tuple[str, ...]) -> Target:
 
 
 def chain(length: int, ip: str, executors: tuple[str, ...], references: int = 0) -> Target:
-    """Original executors get a schedule for each function, and a trigger."""
+    """Cloudburst executors get a schedule for each function, and a trigger."""
     return Target(
         ip, DAG_CALL, payloads.dag_call(length, references), length + 1, executors, payloads.succeeded
     )

@@ -3,7 +3,7 @@
     python -m benchmarks.store [--rival FOLDER] [--rounds 5]
 
 `FOLDER` has the package `ray_sched` of another version. The two stores are measured in turns. One client
-sends the requests of an original client, each after the answer to the one before.
+sends the requests of a Cloudburst client, each after the answer to the one before.
 """
 
 from __future__ import annotations

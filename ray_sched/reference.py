@@ -1,6 +1,6 @@
 """`CloudburstReference`: an argument that refers to a store key. Executors substitute the key's value.
 
-Programs of the original Cloudburst pickle a reference by the name of its class,
+Programs of Cloudburst pickle a reference by the name of its class,
 `cloudburst.shared.reference.CloudburstReference`. If that package is installed, its class is used. Otherwise
 this module registers a class of its own under that name, in `sys.modules`. The packages above it are
 registered as namespace packages, so that the real ones are still found if they are added to the path later.

@@ -1,4 +1,4 @@
-"""References pickle as those of the original Cloudburst do, with and without its package."""
+"""References pickle as those of Cloudburst do, with and without its package."""
 
 from __future__ import annotations
 

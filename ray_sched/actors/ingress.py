@@ -88,7 +88,7 @@ class IngressActor:
 
     @ray.method(concurrency_group="events")
     def set_retired(self, pins: frozenset[tuple[Address, str]]) -> None:
-        """From the Policy: the functions that original executors hold only for deleted DAGs."""
+        """From the Policy: the functions that Cloudburst executors hold only for deleted DAGs."""
         self._loop.mailbox.put(lambda now: self._loop.executors.set_retired(pins))
 
     @ray.method(concurrency_group="events")

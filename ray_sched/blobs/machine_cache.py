@@ -4,7 +4,7 @@ The executors of a machine share it. It has values of the key-value store, large
 the large arguments of programs on other machines. A reader that finds no file fetches the value again.
 
 The least recently used file is removed first. That happens when the cache is over its size, and when a result
-needs the memory. Results are never removed for room, because they may have no other copy.
+needs the memory. Results are never removed for space, because they may have no other copy.
 
 A constant stays while a process has mapped it. Removing it would free nothing, and the next call would fetch
 a second copy.
@@ -90,7 +90,7 @@ class MachineCache:
         ending: Callable[[], str] = str,
         unused: Sequence[str] = (),
     ) -> shared_files.Content:
-        """Return the content of a file that is named after its hash. Raises OSError if there is no room.
+        """Return the content of a file that is named after its hash. Raises OSError if there is no space.
 
         If the file is missing, one executor of this machine calls `write` with a descriptor.
 

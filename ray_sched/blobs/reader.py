@@ -1,7 +1,7 @@
 """Opens all large values: results, arguments, and the variables of functions.
 
 A reader looks on its own machine, then asks the machines or the program that have the value, and then the
-store. An executor leaves a copy for the next reader. Without room for that, the value is in its own memory.
+store. An executor leaves a copy for the next reader. Without space for that, the value is in its own memory.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Reader:
     Args:
         folders: Returns this machine's folders of results.
         make_copy: Returns a value after it has let `write` fill a file of this machine, or None if such a
-            value gets no file. It raises OSError if there is no room.
+            value gets no file. It raises OSError if there is no space.
         avoid_s: Time for which a server that could not be reached is not asked again.
     """
 
@@ -107,7 +107,7 @@ class Reader:
             content = self._make_copy(ref, write)
         except (NowhereError, TimeoutError):
             raise
-        except OSError:  # there is no room
+        except OSError:  # there is no space
             content = None
         if content is not None:
             return Opened(content, was_fetched, is_cached=True)

@@ -1,7 +1,7 @@
 """The folder with the large results of a machine. They outlive the processes of its executors.
 
 The folder is in shared memory. If that is short, spare files and cached files are removed. A result that
-still has no room goes to the disk, and the folder has a link to it.
+still has no space goes to the disk, and the folder has a link to it.
 
 Executors, and programs with unread results, lock the folder. The last of them removes it.
 """
@@ -110,7 +110,7 @@ class ResultFolder:
                     write(file)
                 return
             except OSError as error:
-                if error.errno != errno.ENOSPC:  # another process may have taken the room
+                if error.errno != errno.ENOSPC:  # another process may have taken the space
                     raise
         disk = os.readlink(f"{self._path}/{_DISK}")
         for each in (os.path.dirname(disk), disk):  # `makedirs` gives its mode only to the last folder
@@ -152,7 +152,7 @@ class ResultFolder:
         os.close(users)
 
     def _make_space(self, size: int) -> bool:
-        """Return whether shared memory has room for a result."""
+        """Return whether shared memory has space for a result."""
         if not self._missing_bytes(size):
             return True
         shared_files.free_spare()

@@ -1,7 +1,7 @@
 """`CloudburstConnection`, with the methods, arguments and return values of Cloudburst's client.
 
-It sends the messages of an original client. So a group treats its functions and calls as original ones, and
-it also works with an original scheduler.
+It sends the messages of a Cloudburst client. So a group treats its functions and calls as Cloudburst ones,
+and it also works with a Cloudburst scheduler.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class CloudburstConnection:
         func_addr: The address of the scheduler.
         ip: The address of this machine, to which results are sent.
         tid: Has no effect: each connection finds free ports.
-        local: False if the store may be an original Anna in cluster mode.
+        local: False if the store may be Anna in cluster mode.
 
     Raises:
         NotRunningError: No scheduler has answered within a minute.
@@ -223,7 +223,7 @@ class CloudburstConnection:
             time.sleep(response.retry_after_ms / 1000)
         reason = b"".join(reasons).decode(errors="replace") or f"error {response.error}"
         if not response.success and response.error != cb.DAG_ALREADY_EXISTS:
-            log.warning("%s was refused: %s", what, reason)  # the return values have no room for it
+            log.warning("%s was refused: %s", what, reason)  # the return values have no capacity for it
         return response, reason
 
 

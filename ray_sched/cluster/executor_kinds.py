@@ -25,7 +25,7 @@ EXTRA: Final = "extra"
 """Takes the place of the kind when extra executors are scaled."""
 EXTRA_IDLE_S: Final = 30.0
 FIRST_RETRY_S: Final = 0.2
-"""The first pause before a retry. It doubles with each try.
+"""The first backoff before a retry. It doubles with each try.
 
 It applies before an executor that Ray restarts is called again, and before an executor that did not start is
 replaced.

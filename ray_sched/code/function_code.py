@@ -2,7 +2,7 @@
 
 A function that uses the program's own modules is there twice. `Value.named` refers to these modules, whose
 source files executors get (see `code/sources.py`). `Value.body` contains their code, as far as that can be
-pickled: for original executors, and for executors on which the modules cannot be imported.
+pickled: for Cloudburst executors, and for executors on which the modules cannot be imported.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ MAX_WITHIN: Final = 4096
 MAX_TWICE: Final = 1_000_000
 """Larger functions contain the code of the program's modules only if they have to."""
 UNAVAILABLE: Final = "ray_sched_unavailable"
-"""The name of what original executors get if the code of the program's modules cannot be pickled."""
+"""The name of what Cloudburst executors get if the code of the program's modules cannot be pickled."""
 
 
 def build_function(
@@ -143,7 +143,7 @@ def _checked(function: Any, name: str) -> Any:
                 f"function {name!r}: a tuple must be (class with a `run` method, its arguments)"
             )
         given = rest[0] if rest else ()
-        # Original executors need a tuple here.
+        # Cloudburst executors need a tuple here.
         return cls, given if isinstance(given, tuple) else (given,)
     if isinstance(function, type) and callable(getattr(function, "run", None)):
         raise InvalidArgumentError(

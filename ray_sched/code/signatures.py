@@ -95,7 +95,7 @@ def with_schemas(described: dict[str, Any]) -> dict[str, Any]:
 
 
 def traits_in(signature: bytes) -> Traits:
-    """Return the traits of a function by the signature that came with it. Original clients send none."""
+    """Return the traits of a function by the signature that came with it. Cloudburst clients send none."""
     if not signature:
         return CLOUDBURST_FUNCTION
     try:

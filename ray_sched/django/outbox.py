@@ -39,7 +39,7 @@ log = logging.getLogger("django.ray_sched_outbox")
 """Django mails the errors of loggers below `django` to its admins."""
 
 SWEEP_S: Final = 2.0
-"""The pause between two sweeps of an executor."""
+"""The interval between two sweeps of an executor."""
 RECONNECT_S: Final = 600.0
 """The sweeps of an executor share one database connection for this time."""
 

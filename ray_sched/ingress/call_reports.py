@@ -68,8 +68,8 @@ class CallReport(NamedTuple):
     id: str
     name: str
     state: str
-    """Waiting, running, done, failed or cancelled; or handed over to original executors, which do not report
-    the end."""
+    """Waiting, running, done, failed or cancelled; or handed over to Cloudburst executors, which do not
+    report the end."""
     came_at: float
     sent_at: float = 0.0
     """When the call's first attempt began."""
@@ -81,12 +81,12 @@ class CallReport(NamedTuple):
     error: str = ""
     """The call's error. If the call waits for a further attempt, the error of the last attempt."""
     next_attempt_at: float = 0.0
-    """When the call's pause ends."""
+    """When the call's delay ends."""
     is_dag: bool = False
     is_json: bool = False
     """True if the result is JSON, or BYTES."""
     awaited_key: str = ""
-    """The store key at which original executors store the result, while the Ingress expects that."""
+    """The store key at which Cloudburst executors store the result, while the Ingress expects that."""
     waits_for: str = ""
     """What the call waits for, if it is held."""
     progress: Progress | None = None

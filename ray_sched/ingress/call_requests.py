@@ -1,7 +1,7 @@
 """Reads the requests about calls, checks them, and gives them to the `CallOwner`.
 
-Our clients send the messages of `calls.proto`. Original clients and clients of 0.2 send a `FunctionCall` or a
-`DagCall`, which becomes the same `Call`.
+Native clients send the messages of `calls.proto`. Cloudburst clients and clients of 0.2 send a `FunctionCall`
+or a `DagCall`, which becomes the same `Call`.
 """
 
 from __future__ import annotations
@@ -108,9 +108,9 @@ class CallRequests:
         self.accepted: dict[tuple[Any, bytes], list[bytes]] = {}
         """The numbers of accepted requests that have no reply yet, by socket and client."""
         self.delayed: list[tuple[Call, Peer, Reply]] = []
-        """Paused calls with a direct response, and their replies.
+        """Delayed calls with a direct response, and their replies.
 
-        An original client waits for such a response for one second after the reply. It takes a later one for
+        A Cloudburst client waits for such a response for one second after the reply. It takes a later one for
         that of its next call. So the reply waits with the call.
         """
 
@@ -126,7 +126,7 @@ class CallRequests:
             else:
                 self._reply(peer, reply)
 
-    # --- from our clients ---
+    # --- from native clients ---
 
     def on_submit(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         refusals: Refusals = []
@@ -241,7 +241,7 @@ class CallRequests:
     def _new_among(self, header: Header, ids: list[str], size: int, now: float) -> list[str]:
         """Return the ids that neither the table nor the disk has.
 
-        Raises RaySchedError if their DAG does not exist, or the disk has no room for them.
+        Raises RaySchedError if their DAG does not exist, or the disk has no space for them.
         """
         owner = self._owner
         self._ledger.prepare(header, ids, now)
@@ -356,7 +356,7 @@ class CallRequests:
         self._owner.results.release_futures(parse(pb.Release, body), now)
         return OK.body
 
-    # --- from original programs, and clients of 0.2 ---
+    # --- from Cloudburst programs, and clients of 0.2 ---
 
     def on_call(self, body: bytes, peer: Peer, now: float) -> AnyReply | None:
         call = parse(cb.FunctionCall, body)
@@ -426,7 +426,7 @@ class CallRequests:
     def _submit_cloudburst(
         self, call: CloudburstCall, body: bytes, counter: str, turn: bytes, now: float
     ) -> tuple[str, Call | None]:
-        """Accept a call. Return the id for the reply, and the call of an original client.
+        """Accept a call. Return the id for the reply, and the call of a Cloudburst client.
 
         Raises RaySchedError.
         """

@@ -24,7 +24,7 @@ SKIPPING_COST: Final = 25
 LONGEST_DELAY_S: Final = 60.0
 """A call that would wait longer for its time fails, because it would block its DAG's pins."""
 BUSY_S: Final = 7.5
-"""An original executor that is silent for this time runs a function. An idle one reports every 5 s."""
+"""A Cloudburst executor that is silent for this time runs a function. An idle one reports every 5 s."""
 
 
 class DrainSearch:
@@ -43,7 +43,7 @@ class DrainSearch:
         self._cloudburst_executors: dict[DagId, set[Address]] = defaultdict(set)
 
     def run(self) -> Work[dict[DagId, HandedOverResults]]:
-        """Return the DAGs whose only pending calls are with original executors. Raises KvsError."""
+        """Return the DAGs whose only pending calls are with Cloudburst executors. Raises KvsError."""
         for calls in in_slices([*self._owner.table.calls.values()]):
             own = [call for call in calls if not self._dags.isdisjoint(call.header.dags)]
             for call in own:

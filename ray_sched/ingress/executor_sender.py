@@ -1,8 +1,8 @@
 """Sends messages to executors without waiting.
 
-Calls of the original protocol are sent at once, and pins at the end of a turn of the loop. If an
-executor's socket is full, those of calls are held until there is room again, and so are the messages behind
-them. `flush` says when, so that new calls go elsewhere in the meantime.
+Calls of the Cloudburst protocol are sent at once, and pins at the end of a turn of the loop. If an
+executor's socket is full, those of calls are held until there is capacity again, and so are the messages
+behind them. `flush` says when, so that new calls go elsewhere in the meantime.
 
 Our own messages are sent at once, or dropped: their numbers show what is missing. A peer with a local channel
 gets them over that channel.
@@ -38,7 +38,10 @@ HOLD_S: Final = 4.0
 """Time that a message is held. It is less than `handed_over.LAST_SENDS_S`, after which calls count as
 sent."""
 RETRY_S: Final = 0.02
-"""Time between two attempts to send held messages. A socket has room when half of its messages are out."""
+"""Time between two attempts to send held messages.
+
+A socket has capacity when half of its messages are out.
+"""
 MAX_RETRIED: Final = 100
 """Executors in one attempt. Each takes 10 us."""
 MAX_PLACES: Final = 1 << 14
@@ -57,7 +60,7 @@ class SendOutcome(Enum):
     FULL = auto()
     """The first message is held for the executor."""
     HAS_CAPACITY = auto()
-    """None is held any more, and there is room again."""
+    """None is held any more, and there is capacity again."""
     UNSENDABLE = auto()
     """The executor does not take messages that cannot be held."""
     DROPPED = auto()
@@ -168,7 +171,7 @@ class ExecutorSender:
         return reports
 
     def _send(self, address: Address, kind: str, messages: list[bytes]) -> list[bytes]:
-        """Return the messages for which there was no room."""
+        """Return the messages for which there was no capacity."""
         try:
             sent = self._sockets.send_all(self._place(address, kind), messages)
         except BadMessageError as error:
@@ -196,7 +199,7 @@ class ExecutorSender:
             self._reports.append(SendReport(SendOutcome.DROPPED, address, kind, message))
 
     def _retry(self, now: float) -> None:
-        """Send held messages while there is room, and drop those that were held for too long."""
+        """Send held messages while there is capacity, and drop those that were held for too long."""
         self._retry_at = now + RETRY_S
         held = self._held
         for address in list(itertools.islice(held, MAX_RETRIED)):

@@ -2,7 +2,7 @@
 
 Executors report their status and answer pins. The Policy sends pins, and says which executors have died.
 Peers say where functions are pinned. The sender says which executors take no more messages. Executors that
-are silent for too long are removed. The end of an original executor shows at its port (`port_watch.py`).
+are silent for too long are removed. The end of a Cloudburst executor shows at its port (`port_watch.py`).
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 DEPART_FLUSH_MS: Final = 100
 """Time to send the queued messages to a departing executor."""
 DRAIN_S: Final = 0.3
-"""An original executor has this time for its latest DAG calls, before an unpin ends its process."""
+"""A Cloudburst executor has this time for its latest DAG calls, before an unpin ends its process."""
 
 
 class ExecutorUpdates:
@@ -81,11 +81,11 @@ class ExecutorUpdates:
         self._verdicts: dict[Address, int] = {}
         """The processes whose deaths Ray has reported before the calls were restored."""
         self._silent: dict[Address, float] = {}
-        """When each silent executor was removed. An original one may still run its calls."""
+        """When each silent executor was removed. A Cloudburst one may still run its calls."""
         self._unheard: dict[Address, float] = {}
-        """Original executors that may have restarted unnoticed at some time, and have not reported since."""
+        """Cloudburst executors that may have restarted unnoticed, and have not reported since."""
         self._unpins: dict[Address, dict[bytes, None]] = {}
-        """Unpins that wait until an original executor has finished its calls.
+        """Unpins that wait until a Cloudburst executor has finished its calls.
 
         Otherwise the executor would read them first and exit, and the calls would be lost.
         """
@@ -147,10 +147,10 @@ class ExecutorUpdates:
                 "--kvs, or use --join in place of executor.scheduler_ips.",
             )
 
-    # --- the processes of original executors ---
+    # --- the processes of Cloudburst executors ---
 
     def follow_ports(self, now: float) -> None:
-        """Handle what has happened to the connections to original executors."""
+        """Handle what has happened to the connections to Cloudburst executors."""
         for address, state in self._out.ports.changes():
             if state is BROKEN:
                 self._unheard[address] = now
@@ -161,7 +161,7 @@ class ExecutorUpdates:
                 self._on_gone(address, now)
 
     def _look_for_restart(self, address: Address, message: internal_pb2.ThreadStatus, now: float) -> None:
-        """Handle an end of an original executor's process that comes before this status."""
+        """Handle an end of a Cloudburst executor's process that comes before this status."""
         self.follow_ports(now)
         executor = self._table.executors.get(address)
         had_functions = executor is not None and executor.listed and not executor.unpinned
@@ -173,7 +173,7 @@ class ExecutorUpdates:
             self._owner.handed_over.on_between_calls(address, now, since)
 
     def _on_gone(self, address: Address, now: float) -> None:
-        """Fail the calls of an original executor whose process has ended, and let its pins move."""
+        """Fail the calls of a Cloudburst executor whose process has ended, and let its pins move."""
         self._unheard.pop(address, None)
         self._unpins.pop(address, None)
         self._out.give_up(address)
@@ -267,8 +267,8 @@ class ExecutorUpdates:
     def remove_silent(self, now: float) -> None:
         """Remove the executors that have been silent for too long.
 
-        Original executors do not report while a function runs, so they get more time to finish their calls.
-        For the calls of our executors see `core/calls/sessions.py`.
+        Cloudburst executors do not report while a function runs, so they get more time to finish their calls.
+        For the calls of native executors see `core/calls/sessions.py`.
         """
         for address in self._table.remove_silent(now, self._config.constants.heartbeat_s):
             log.warning("executor=%s:%d missed its heartbeats and is removed", *address)
@@ -438,7 +438,7 @@ class ExecutorUpdates:
         table.merge_locations(accepted, now)
 
     def set_retired(self, pins: frozenset[tuple[Address, str]]) -> None:
-        """Set the functions that original executors hold only for deleted DAGs."""
+        """Set the functions that Cloudburst executors hold only for deleted DAGs."""
         self._table.retired = pins
 
     def set_cached_keys(self, keys: dict[str, list[str]]) -> None:

@@ -113,7 +113,7 @@ class RequestForwarding:
         def answered(reply: Reply | None, error: BaseException | None) -> None:
             self._mailbox.put(lambda now: self._answered(request, kind, size, reply, error, now))
 
-        # The worker always has room, because `MAX_FORWARDED` is smaller than its limit.
+        # The worker always has capacity, because `MAX_FORWARDED` is smaller than its limit.
         kind.worker.ask(self._scheduler, "request", (port, body, request.deadline, request.id), answered)
 
     def sweep(self, now: float) -> None:

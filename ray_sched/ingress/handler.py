@@ -6,7 +6,7 @@ Events only change the table and leave effects. `flush` ends each turn of the lo
 
 | stage | what happens | why here |
 | --- | --- | --- |
-| decide | held calls go on, and waiting ones get executors | the events of the turn have made room |
+| decide | held calls go on, and waiting ones get executors | the events of the turn have freed capacity |
 | record | the journal and the ledger get the table's changes | the next Ingress must know what was sent |
 | send | answers and runs leave | somebody waits for them |
 | follow up | commits, writes to the store, reports to the Policy | they would delay the messages |
@@ -215,7 +215,7 @@ class CallHandler:
 
     @property
     def waiting_calls(self) -> int:
-        """The number of calls that wait for an executor with room."""
+        """The number of calls that wait for an executor with capacity."""
         return self._waiting.count
 
     @property
@@ -233,7 +233,7 @@ class CallHandler:
     # --- the end of a turn ---
 
     def flush(self, now: float) -> None:
-        """Send the calls for which there is room, and carry out the effects of all events so far."""
+        """Send the calls for which there is capacity, and carry out the effects of all events so far."""
         has_work = now >= self.jobs.due_at or self._waiting.count or any(self._pending) or self._out.has_work
         if has_work:
             self.work.go_on(now)
@@ -265,7 +265,7 @@ class CallHandler:
             self._journal.save()
 
     def before_replies(self) -> None:
-        """Save, and send the new calls. Original clients poll for a result from their reply on."""
+        """Save, and send the new calls. Cloudburst clients poll for a result from their reply on."""
         if self.startup.phase is not RESTORING:
             self._journal.save()
             if self._effects.to_cloudburst:

@@ -251,7 +251,7 @@ class JobFile:
         return bool(self._read("SELECT 1 FROM parts WHERE key = ? LIMIT 1", key))
 
     def check_space(self, size: int) -> None:
-        """Raise KvsError unless the disk, or the file itself, has room for new jobs of this size."""
+        """Raise KvsError unless the disk, or the file itself, has space for new jobs of this size."""
         with self._as_kvs_error():
             disk = os.statvfs(self.path)
         if disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES + 2 * size:

@@ -79,7 +79,7 @@ class JournalWriter:
         else:
             try:
                 yield from self._rewrite_in_slices()
-            except OSError:  # there may be room without the second file
+            except OSError:  # there may be space without the second file
                 self._rewrite_at_once()
             finally:
                 self._changed = None

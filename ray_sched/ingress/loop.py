@@ -303,7 +303,7 @@ class IngressLoop:
         )
 
     def _listen_to_executors(self, socket: Socket) -> None:
-        """Handle statuses, and what happens to the ports of original executors."""
+        """Handle statuses, and what happens to the ports of Cloudburst executors."""
         executors, port = self.executors, ports.STATUS
 
         def on_ports(events: Socket, now: float) -> bool:
@@ -329,7 +329,7 @@ class IngressLoop:
         )
 
     def _limit(self, port: int) -> Limit:
-        if port == ports.STATUS:  # statuses carry the results of our executors
+        if port == ports.STATUS:  # statuses carry the results of native executors
             return Limit(MAX_VALUE_BYTES)
         if port in SMALL:
             return Limit(self._config.constants.max_control_bytes)
@@ -445,7 +445,7 @@ class IngressLoop:
     def _about(self) -> str:
         """Return what the group tells a client about itself."""
         config, executors = self._config, self.calls.table.executors.values()
-        # A group that starts no executors may wait for original ones.
+        # A group that starts no executors may wait for Cloudburst ones.
         starts_native = bool(config.ray_address or config.executors_on_host)
         are_all_native = all(each.takes_runs for each in executors) if executors else starts_native
         sessions = self.calls.owner.sessions.by_address.values()

@@ -1,4 +1,4 @@
-"""Finds out when the process of an original executor ends.
+"""Finds out when the process of a Cloudburst executor ends.
 
 Such an executor reports neither its end nor its restart. The connection on which its statuses come proves
 nothing either: the executor may open a new one for each status, and a firewall may close an idle one.
@@ -40,7 +40,7 @@ _TRANSITIONS: Final = {
 
 
 class PortWatch:
-    """The connections to the ports of original executors. Use it only in the loop's thread."""
+    """The connections to the ports of Cloudburst executors. Use it only in the loop's thread."""
 
     def __init__(self, context: zmq.Context[Socket], layout: Layout, keys: Keys | None) -> None:
         self.states: dict[Address, PortState] = {}

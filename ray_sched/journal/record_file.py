@@ -40,7 +40,7 @@ class RecordFile:
             os.posix_fallocate(file.fileno(), 0, size)  # otherwise a full disk would end the process later
             self._map = mmap.mmap(file.fileno(), 0)
         self.size = len(self._map)
-        # The map's position is always that of the next record, behind the room for its length.
+        # The map's position is always that of the next record, behind the space for its length.
         self._map.seek(max((end for _, end, _ in read(self._map)), default=0) + LENGTH_BYTES)
 
     def is_removed(self) -> bool:
@@ -52,7 +52,7 @@ class RecordFile:
         return self._map[: self._map.tell() - LENGTH_BYTES]
 
     def append(self, record: bytes) -> int | None:
-        """Add a record that `marshal` made. Returns its position, or None if there is no room for it."""
+        """Add a record that `marshal` made. Returns its position, or None if there is no space for it."""
         start = self._map.tell()
         try:
             self._map.write(record + END)
@@ -63,7 +63,7 @@ class RecordFile:
         return start
 
     def append_growing(self, record: bytes) -> None:
-        """Add a record, and make the file larger if it has no room. Raises OSError."""
+        """Add a record, and make the file larger if it has no space. Raises OSError."""
         if self.append(record) is None:
             more = len(record) + GROWTH_BYTES
             with self.path.open("r+b") as file:
@@ -163,7 +163,7 @@ class PendingRecords(Generic[Record]):
         self.renew()
 
     def renew(self) -> None:
-        """Write the file again if it was removed, as far as there is room."""
+        """Write the file again if it was removed, as far as there is space."""
         with self._lock, suppress(OSError):
             if not self._is_closed and self._file.is_removed():
                 self._rewrite(0)
@@ -193,6 +193,6 @@ class PendingRecords(Generic[Record]):
             self._starts.clear()
 
     def _rewrite(self, more: int) -> None:
-        """Replace the file by one without removed records, and with as much free room as it uses."""
+        """Replace the file by one without removed records, and with as much free space as it uses."""
         self._file, starts = self._file.replaced_by([*map(self._file.record, self._starts.values())], more)
         self._starts = dict(zip(self._starts, starts, strict=True))

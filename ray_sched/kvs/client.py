@@ -1,4 +1,4 @@
-"""A thread-safe client of Anna's protocol, for the embedded store and for an original Anna.
+"""A thread-safe client of Anna's protocol, for the embedded store and for Anna.
 
 All network traffic goes through one thread. `ray_sched.kvs.exchange` explains the protocol and decides what
 to send.
@@ -61,7 +61,7 @@ OFFSETS: Final = [
     for offset in reversed(range(20, KVS_CLIENT_OFFSETS))
     if KVS_CLIENT_ADDRESS + offset not in MGMT_PORTS
 ]
-"""The port offsets to try, the highest first, because original clients need their thread id plus 10."""
+"""The port offsets to try, the highest first, because Cloudburst clients need their thread id plus 10."""
 MAX_SERVER_SOCKETS: Final = 256
 MAX_OPERATIONS: Final = 100_000
 """How many operations may be in flight."""
@@ -231,7 +231,7 @@ class KvsClient:
     def put_bytes(self, key: str, value: bytes) -> None:
         """Write a last-writer-wins key.
 
-        Our store always takes the new value. In an original Anna, a value that another client wrote shortly
+        Our store always takes the new value. In Anna, a value that another client wrote shortly
         before may win.
         """
         self._wait(self.put_bytes_future(key, value))
@@ -479,7 +479,7 @@ def _bind(
 ) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes]]:
     """Bind and return the sockets for responses and for addresses.
 
-    Ports with an offset are preferred, as original clients use them. But stores answer at any port.
+    Ports with an offset are preferred, as Cloudburst clients use them. But stores answer at any port.
     """
 
     def bound(port: int) -> zmq.Socket[bytes]:

@@ -9,7 +9,7 @@ requests:
 
 Each answer is a message of its own to one of the client's ports, so requests have ids. An answer may cover
 only some of the keys that were asked for, come late, or never come. What is still missing is requested again,
-with new ids, after a pause. So a write may arrive twice. Late answers count, too.
+with new ids, after a backoff. So a write may arrive twice. Late answers count, too.
 
 `Exchange` decides what to send and what answers mean: it takes operations, messages and times, and returns
 effects, which `ray_sched.kvs.client` carries out.
@@ -37,7 +37,7 @@ Results = dict[str, Lattice | None]
 M = TypeVar("M", anna.KeyAddressResponse, anna.KeyResponse)
 
 FIRST_BACKOFF_S: Final = 0.02
-"""Mean pause after the first try. Each further pause is twice as long, up to `LONGEST_BACKOFF_S`."""
+"""Mean backoff after the first try. Each further backoff is twice as long, up to `LONGEST_BACKOFF_S`."""
 LONGEST_BACKOFF_S: Final = 0.5
 SLOWEST_BYTES_PER_S: Final = 1 << 20
 """A large request gets extra time: as long as its bytes take at this speed."""
@@ -247,7 +247,7 @@ class Exchange:
         return [effect for each in [*self._operations.values()] for effect in self._fail(each, error)]
 
     def tick(self, now: float) -> list[Effect]:
-        """Handle the time-outs and pauses that have ended."""
+        """Handle the time-outs and backoffs that have ended."""
         effects: list[Effect] = []
         while (due := self.next_due()) is not None and due <= now:
             operation = self._operations[heapq.heappop(self._timers)[1]]
@@ -307,7 +307,7 @@ class Exchange:
             elif is_current and server:
                 reason = f"{server} returned {anna.AnnaError.Name(result.error)} for {result.key!r}"
                 self._refuse(operation, result.key, reason)
-        # After a late answer, the next try goes on, or begins after a pause.
+        # After a late answer, the next try goes on, or begins after a backoff.
         return self._settle(operation, now) if is_current or not operation.pending else []
 
     def _match(self, kind: type[M], message: bytes) -> tuple[M, Operation, bool] | None:
@@ -433,7 +433,7 @@ class Exchange:
         return [] if any(operation.pending.values()) else self._retry(operation, now)
 
     def _retry(self, operation: Operation, now: float) -> list[Effect]:
-        """Start a pause, or give up after the last try."""
+        """Start a backoff, or give up after the last try."""
         if operation.tries > self._retries:
             return self._fail(operation, self._failure(operation))
         operation.pending = dict.fromkeys(operation.pending, "")
@@ -478,7 +478,7 @@ class Exchange:
 
 
 def _error_in(operation: Operation, result: anna.KeyTuple) -> int:
-    """Return the error of an answer. For two cases, an original Anna shows it only in the lattice type."""
+    """Return the error of an answer. For two cases, Anna shows it only in the lattice type."""
     if operation.type == anna.GET and result.error == anna.KEY_DNE and result.lattice_type:
         return anna.NO_ERROR  # the key exists, and its value is empty
     if operation.type == anna.PUT and not result.error:

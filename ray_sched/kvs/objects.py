@@ -19,7 +19,9 @@ from ray_sched.serialization.values import dumps, dumps_as_cloudburst, loads
 
 
 def object_in(lattice: Lattice) -> Any:
-    """Return the object that a key holds. A set becomes a list, because original clients store lists as sets.
+    """Return the object that a key holds.
+
+    A set becomes a list, because Cloudburst clients store lists as sets.
 
     Of several concurrent causal writes, return the first in byte order. Raises BadMessageError.
     """
@@ -43,5 +45,5 @@ def payload_of(lattice: Lattice) -> bytes:
 
 def set_lattice(members: Iterable[Any], as_cloudburst: bool = False) -> SetLattice:
     """Return a set for the store, where two members are equal if their bytes are. With `as_cloudburst`, these
-    are the bytes that original programs write."""
+    are the bytes that Cloudburst programs write."""
     return SetLattice(frozenset(map(dumps_as_cloudburst if as_cloudburst else dumps, members)))

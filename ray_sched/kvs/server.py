@@ -103,7 +103,7 @@ class KvsServer:
         connections = raise_socket_limit(context)
         self._authenticator = Authenticator(context, self._keys, self._users)
         try:
-            # Original clients pick one of Anna's routing threads.
+            # Cloudburst clients pick one of Anna's routing threads.
             routing = [self._bound(context, KVS_ROUTING + thread) for thread in range(KVS_ROUTING_THREADS)]
             storage = self._bound(context, KVS_STORAGE)
             self._store = self._open()

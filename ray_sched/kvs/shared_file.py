@@ -145,7 +145,7 @@ class SharedConnection(sqlite3.Connection):
         self._locks.take(_STORE, timeout_s)
 
     def free_bytes(self) -> int:
-        """Return the room on the file's disk, also after its folder was removed. Raises OSError."""
+        """Return the space on the file's disk, also after its folder was removed. Raises OSError."""
         disk = os.fstatvfs(self._locks.file)
         return disk.f_bavail * disk.f_frsize
 

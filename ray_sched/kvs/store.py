@@ -45,9 +45,9 @@ MAX_WITH_GIVEN: Final = 1 / 2
 """A large argument is refused if it would fill the store beyond this share. It can travel in a message."""
 MIN_RECHECK_S: Final = 10.0
 MAX_RECHECK_S: Final = 3600.0
-"""The limits of the pause before an expired key that a job needs is checked again.
+"""The limits of the delay before an expired key that a job needs is checked again.
 
-Within them, the pause is as long as the key is overdue.
+Within them, the delay is as long as the key is overdue.
 """
 
 
@@ -85,7 +85,7 @@ class Store:
     nothing waits for the disk.
 
     `max_bytes` limits the memory. With `scratch`, large values count as well: a temporary folder is often in
-    memory, and the journals need room there.
+    memory, and the journals need space there.
     """
 
     def __init__(
@@ -249,7 +249,7 @@ class Store:
         elif key in self._values:
             now = self._clock()
             self._set_expiry(key, min(now, self._expiries.get(key, now)))
-            if share := self._share_of(key):  # a key that stays cannot make room for others
+            if share := self._share_of(key):  # a key that stays cannot make space for others
                 self.on_failure(partial(share.set, key, share.set(key, 0)))
 
     def _is_used(self, key: str) -> bool:
@@ -273,7 +273,7 @@ class Store:
         return bool(self.large.has_unused or self._results.excess() or self._functions.excess())
 
     def expire(self) -> None:
-        """Remove expired keys, and the oldest results and large functions if they take too much room."""
+        """Remove expired keys, and the oldest results and large functions if they take too much space."""
         now, shares = self._clock(), (self._results, self._functions)
         is_due = self._next_expiries and self._next_expiries[0][0] <= now
         if not is_due and not any(share.excess() for share in shares):
@@ -295,7 +295,7 @@ class Store:
     # --- large values ---
 
     def check_space(self, key: str, added_bytes: int) -> None:
-        """Raise StoreFullError if there is no room for a new value of this key that counts this much."""
+        """Raise StoreFullError if there is no space for a new value of this key that counts this much."""
         value = self._values.get(key)
         if self.bytes + added_bytes - (0 if value is None else value.bytes) > self._max_bytes_for(key):
             raise self._full()
@@ -341,7 +341,7 @@ class Store:
     def batch(self) -> Iterator[None]:
         """Commit all writes of the block together at its end, or none if it raises.
 
-        Raises KvsError, and DiskFullError if the disk has no room.
+        Raises KvsError, and DiskFullError if the disk has no space.
         """
         if self._batch is not None:
             raise KvsError("a batch of writes is already open")

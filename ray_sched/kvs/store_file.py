@@ -61,16 +61,16 @@ CHECKPOINT_PAGES: Final = 500
 SPLIT_BYTES: Final = 50 * PAGE_BYTES
 """An upper bound for the size of the pages that SQLite splits for one write."""
 CHECKED_BYTES: Final = 1 << 20
-"""After writing this many bytes, the store checks again how much room the disk has."""
+"""After writing this many bytes, the store checks again how much space the disk has."""
 RESERVE_BYTES: Final = 1 << 22
-"""The room on the disk that only deleting and opening may use.
+"""The space on the disk that only deleting and opening may use.
 
-SQLite's log also gets this much room from the start. It stays shorter, unless a single write is larger.
+SQLite's log also gets this much space from the start. It stays shorter, unless a single write is larger.
 """
 
 
 class DiskFullError(KvsError):
-    """The disk has no room for the write."""
+    """The disk has no space for the write."""
 
 
 @dataclass(slots=True)
@@ -142,7 +142,7 @@ def _connect(path: str, timeout_s: float, synchronous: str) -> SharedConnection:
     if os.path.isdir(path):
         raise KvsError(f"the store cannot open {path}: it is a folder; set kvs.path to a file")
     with _as_kvs_error(path), ExitStack() as on_failure:
-        if _is_disk_full(path) and not is_open(path):  # SQLite needs room for its log even to read
+        if _is_disk_full(path) and not is_open(path):  # SQLite needs space for its log even to read
             _free_reserve(path)
         connection = on_failure.enter_context(closing(SharedConnection(path, timeout_s)))
         with read_only(path, timeout_s) as reader:
@@ -236,7 +236,7 @@ class StoreFile:
     def __init__(self, path: str, lock_timeout_s: float, *, scratch: bool) -> None:
         self.path = os.path.realpath(path)
         self._budget_bytes = 0
-        """How much may be written before the room on the disk is checked again."""
+        """How much may be written before the space on the disk is checked again."""
         self._upgrading = ExitStack()
         self._connection = _connect(self.path, lock_timeout_s, "OFF" if scratch else "NORMAL")
         try:
@@ -316,7 +316,7 @@ class StoreFile:
             raise KvsError(f"the store could not read {self.path}: {error}") from error
 
     def commit(self, batch: Batch) -> None:
-        """Write a batch as a whole or not at all. Raises DiskFullError if there is no room."""
+        """Write a batch as a whole or not at all. Raises DiskFullError if there is no space."""
         try:
             try:
                 self._write(batch)
@@ -324,7 +324,7 @@ class StoreFile:
                 if not batch.only_removes:
                     raise
                 _free_reserve(self.path)
-                self._connection.checkpoint()  # makes room in the log
+                self._connection.checkpoint()  # makes space in the log
                 self._write(batch)
                 self._connection.checkpoint()
                 self._keep_reserve()
@@ -389,7 +389,7 @@ class StoreFile:
                 raise DiskFullError(f"the disk of {self.path} is full")
 
     def _keep_reserve(self) -> None:
-        """Allocate the room for deleting, as far as there is any."""
+        """Allocate the space for deleting, as far as there is any."""
         with suppress(OSError):
             _allocate(f"{self.path}-wal", 0)
         try:
@@ -416,7 +416,7 @@ def sync_folder(path: str) -> None:
 
 
 def reserve_space_to_open(path: str) -> None:
-    """Allocate the reserve of a closed store, as far as there is room, so that it opens on a full disk."""
+    """Allocate the reserve of a closed store, as far as there is space, so that it opens on a full disk."""
     with suppress(OSError):
         for size in range(SPLIT_BYTES, RESERVE_BYTES + 2 * SPLIT_BYTES, SPLIT_BYTES):  # the log and its index
             _allocate(f"{os.path.realpath(path)}-reserve", os.O_CREAT, size)

@@ -1,8 +1,8 @@
-"""Timestamps of last-writer-wins values, on the scale of the original clients.
+"""Timestamps of last-writer-wins values, on the scale of the Cloudburst clients.
 
-A timestamp is the Unix time in tenths of a second. A finer scale would win against all values of the original
-clients for ever, and counting up would win against their later writes. So two writes within 100 ms may have
-the same timestamp. Stores then keep the one that arrives later.
+A timestamp is the Unix time in tenths of a second. A finer scale would win against all values of the
+Cloudburst clients for ever, and counting up would win against their later writes. So two writes within 100 ms
+may have the same timestamp. Stores then keep the one that arrives later.
 """
 
 from __future__ import annotations

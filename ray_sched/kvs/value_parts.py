@@ -1,6 +1,6 @@
 """Large values in parts, as they are sent and as they lie in the store's file.
 
-Each part takes about a millisecond, so requests of others are served in between. Original clients send and
+Each part takes about a millisecond, so requests of others are served in between. Cloudburst clients send and
 read whole values.
 """
 

@@ -1,7 +1,7 @@
 """GETs that the store answers later, because their key does not exist yet.
 
-Our clients say how long they want to wait (`wait_ms`). Original clients cannot: they poll, by asking for a
-key in a loop. So if such a client repeats the GET of a missing key at once, it waits for `POLL_WAIT_S`. Its
+Native clients say how long they want to wait (`wait_ms`). Cloudburst clients cannot: they poll, by asking for
+a key in a loop. So if such a client repeats the GET of a missing key at once, it waits for `POLL_WAIT_S`. Its
 next request ends that wait, so that it gets its answers in the order of its requests.
 """
 
@@ -26,7 +26,7 @@ POLL_PERIOD_S: Final = 0.05
 
 
 class _Miss(NamedTuple):
-    """The latest request of an original client, if that was a GET of a missing key."""
+    """The latest request of a Cloudburst client, if that was a GET of a missing key."""
 
     key: str
     at: float
@@ -53,7 +53,7 @@ class WaitingReads:
         if miss is not None and (earlier := self._take(miss.key, miss.number)) is not None:
             to_serve.append(earlier)
         wants_wait = request.wait_ms > 0
-        may_poll = not request.reads_parts  # our clients set it
+        may_poll = not request.reads_parts  # native clients set it
         if not (wants_wait or may_poll) or (key := self._missing_key(request)) is None:
             to_serve.append(request)
         elif wants_wait:

@@ -1,4 +1,4 @@
-"""The store as original programs use it, in their clients and in their functions."""
+"""The store as Cloudburst programs use it, in their clients and in their functions."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from ray_sched.wire.codec import check_name
 
 
 def put_as_cloudburst(kvs: KvsClient, key: str, value: Any) -> None:
-    """Store a value in the bytes that original programs write. Sets at one store key are united."""
+    """Store a value in the bytes that Cloudburst programs write. Sets at one store key are united."""
     if not isinstance(value, set):
         # Empty bytes are pickled, because an empty value stands for a deleted key.
         kvs.put_bytes(key, dumps_as_cloudburst(value) or dumps(value))
         return
     try:
         kvs.put(key, set_lattice(value, as_cloudburst=True))
-    except LatticeMismatchError:  # it holds an ordinary value, perhaps a set from one of our clients
+    except LatticeMismatchError:  # it holds an ordinary value, perhaps a set from a native client
         lattice = kvs.get(key)
         held = None if lattice is None else object_in(lattice)
         members = held | value if isinstance(held, (set, frozenset)) else value

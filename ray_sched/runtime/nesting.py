@@ -1,4 +1,4 @@
-"""Calls that functions make: their depth, and making room on the executor while a function waits.
+"""Calls that functions make: their depth, and lending capacity on the executor while a function waits.
 
 A call from outside has depth 0. A call that a function makes is one deeper than the function's own call.
 While a function waits for a result, its executor runs only deeper calls. So the deepest call always finds
@@ -81,7 +81,7 @@ class Caller:
     read_variables: frozenset[str] = field(default=frozenset(), init=False)
     """The environment variables that it has read, and that were reported to its program."""
     polled_at: float = field(default=math.inf, init=False)
-    """When it first asked whether a pending call is done, or last made room for one."""
+    """When it first asked whether a pending call is done, or last lent capacity for one."""
 
     @property
     def program(self) -> str:
@@ -255,7 +255,7 @@ def program_of_calls() -> str:
 def foreign_sender() -> str:
     """Return the host of the scheduler that has sent this thread's call; "" if it is the executor's own.
 
-    An original scheduler does not name itself, and counts as the own one.
+    A Cloudburst scheduler does not name itself, and counts as the own one.
     """
     function = current()
     session = function.requests[0].owner if function is not None and function.requests else None
@@ -286,7 +286,7 @@ def waiting() -> AbstractContextManager[None]:
 
 
 def keeping_executor() -> AbstractContextManager[None]:
-    """Return a context in which this thread's waits make no room: it waits for the group, not for a call."""
+    """Return a context in which waiting lends no capacity. Use it to wait for the group, not for a call."""
     function = current()
     if function is None:
         return _NOTHING_TO_LEND
@@ -302,7 +302,7 @@ def waiting_for_reader() -> AbstractContextManager[None]:
 def polling_wait_s() -> float:
     """Return how long `Future.done` has to wait in this thread.
 
-    A function that polls makes room for `LENDING_S` after each `POLLING_S`: the call may find no other
+    A function that polls lends capacity for `LENDING_S` after each `POLLING_S`: the call may find no other
     executor.
     """
     if (function := current()) is None or function.is_async:
@@ -320,7 +320,7 @@ _awaiting: set[ExitStack] = set()
 
 
 class Awaited(Generic[T]):
-    """Awaits something that a call delivers. A function with its own event loop makes room meanwhile."""
+    """Awaits something that a call delivers. A function with its own event loop lends capacity meanwhile."""
 
     def __init__(self, work: Awaitable[T]) -> None:
         self._work = work

@@ -55,7 +55,7 @@ class RemoteTraceback(Exception):
 def error_of(value: cb.Value, refused: RefusedError, what: str, why: str) -> BaseException:
     """Return the exception for an error value.
 
-    `refused` is the error in its body, which is all that original programs send. `what` names the call, and
+    `refused` is the error in its body, which is all that Cloudburst programs send. `what` names the call, and
     `why` is the command that shows what happened to it.
     """
     remote = value.error

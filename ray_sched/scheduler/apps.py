@@ -71,7 +71,7 @@ class Apps:
         self._deadlines: dict[str, float] = {}
         """The deadlines of the starting releases, by kind."""
         self._left_to_lender: dict[str, int] = {}
-        """For each starting release without room: how many executors the serving one keeps meanwhile."""
+        """For each starting release without capacity: how many executors the serving one keeps meanwhile."""
         self._following = threading.Lock()
         self._followed_at = 0
         """The timestamp of the primary's table that was read last."""
@@ -276,7 +276,7 @@ class Apps:
         return wanted
 
     def _advance(self, table: ReleaseTable, release: AppRelease, supply: ReleaseSupply) -> None:
-        """Let a starting release serve or fail, or make room for it, as its executor's state requires."""
+        """Let a starting release serve or fail, or free capacity for it, as its executor's state requires."""
         kind, timeout_s = kind_of(release), release.settings.timeout_s
         deadline = self._deadlines.setdefault(kind, time.monotonic() + timeout_s)
         if supply.ready:

@@ -1,6 +1,6 @@
 """Keep functions and DAGs in the key-value store.
 
-The original Cloudburst uses the same store keys for functions (`funcs/NAME`), for their index
+Cloudburst uses the same store keys for functions (`funcs/NAME`), for their index
 (`funcs/index-allfuncs`), and for DAGs (the DAG's name). Each public function and each DAG also has a
 *record* below `ray_sched/catalog/`, with what only our groups know. A deleted DAG leaves an empty value and
 its record. Deleted DAGs that still have calls are at `ray_sched/draining/GROUP`.
@@ -205,7 +205,7 @@ class CatalogStore:
     def _next_version(self, key: str) -> int:
         """Return the next version of a causal value. A higher version replaces the stored one.
 
-        The first version is 1, as in original programs.
+        The first version is 1, as in Cloudburst programs.
         """
         stored = self._kvs.get(key)
         version = stored.vector_clock.get("base", 0) + 1 if isinstance(stored, SingleCausal) else 1

@@ -342,7 +342,7 @@ class DagCatalog:
             self._unnamed.keep(names, time.monotonic())
 
     def _unpin_abandoned(self) -> None:
-        """Release the pins of DAGs with generated names whose programs have ended, if pins take room."""
+        """Release the pins of DAGs with generated names whose programs have ended, if pins use capacity."""
         if not self._has_scarce_pins:
             return
         try:
@@ -362,7 +362,7 @@ class DagCatalog:
             abandoned = [name for name in pinned if self._unnamed.is_abandoned(name, time.monotonic())]
         if not abandoned:
             return []
-        # An original executor ends at an unpin, so its calls must have their results.
+        # A Cloudburst executor ends at an unpin, so its calls must have their results.
         keys = self._ingress.get("handed_over_keys", abandoned, timeout_s=self._answer_timeout_s)
         return [name for name in abandoned if not self._store.missing(keys[name])]
 

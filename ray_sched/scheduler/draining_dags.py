@@ -35,7 +35,7 @@ SENT_CALLS_S: Final = 10 * LATE_S
 class _Drain:
     began: float = field(default_factory=time.monotonic)
     missing: set[str] = field(default_factory=set)
-    """The store keys of the results that original executors have not written yet."""
+    """The store keys of the results that Cloudburst executors have not written yet."""
     missing_since: float = 0.0
 
 
@@ -48,7 +48,10 @@ class DrainingDags:
         self._policy = ActorClient(config.group_name, names.POLICY)
         self._timeout_s = config.constants.request_timeout_s
         self._result_timeout_s = self._timeout_s * 0.5
-        """The time for the next result of idle original executors. Its caller may have removed it already."""
+        """The time for the next result of idle Cloudburst executors.
+
+        Its caller may have removed it already.
+        """
         self._drains: dict[DagId, _Drain] = {}
         self._stored: list[DagId] = []
         self._lock = threading.Lock()

@@ -1,4 +1,4 @@
-"""Reads the arrays of original Cloudburst clients, which `pyarrow.serialize` has written.
+"""Reads the arrays of Cloudburst clients, which `pyarrow.serialize` has written.
 
 pyarrow no longer has that function, but it can still read the parts of its format:
 

@@ -1,4 +1,4 @@
-"""Lets NumPy 1, which original programs have, load the pickles of NumPy 2.
+"""Lets NumPy 1, which Cloudburst programs have, load the pickles of NumPy 2.
 
 NumPy 2 has renamed `numpy.core` to `numpy._core`, and its pickles name that package. Both versions load the
 old name. So it takes the place of the new one, in the finished pickle.

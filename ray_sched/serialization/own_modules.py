@@ -87,8 +87,8 @@ def find() -> int:
 def set_has_program(has_program: bool) -> None:
     """Say whether a program's modules are in this process.
 
-    An executor has none while it runs functions of original clients. These expect that whatever it can import
-    is pickled by name, so `find` counts no module as the program's own then.
+    An executor has none while it runs functions of Cloudburst clients. These expect that whatever it can
+    import is pickled by name, so `find` counts no module as the program's own then.
     """
     global _count, _has_program
     if has_program != _has_program:

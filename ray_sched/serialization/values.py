@@ -37,7 +37,7 @@ MAX_ERROR_BYTES: Final = 1_000_000
 MAX_TEXT: Final = MAX_ERROR_BYTES // 10
 """The most characters of an error's text that are sent."""
 PROTOCOL: Final = 4
-"""The highest pickle protocol that all original programs can read. Those on Python 3.8 or later write 5."""
+"""The highest pickle protocol that all Cloudburst programs can read. Those on Python 3.8 or later write 5."""
 ANY_BYTES: Final = "application/octet-stream"
 _MEDIA_TYPES: Final = {
     b"\x89PNG\r\n\x1a\n": "image/png",
@@ -279,7 +279,7 @@ def dumps(obj: Any, *, by_name: bool = False) -> bytes:
 
 
 def to_value_for_all(obj: Any) -> cb.Value:
-    """Return an object as `to_value` does, for readers that may be original programs with NumPy 1."""
+    """Return an object as `to_value` does, for readers that may be Cloudburst programs with NumPy 1."""
     value = to_value(obj)
     if value.type == cb.DEFAULT and type(obj) not in _PLAIN:
         body = value.body
@@ -338,15 +338,15 @@ def is_same(obj: Any, raw: bytes) -> bool:
 
 
 def forms_of(obj: Any) -> list[bytes]:
-    """Return an object as the different versions of our and the original programs serialize it.
+    """Return an object as the different versions of our and the Cloudburst programs serialize it.
 
-    Original executors compare these bytes. Raises what pickling the object raises.
+    Cloudburst executors compare these bytes. Raises what pickling the object raises.
     """
     return [*dict.fromkeys((dumps(obj), dumps_as_cloudburst(obj)))]
 
 
 def dumps_as_cloudburst(obj: Any) -> bytes:
-    """Serialize an object into the bytes that original programs write on Python 3.8 or later.
+    """Serialize an object into the bytes that Cloudburst programs write on Python 3.8 or later.
 
     They pickle with protocol 5, and do not pickle bytes. Raises what pickling the object raises.
     """
@@ -361,7 +361,7 @@ def dumps_as_cloudburst(obj: Any) -> bytes:
 
 
 def error_value(text: str, code: cb.CloudburstError) -> tuple[str, bytes]:
-    """Return the original Cloudburst's result for a failed call: 'ERROR: <text>' and a GenericResponse."""
+    """Return Cloudburst's result for a failed call: 'ERROR: <text>' and a GenericResponse."""
     return f"ERROR: {sendable(text)}", cb.GenericResponse(success=False, error=code).SerializeToString()
 
 
@@ -380,7 +380,7 @@ def failure(
     traceback: str = "",
     function: str = "",
 ) -> bytes:
-    """Return a serialized error value. Our clients use the additional fields to raise the exception."""
+    """Return a serialized error value. Native clients use the additional fields to raise the exception."""
     value = to_value(error_value(text, code))
     value.error.CopyFrom(
         cb.RemoteError(
@@ -398,7 +398,7 @@ def as_error(obj: Any) -> RefusedError | None:
 
 
 def stored_value(body: bytes) -> cb.Value:
-    """Parse a stored function. It is a serialized `Value`, or a bare pickle from an original client.
+    """Parse a stored function. It is a serialized `Value`, or a bare pickle from a Cloudburst client.
 
     Raises BadMessageError.
     """
@@ -416,7 +416,7 @@ def _unpickle(body: bytes) -> Any:
     try:
         return unpickling.load(body)
     except Exception as error:
-        # Original programs send bytes as they are. Only a real pickle has this start and this end.
+        # Cloudburst programs send bytes as they are. Only a real pickle has this start and this end.
         if body[:1] != b"\x80" or body[-1:] != b".":
             return body
         if isinstance(error, (pickle.UnpicklingError, EOFError)) and not _runs_code(body):
@@ -458,4 +458,4 @@ def _not_loaded(error: Exception) -> BadMessageError:
 
 
 NOT_FOUND: Final = dumps(("ERROR", cb.GenericResponse(error=cb.FUNC_NOT_FOUND).SerializeToString()))
-"""The result of a function that does not exist. The original Cloudburst sends it without a text."""
+"""The result of a function that does not exist. Cloudburst sends it without a text."""

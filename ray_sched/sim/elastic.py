@@ -1,7 +1,7 @@
 """A cluster that grows and shrinks: the real decisions about executors, and simulated nodes.
 
-Ray places executors on nodes with room, and its autoscaler starts nodes for the others. It stops a node that
-was empty for `NODE_IDLE_S`.
+Ray places executors on nodes with capacity, and its autoscaler starts nodes for the others. It stops a node
+that was empty for `NODE_IDLE_S`.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class ElasticNodes:
         self._limits = config.executor
         self._scaling = Scaling(CPU, config.executor.idle_timeout_s)
         self._pending = 0
-        """Executors for which no node has room."""
+        """Executors for which no node has capacity."""
         self._nodes: dict[str, float] = {}
         """The nodes that run or start, and when each was needed last. It runs from `_ready_at` on."""
         self._ready_at: dict[str, float] = {}
@@ -98,7 +98,7 @@ class ElasticNodes:
                 del self._nodes[ip], self._ready_at[ip]
 
     def _start_nodes(self, now: float) -> None:
-        """Start nodes for the pending executors that those which start have no room for."""
+        """Start nodes for the pending executors that those which start have no capacity for."""
         missing = self._pending - sum(len(self._on(ip)) for ip, at in self._ready_at.items() if at > now)
         for ip in dict.fromkeys(ip for ip, _ in self._executors):
             if missing > 0 and ip not in self._nodes:

@@ -85,7 +85,7 @@ class SimulatedGroup:
         self._flush()
 
     def _flush(self) -> None:
-        """Send the calls for which there is room, and the answers. Nothing is stored."""
+        """Send the calls for which there is capacity, and the answers. Nothing is stored."""
         now, effects = self._clock.now, self._owner.effects
         while self._owner.send_waiting(now):
             pass

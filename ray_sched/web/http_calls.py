@@ -126,7 +126,7 @@ class HttpCalls:
     def __init__(self, config: Config) -> None:
         self.kvs = KvsClient.of_group(config)
         peer = own_peer(config)
-        # Original executors cannot read HTTP arguments anyway.
+        # Cloudburst executors cannot read HTTP arguments anyway.
         peer.takes_stored_arguments = config.kvs.host == "embedded"
         contact = contact_of_actor(config, self.kvs, peer, serves_files=True)
         self._connection = contact.connection

@@ -23,7 +23,7 @@ from ray_sched.web.group_view import GroupView
 from ray_sched.web.statistics import RATE_S, WINDOW_S, Window
 
 _IDLE_S: Final = 5.0
-"""After a longer pause the statistics begin anew."""
+"""After a longer interval the statistics begin anew."""
 _RUNS: Final = 300
 """The most runs that all executors together send for one report."""
 _SHOWN: Final = 500

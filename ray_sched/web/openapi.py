@@ -152,7 +152,7 @@ class Signatures:
 
 
 def signature_in(body: bytes | None) -> Signature:
-    """Return a signature, or {} if it is not as our client writes it."""
+    """Return a signature, or {} if it is not as a native client writes it."""
     try:
         found = json.loads(body or b"")
         for parameter in found["parameters"]:

@@ -38,7 +38,7 @@ Users = frozenset[int]
 ALL_USERS: Final[Users] = frozenset()
 
 RETRY_S: Final = 0.05
-"""The pause before a check is repeated, for example because the process had no file descriptor left."""
+"""The delay before a check is repeated, for example because the process had no file descriptor left."""
 _ZAP_ADDRESS: Final = "inproc://zeromq.zap.01"
 _EVENTS: Final = int(zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_MONITOR_STOPPED)
 _DOMAIN, _KEY = 4, 8

@@ -1,10 +1,10 @@
 """Parsing messages, writing fields by hand where speed matters, and the replies to requests.
 
-A refused request gets a `GenericResponse` with one of the original error codes. The reason in words would
-change the bytes that original clients expect, so it is a second part of the reply, for clients that ask for
-it: ours add `WANTS_REASON` to their requests as a second part. An original scheduler fails at such a part. So
-our client first sends a connect request with `WANTS_REASON` as its only part. Only our scheduler adds a
-second part to the reply.
+A refused request gets a `GenericResponse` with one of the Cloudburst error codes. The reason in words would
+change the bytes that Cloudburst clients expect, so it is a second part of the reply, for clients that ask for
+it: ours add `WANTS_REASON` to their requests as a second part. A Cloudburst scheduler fails at such a part.
+So a native client first sends a connect request with `WANTS_REASON` as its only part. Only a native scheduler
+adds a second part to the reply.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ BATCH_CALLS: Final = 500
 BATCH_BYTES: Final = 30_000
 """A message with this many bytes is full. A larger call travels alone."""
 MAX_UNREAD_ITEMS: Final = 256
-"""A generator pauses while this many of its items are unread."""
+"""A generator blocks while this many of its items are unread."""
 MAX_UNREAD_BYTES: Final = 1 << 22
-"""A generator also pauses while this many bytes of its items are unread."""
+"""A generator also blocks while this many bytes of its items are unread."""
 ACCEPTED: Final = bytes(8)
 """Requests with a `reply_to` have an 8-byte number in their envelope. A reply with this number lists the
 numbers of all requests that were accepted since the last such reply."""
@@ -232,7 +232,7 @@ def error_name(reply: Reply) -> str:
 def cloudburst_error(text: str, response: bytes) -> errors.RefusedError | None:
     """Return the exception for the error value `(text, response)`; None for any other pair.
 
-    Original executors store such a pair in place of a result: "ERROR: ..." and a serialized
+    Cloudburst executors store such a pair in place of a result: "ERROR: ..." and a serialized
     `GenericResponse`.
     """
     if not text.startswith("ERROR"):

@@ -1,8 +1,8 @@
 """The kinds of executors in messages.
 
-Original programs know two. The settings may add others, and each release is one. The kind of an app's release
-has its name and number, as in `shop@3`. That of a nameless release has its id and a kind of the settings,
-as in `predict~5d41402abc4b@gpu`.
+Cloudburst programs know two. The settings may add others, and each release is one. The kind of an app's
+release has its name and number, as in `shop@3`. That of a nameless release has its id and a kind of the
+settings, as in `predict~5d41402abc4b@gpu`.
 """
 
 from __future__ import annotations

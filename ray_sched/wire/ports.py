@@ -1,9 +1,9 @@
 """The ports of the wire protocol.
 
 A scheduler's ports are fixed, so several groups on one machine need an IP address each. An executor thread
-binds `base + tid` for each kind of message. The bases depend on the layout: `classic` has room for 10 threads
-on one address, `wide` for 150. Further threads, which only ray_sched has, listen at `OWN_PORTS`. So the
-number of a thread always says where it listens.
+binds `base + tid` for each kind of message. The bases depend on the layout: `classic` has capacity for 10
+threads on one address, `wide` for 150. Further threads, which only ray_sched has, listen at `OWN_PORTS`. So
+the number of a thread always says where it listens.
 
 Where other programs have these ports, the whole group moves to `HIGH`. Then the text `HOST:PORT` names its
 host, with the port that takes the place of `CONNECT`. Clients find out which ports a host has
@@ -92,7 +92,7 @@ KVS_CLIENT_OFFSETS: Final = KVS_CLIENT_ADDRESS - KVS_CLIENT_RESPONSE
 
 
 OWN_PORTS: Final = range(20_000, 30_000, 8)
-"""The first port of each thread for which a layout has no room.
+"""The first port of each thread for which a layout has no capacity.
 
 These ports are below those that Linux gives to clients, and above those of Ray's workers.
 """
@@ -144,7 +144,7 @@ WIDE: Final = Layout("wide", 4000, 4150, 4300, 4450, 4600, 4750, 5500, threads=1
 HIGH: Final = Layout(
     "high", 30_000, 30_150, 30_300, 30_450, 30_600, 30_750, 31_500, threads=150, connect=31_000
 )
-"""The layout `WIDE` with all ports 26,000 higher. Original programs do not know these ports."""
+"""The layout `WIDE` with all ports 26,000 higher. Cloudburst programs do not know these ports."""
 EXECUTOR: Final = (
     Port(CLASSIC.pin, "pin", False, FROM_GROUP, is_small=True),
     Port(CLASSIC.unpin, "unpin", False, FROM_GROUP, is_small=True),

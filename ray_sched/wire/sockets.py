@@ -234,7 +234,7 @@ class Channels:
     def send(self, address: str, *parts: bytes) -> bool:
         """Send a message without waiting.
 
-        Returns False if the socket's queue is full or the process has no room for another socket. Raises
+        Returns False if the socket's queue is full or the process has no capacity for another socket. Raises
         BadMessageError if the address is not valid.
         """
         socket = self._socket(address)

@@ -9,7 +9,7 @@ import ray_sched
 
 PYTHON: Final = "{}.{}".format(*sys.version_info)
 ONLY_NATIVE: Final = "only-ours"
-"""Follows the versions if the group has no original executor, store or management node."""
+"""Follows the versions if the group has no Cloudburst executor, store or management node."""
 
 
 class Versions(NamedTuple):

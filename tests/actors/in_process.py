@@ -35,7 +35,7 @@ def group(config: Config) -> Iterator[dict[str, Any]]:
 
 @contextmanager
 def group_with_executor(host: str, folder: Path) -> Iterator[None]:
-    """Run a group with one of our executors. `folder` is its runtime folder."""
+    """Run a group with a native executor. `folder` is its runtime folder."""
     config = Config(host=host).replace(**{"executor.count": 0, "executor.runtime_dir": str(folder)})
     with group(config) as actors:
         server = ExecutorServer(config, 0)

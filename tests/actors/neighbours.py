@@ -1,4 +1,4 @@
-"""A group in this process, beside fakes of original programs."""
+"""A group in this process, beside fakes of Cloudburst programs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ HOST, MANAGEMENT, CLOUDBURST = module_addresses(__name__, 3)
 
 
 class Neighbours:
-    """A group with a management node and an original scheduler, and at first without executors."""
+    """A group with a management node and a Cloudburst scheduler, and at first without executors."""
 
     def __init__(self, stack: ExitStack, folder: Path) -> None:
         self.stack = stack
@@ -50,7 +50,7 @@ class Neighbours:
         self.client = stack.enter_context(closing(ray_sched.connect(HOST)))
 
     def connect_before_cloudburst_joins(self) -> None:
-        """Replace `client` by one that takes the group for one without original programs."""
+        """Replace `client` by one that takes the group for one without Cloudburst programs."""
         with mock.patch("ray_sched.client.connecting.peer_of", return_value=Peer()):
             self.client = self.stack.enter_context(closing(ray_sched.connect(HOST)))
 

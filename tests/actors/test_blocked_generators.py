@@ -16,7 +16,7 @@ def endless() -> Iterator[int]:
     yield from itertools.count()
 
 
-def test_the_only_executor_runs_calls_beside_paused_generators(tmp_path: Path) -> None:
+def test_the_only_executor_runs_calls_beside_blocked_generators(tmp_path: Path) -> None:
     with ExitStack() as stack:
         neighbours = Neighbours(stack, tmp_path)
         neighbours.native_executor()

@@ -100,7 +100,7 @@ class Machine:
         executor = ExecutorServer(config, 0)
         executor.start()
         stack.callback(executor.stop)
-        # Until then, the client would expect original executors, and send futures' values itself.
+        # Until then, the client would expect Cloudburst executors, and send futures' values itself.
         eventually(lambda: not policy.unknown([(HOST, 0)]), "the group knows its executor")
         self.client = client = stack.enter_context(contextlib.closing(ray_sched.connect(HOST)))
         self.kvs = stack.enter_context(KvsClient(HOST, HOST))
@@ -126,8 +126,8 @@ class Machine:
         return self.kvs.existing(self.written)
 
     def has_plain_value(self, key: str) -> bool:
-        """Return whether the store has the result as original programs read it."""
-        stored = dumps if key.startswith(RESULTS) else dumps_for_all  # only our clients find a long call
+        """Return whether the store has the result as Cloudburst programs read it."""
+        stored = dumps if key.startswith(RESULTS) else dumps_for_all  # only native clients find a long call
         return self.kvs.get_bytes(key) == stored(np.ones(SIZE // 8))
 
 

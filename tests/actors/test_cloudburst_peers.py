@@ -1,4 +1,4 @@
-"""Our client, group and executors beside original programs. The fakes fail where those would."""
+"""A native client, group and executors beside Cloudburst programs. The fakes fail where those would."""
 
 from __future__ import annotations
 
@@ -61,21 +61,21 @@ def test_only_an_executor_that_was_told_to_depart_answers_the_management_node(ne
     assert neighbours.management.mailbox.wait_for("depart") == [HOST.encode()]
 
 
-def test_an_executor_that_is_stopped_tells_an_original_scheduler(neighbours: Neighbours) -> None:
+def test_an_executor_that_is_stopped_tells_a_cloudburst_scheduler(neighbours: Neighbours) -> None:
     neighbours.native_executor().stop()
     neighbours.scheduler.wait_for("status", where=lambda status: not status.running)
     running = [status.running for status in neighbours.scheduler.all("status")]
     assert running[0] and running == sorted(running, reverse=True)
 
 
-def test_an_executor_that_ray_places_serves_only_our_scheduler(neighbours: Neighbours) -> None:
+def test_an_executor_that_ray_places_serves_only_a_native_scheduler(neighbours: Neighbours) -> None:
     neighbours.native_executor(ports.FIRST_PLACED)
     assert neighbours.client.submit(abs, -1).result(WAIT_S) == 1
     assert not any(status.running for status in neighbours.scheduler.wait_for("status", 3))
     assert neighbours.management.mailbox.all("status") == []
 
 
-def test_continuations_of_our_calls_do_not_go_to_an_original_scheduler(neighbours: Neighbours) -> None:
+def test_continuations_of_our_calls_do_not_go_to_a_cloudburst_scheduler(neighbours: Neighbours) -> None:
     neighbours.native_executor()
     neighbours.client.register(lambda library, x=0: x + 1, "increase")
     neighbours.client.register_dag("step", ["increase"], [])
@@ -89,7 +89,7 @@ def test_continuations_of_our_calls_do_not_go_to_an_original_scheduler(neighbour
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_an_original_executor_gets_a_large_argument_in_the_message(
+def test_a_cloudburst_executor_gets_a_large_argument_in_the_message(
     neighbours: Neighbours, waits: bool
 ) -> None:
     executor = neighbours.cloudburst_executor(reports_calls=False)
@@ -108,7 +108,7 @@ def test_an_original_executor_gets_a_large_argument_in_the_message(
     assert from_value(executor.wait_for("call")[-1].arguments.values[-1]) == LARGE
 
 
-def test_an_original_executor_gets_a_large_argument_of_a_dag_in_the_message(neighbours: Neighbours) -> None:
+def test_a_cloudburst_executor_gets_a_large_argument_of_a_dag_in_the_message(neighbours: Neighbours) -> None:
     executor = neighbours.cloudburst_executor()
     neighbours.client.register(lambda library, x: len(x), "size")
     neighbours.client.register_dag("sizes", ["size"], [])
@@ -123,14 +123,14 @@ class WithoutRaySched(pickle.Unpickler):
         return super().find_class(module, name)
 
 
-def test_an_original_executor_that_joins_late_can_load_closures(neighbours: Neighbours) -> None:
+def test_a_cloudburst_executor_that_joins_late_can_load_closures(neighbours: Neighbours) -> None:
     neighbours.connect_before_cloudburst_joins()
     executor = neighbours.cloudburst_executor()
     for number in range(3):
         neighbours.client.submit(lambda x, number=number: x + number, 10)
         neighbours.client.submit(partial(max, 20 + number), 10)
     kvs, results = neighbours.client._kvs, []
-    for count in itertools.count(1):  # an original executor reads each function from the store
+    for count in itertools.count(1):  # a Cloudburst executor reads each function from the store
         call = executor.wait_for("call", count)[count - 1]
         if (body := kvs.get_bytes(f"funcs/{call.name}")) is None:
             kvs.put_bytes(call.response_key, NOT_FOUND)
@@ -142,7 +142,7 @@ def test_an_original_executor_that_joins_late_can_load_closures(neighbours: Neig
     assert sorted(results) == [10, 11, 12, 20, 21, 22]
 
 
-def test_an_original_executor_gets_the_results_of_futures_wherever_they_are(neighbours: Neighbours) -> None:
+def test_a_cloudburst_executor_gets_the_results_of_futures_wherever_they_are(neighbours: Neighbours) -> None:
     executor, client = neighbours.cloudburst_executor(), neighbours.client
     first = client.submit(abs, -2)
     common = [first]
@@ -155,7 +155,7 @@ def test_an_original_executor_gets_the_results_of_futures_wherever_they_are(neig
     assert together == ([2], ([2],)) and together[0] is together[1][0]
 
 
-def test_an_original_executor_that_joins_late_gets_no_call_with_futures(neighbours: Neighbours) -> None:
+def test_a_cloudburst_executor_that_joins_late_gets_no_call_with_futures(neighbours: Neighbours) -> None:
     neighbours.connect_before_cloudburst_joins()
     executor, client = neighbours.cloudburst_executor(), neighbours.client
     first: Future[int] = Future("an earlier call", "earlier", None, HOST)
@@ -181,7 +181,7 @@ def test_a_call_with_futures_waits_in_a_group_that_has_both_kinds_of_executors(
     assert not cloudburst.received("call")
 
 
-def test_arguments_that_an_original_executor_would_misread_are_refused(neighbours: Neighbours) -> None:
+def test_arguments_that_a_cloudburst_executor_would_misread_are_refused(neighbours: Neighbours) -> None:
     executor = neighbours.cloudburst_executor()
     with pytest.raises(ray_sched.RaySchedError, match="does not support keyword arguments"):
         neighbours.client.submit(lambda **keywords: keywords, b=5).result(WAIT_S)
@@ -191,7 +191,7 @@ def test_arguments_that_an_original_executor_would_misread_are_refused(neighbour
     assert [each.name for each in executor.wait_for("call")] == ["f"]
 
 
-def test_original_clients_find_their_ports_free_on_the_machine_of_the_group(neighbours: Neighbours) -> None:
+def test_cloudburst_clients_find_their_ports_free_on_the_machine_of_the_group(neighbours: Neighbours) -> None:
     neighbours.native_executor()
     with zmq.Context() as context, context.socket(zmq.PULL) as socket:
         for tid in range(100):
@@ -199,7 +199,7 @@ def test_original_clients_find_their_ports_free_on_the_machine_of_the_group(neig
                 socket.bind(ports.tcp(HOST, base + tid + 10))
 
 
-def test_numpy_1_loads_the_arrays_of_our_client(neighbours: Neighbours) -> None:
+def test_numpy_1_loads_the_arrays_of_a_native_client(neighbours: Neighbours) -> None:
     executor, client = neighbours.cloudburst_executor(), neighbours.client
     client.submit(len, np.ones(3))
     (call,) = executor.wait_for("call")

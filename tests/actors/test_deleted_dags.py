@@ -103,7 +103,7 @@ def test_a_new_dag_of_that_name_answers_only_its_own_calls(
     assert [future.result(WAIT_S) for future in old] == [("old", number) for number in range(5)]
 
 
-def test_a_new_dag_shares_the_only_original_executor_that_never_stores_a_result(
+def test_a_new_dag_shares_the_only_cloudburst_executor_that_never_stores_a_result(
     neighbours: Neighbours,
 ) -> None:
     executor, client = neighbours.cloudburst_executor(), neighbours.client
@@ -117,7 +117,7 @@ def test_a_new_dag_shares_the_only_original_executor_that_never_stores_a_result(
     assert (len(executor.received("pin")), executor.received("unpin")) == (1, [])
 
 
-def test_new_calls_avoid_the_original_executor_that_has_the_old_code(neighbours: Neighbours) -> None:
+def test_new_calls_avoid_the_cloudburst_executor_that_has_the_old_code(neighbours: Neighbours) -> None:
     old, client = neighbours.cloudburst_executor(0), neighbours.client
     draining(neighbours)._result_timeout_s = 10 * WAIT_S
     client.register(increase, "f")
@@ -138,7 +138,9 @@ def test_new_calls_avoid_the_original_executor_that_has_the_old_code(neighbours:
 
 
 @pytest.mark.parametrize("has_result", [True, False])
-def test_an_original_executor_is_unpinned_after_its_results(neighbours: Neighbours, has_result: bool) -> None:
+def test_a_cloudburst_executor_is_unpinned_after_its_results(
+    neighbours: Neighbours, has_result: bool
+) -> None:
     executor, client = neighbours.cloudburst_executor(), neighbours.client
     client.register(lambda library: 1, "f")
     client.register_dag("d", ["f"])

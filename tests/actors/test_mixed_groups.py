@@ -30,7 +30,7 @@ def neighbours(tmp_path: Path) -> Iterator[Neighbours]:
 
 
 def calls_of(client: ray_sched.Client, seed: int, folder: Path) -> list[ray_sched.Future[Any]]:
-    """Make calls that an original executor would answer differently. Each run adds a line to a file."""
+    """Make calls that a Cloudburst executor would answer differently. Each run adds a line to a file."""
 
     def runs(name: str) -> int:
         with (folder / name).open("a+") as file:
@@ -93,7 +93,7 @@ def test_the_load_changes_neither_answers_nor_runs(neighbours: Neighbours, seed:
 
 
 @pytest.mark.parametrize("closes", [True, False], ids=["killed", "machine failed"])
-def test_a_call_goes_on_or_fails_if_its_original_executor_restarts(
+def test_a_call_goes_on_or_fails_if_its_cloudburst_executor_restarts(
     neighbours: Neighbours, closes: bool
 ) -> None:
     processes = [neighbours.stack.enter_context(closing(Pusher())) for _ in range(3)]
@@ -131,7 +131,7 @@ def has_more_statuses(neighbours: Neighbours, count: int) -> bool:
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_the_pins_of_an_original_executor_that_ends_move_and_calls_wait(
+def test_the_pins_of_a_cloudburst_executor_that_ends_move_and_calls_wait(
     neighbours: Neighbours, returns: bool
 ) -> None:
     executor, client = neighbours.cloudburst_executor(), neighbours.client
@@ -229,7 +229,7 @@ def test_the_pins_of_unnamed_dags_end_with_their_programs(neighbours: Neighbours
     assert neighbours.client.call_dag(made[-1], {function: [1]}).result(WAIT_S) == 3, "jobs may still call it"
 
 
-def test_an_original_executor_keeps_such_a_pin_until_its_calls_have_results(neighbours: Neighbours) -> None:
+def test_a_cloudburst_executor_keeps_such_a_pin_until_its_calls_have_results(neighbours: Neighbours) -> None:
     executor = neighbours.cloudburst_executor()
     with closing(ray_sched.connect(HOST)) as program:
         unnamed_dag(program, 1)(10)
@@ -264,7 +264,7 @@ def test_dags_with_futures_wait_in_a_group_that_had_no_executor_at_first(
     assert not cloudburst.received("call")
 
 
-def test_an_original_executor_gets_values_in_the_places_of_futures(neighbours: Neighbours) -> None:
+def test_a_cloudburst_executor_gets_values_in_the_places_of_futures(neighbours: Neighbours) -> None:
     executor, client = neighbours.cloudburst_executor(), neighbours.client
     total = client.submit(sum, [client.submit(abs, -1), 2])
     (first,) = executor.wait_for("call")
@@ -286,7 +286,7 @@ OF_PYTHON_3_6 = bytes.fromhex(
 """`def f(c, x): return x + 1`, as Python 3.6.15 and cloudpickle 0.6.1 pickle it."""
 
 
-def test_a_function_of_python_3_6_stays_on_original_executors(neighbours: Neighbours) -> None:
+def test_a_function_of_python_3_6_stays_on_cloudburst_executors(neighbours: Neighbours) -> None:
     neighbours.native_executor()
     client, why = neighbours.client, "pickled by another version of Python or cloudpickle"
     with LegacyClient(HOST) as cloudburst:
@@ -304,7 +304,7 @@ def test_a_function_of_python_3_6_stays_on_original_executors(neighbours: Neighb
     executor.wait_for("schedule")
 
 
-def test_a_chain_of_original_functions_runs_whole_until_one_keeps_state(neighbours: Neighbours) -> None:
+def test_a_chain_of_cloudburst_functions_runs_whole_until_one_keeps_state(neighbours: Neighbours) -> None:
     for tid in range(2):
         neighbours.native_executor(tid)
     ingress, client = neighbours.actors[names.INGRESS], neighbours.client

@@ -124,7 +124,7 @@ def use_removed_memory() -> None:
     server.stop()
 
 
-def test_the_program_hears_that_large_results_have_no_room(tmp_path: Path) -> None:
+def test_the_program_hears_that_large_results_have_no_space(tmp_path: Path) -> None:
     mount = f"for each in /dev/shm {tmp_path}; do mount -t tmpfs -o size=1m tmpfs $each; done;"
     mount += f"export RESULTS={tmp_path}/results;"
     done = subprocess.run(

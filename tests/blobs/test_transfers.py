@@ -88,7 +88,7 @@ def test_results_stay_until_the_last_user_of_their_folder_leaves(tmp_path, memor
     assert ResultFolder.of(ip) is None and not [*tmp_path.iterdir()]
 
 
-def test_spare_files_make_room_for_a_result(tmp_path, monkeypatch):
+def test_spare_files_make_space_for_a_result(tmp_path, monkeypatch):
     name = write_file(np.arange(100_000))
     shared_files.remove(name)
     monkeypatch.setattr(

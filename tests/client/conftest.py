@@ -1,4 +1,4 @@
-"""An original scheduler and an Ingress that know nothing but the bytes of the wire protocol."""
+"""A Cloudburst scheduler and an Ingress that know nothing but the bytes of the wire protocol."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ IP, KVS_IP, LOCAL_IP = module_addresses(__name__, 3)
 
 OK = cb.GenericResponse(success=True).SerializeToString()
 MIXED = f"{message_types.OWNS_CALLS} {message_types.BLOCKS} {message_types.OPTIONS}{','.join(NAMES)}"
-"""For the fixture `about`: a group that may have original programs."""
+"""For the fixture `about`: a group that may have Cloudburst programs."""
 OURS = f"{ONLY_NATIVE} {MIXED}"
-"""For the fixture `about`: a group of this version without original programs."""
+"""For the fixture `about`: a group of this version without Cloudburst programs."""
 
 
 class FakeScheduler:
@@ -218,7 +218,7 @@ def kvs(kvs_server: None) -> Iterator[KvsClient]:
 
 @pytest.fixture
 def client(scheduler: FakeScheduler, kvs_server: None) -> Iterator[Client]:
-    """The client of an original scheduler."""
+    """The client of a Cloudburst scheduler."""
     client = connect(IP, local_ip=LOCAL_IP, timeout_s=WAIT_S)
     yield client
     client.close()

@@ -1,4 +1,7 @@
-"""What the client sends to the scheduler, and what it makes of refusals. The scheduler is an original one."""
+"""What the client sends to the scheduler, and what it makes of refusals.
+
+The scheduler is a Cloudburst one.
+"""
 
 from __future__ import annotations
 
@@ -72,10 +75,10 @@ def test_register_sends_functions_and_classes(scheduler: FakeScheduler, client: 
         assert (cls.__name__, args) == ("Adder", (5,))
 
 
-def test_the_store_of_an_original_scheduler_gets_the_source_files(
+def test_the_store_of_a_cloudburst_scheduler_gets_the_source_files(
     scheduler: FakeScheduler, client: Client, kvs: KvsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Our executors may serve it."""
+    """Native executors may serve it."""
     monkeypatch.setattr(function_code, "MAX_WITHIN", 0)
     scheduler.reply(ports.FUNCTION_CREATE, OK)
     client.register(len, "len")
@@ -93,7 +96,7 @@ def test_functions_are_listed_and_found_by_name(scheduler: FakeScheduler, client
         client.function("squ")
 
 
-def test_an_original_scheduler_gets_only_fields_that_it_knows(
+def test_a_cloudburst_scheduler_gets_only_fields_that_it_knows(
     scheduler: FakeScheduler, client: Client, kvs: KvsClient
 ) -> None:
     scheduler.reply(ports.FUNCTION_CREATE, OK)
@@ -206,7 +209,7 @@ def test_a_refusal_raises_the_error_of_its_code(scheduler: FakeScheduler, client
         assert type(raised.value) is expected
 
 
-def test_our_scheduler_is_asked_for_reasons(scheduler: FakeScheduler, ingress: FakeIngress) -> None:
+def test_a_native_scheduler_is_asked_for_reasons(scheduler: FakeScheduler, ingress: FakeIngress) -> None:
     scheduler.refuse(ports.DAG_CREATE, cb.EXECUTION_ERROR, b"it has a cycle: a~0123456789ab, b")
     with pytest.raises(InvalidDagError, match="register DAG 'd': it has a cycle: a, b"):
         ingress.client.register_dag("d", ["a", "b"])
@@ -305,7 +308,7 @@ def test_a_client_does_not_work_after_a_fork(
     assert scheduler.requests.empty()
 
 
-def test_what_original_programs_cannot_do_is_refused_in_words(
+def test_what_cloudburst_programs_cannot_do_is_refused_in_words(
     client: Client, scheduler: FakeScheduler
 ) -> None:
     scheduler.reply(ports.FUNCTION_CREATE, OK)

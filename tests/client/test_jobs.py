@@ -169,7 +169,7 @@ def test_wrong_schedules_and_filters_are_refused_here(ingress: FakeIngress, mail
         client.jobs(since=datetime(2030, 1, 1))
 
 
-def test_an_original_scheduler_refuses_jobs_in_words(client: Client) -> None:
+def test_a_cloudburst_scheduler_refuses_jobs_in_words(client: Client) -> None:
     remote: Any = RemoteFunction(client, "mail")
     calls = [remote.options(delay_s=1), remote.options(limit="a"), remote.options(lock="a")]
     for refused in (*calls, remote.enqueue, client.jobs, client.schedules):

@@ -103,7 +103,7 @@ def test_a_late_direct_response_does_not_answer_the_next_call(cloud: Any, tmp_pa
     assert cloud.call_dag("wait", {"wait": [tmp_path / "gate", 2]}, True) == 2
 
 
-def test_objects_are_stored_as_original_clients_store_them(cloud: Any) -> None:
+def test_objects_are_stored_as_cloudburst_clients_store_them(cloud: Any) -> None:
     assert cloud.put_object("array", np.arange(3)) == {"array": True}
     assert cloud.get_function("square")(CloudburstReference("array", True)).get().tolist() == [0, 1, 4]
     for members in {1, 2}, {3}:
@@ -113,7 +113,7 @@ def test_objects_are_stored_as_original_clients_store_them(cloud: Any) -> None:
         cloud.get_object("nothing")
 
 
-def test_its_functions_keep_state_as_original_ones_do(cloud: Any) -> None:
+def test_its_functions_keep_state_as_cloudburst_ones_do(cloud: Any) -> None:
     seen: list[int] = []
     cloud.register(lambda library: seen.append(1) or len(seen), "count")
     cloud.register_dag("count", ["count"], [])

@@ -54,7 +54,7 @@ def test_wrong_settings_are_refused(function: Any, settings: dict[str, Any], tex
         with_settings(function, **settings)
 
 
-def test_an_original_scheduler_is_refused() -> None:
+def test_a_cloudburst_scheduler_is_refused() -> None:
     session: Any = SimpleNamespace(peer=CloudburstPeer())
     with pytest.raises(BadMessageError, match="a Cloudburst scheduler supports neither batch_size nor setup"):
         Registration(session, with_settings(lengths, batch_size=2), None, plain)

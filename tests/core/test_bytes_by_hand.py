@@ -27,7 +27,7 @@ CHAIN = dag("dag", "->".join(FUNCTIONS))
 
 
 def sent(call: CloudburstCall) -> list[tuple[str, bytes]]:
-    """Return the ports and the messages that an original executor gets for a call with the id "the-id"."""
+    """Return the ports and the messages that a Cloudburst executor gets for a call with the id "the-id"."""
     group = Group(0, CHAIN)
     group.cloudburst(7, *FUNCTIONS)
     header, arguments = split(type(call).FromString(body := call.SerializeToString()), body)

@@ -1,4 +1,4 @@
-"""Executors with a real key-value store, and a fake client, original scheduler and Ingress."""
+"""Executors with a real key-value store, and a fake client, Cloudburst scheduler and Ingress."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.wire.fakes import Mailbox, Pusher
 
 _ids = itertools.count(1)
 both_ways = pytest.mark.parametrize("bench", ["original", "ingress"], indirect=True)
-"""Runs a test twice: `Bench.call` and `Bench.call_dag` send messages of the original protocol, or runs."""
+"""Runs a test twice: `Bench.call` and `Bench.call_dag` send messages of the Cloudburst protocol, or runs."""
 
 
 def is_readable(descriptor: int) -> bool:
@@ -109,11 +109,11 @@ class Bench:
     # --- what clients and the scheduler send ---
 
     def register(self, name: str, function: Any) -> None:
-        """Store a function as an original client's `Function.body`: a serialized Value."""
+        """Store a function as a Cloudburst client's `Function.body`: a serialized Value."""
         self.kvs.put_bytes(f"funcs/{name}", dumps(function))
 
     def register_native(self, name: str, function: Any) -> None:
-        """Store a function as our client does, for executors that do not own their process."""
+        """Store a function as a native client does, for executors that do not own their process."""
         self.kvs.put_bytes(f"funcs/{name}", dumps(function) + cb.Value(sources=b"files").SerializeToString())
 
     def register_bare(self, name: str, function: Any) -> None:

@@ -1,4 +1,4 @@
-"""What a function of an original client sees on our executors, and what original programs see of it."""
+"""What a function of a Cloudburst client sees on native executors, and what Cloudburst programs see of it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.waiting import WAIT_S
 
 
 def run(bench: Bench, function: Callable[..., Any], *arguments: Any) -> Any:
-    """Return the result of a function that an original client has registered."""
+    """Return the result of a function that a Cloudburst client has registered."""
     if not bench.executors:
         bench.start()
     name = f"function of line {function.__code__.co_firstlineno}"
@@ -36,7 +36,7 @@ def run(bench: Bench, function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def cloudburst(obj: Any) -> bytes:
-    """Return an object as an original program serializes it."""
+    """Return an object as a Cloudburst program serializes it."""
     if isinstance(obj, str):
         return cb.Value(body=obj.encode(), type=cb.STRING).SerializeToString()
     return cb.Value(body=obj if isinstance(obj, bytes) else pickle.dumps(obj, 5)).SerializeToString()
@@ -45,7 +45,7 @@ def cloudburst(obj: Any) -> bytes:
 MEMBERS = {2, 2.5, None, "text", b"bytes", b"", (1, "a")}
 
 
-def test_a_member_that_an_original_program_has_put_too_is_there_once(bench: Bench) -> None:
+def test_a_member_that_a_cloudburst_program_has_put_too_is_there_once(bench: Bench) -> None:
     theirs = SetLattice(frozenset(map(cloudburst, MEMBERS)))
     bench.kvs.put("set", theirs)
     assert run(bench, lambda library, members: library.put("set", members), MEMBERS) == {"set": True}

@@ -359,7 +359,7 @@ def test_invalid_results_do_not_count_whatever_pickled_them(bench: Bench, protoc
 
 
 @both_ways
-def test_a_function_of_an_original_client_unites_sets(bench: Bench) -> None:
+def test_a_function_of_a_cloudburst_client_unites_sets(bench: Bench) -> None:
     def add(library, key, *numbers):  # type: ignore[no-untyped-def]
         for number in numbers:
             library.put(key, {number})
@@ -369,7 +369,7 @@ def test_a_function_of_an_original_client_unites_sets(bench: Bench) -> None:
     bench.register_bare("put", lambda library, key, value: library.put(key, value))
     bench.start()
     assert bench.result(bench.call("add", "new", 1, 2)) == [1, 2]
-    # An original client on Python 3.8 or later has stored a set there, and one of ours a plain value.
+    # A Cloudburst client on Python 3.8 or later has stored a set there, and one of ours a plain value.
     members = frozenset(cb.Value(body=pickle.dumps(number, 5)).SerializeToString() for number in (0, 1))
     bench.kvs.put("theirs", SetLattice(members))
     bench.kvs.put_bytes("ours", dumps({0, 1}))
@@ -380,7 +380,7 @@ def test_a_function_of_an_original_client_unites_sets(bench: Bench) -> None:
 
 
 @both_ways
-def test_a_function_of_our_client_replaces_sets(bench: Bench) -> None:
+def test_a_function_of_a_native_client_replaces_sets(bench: Bench) -> None:
     def replace(library, key):  # type: ignore[no-untyped-def]
         library.put(key, {1})
         library.put(key, {2})
@@ -392,7 +392,7 @@ def test_a_function_of_our_client_replaces_sets(bench: Bench) -> None:
 
 
 @both_ways
-def test_original_clients_get_sets_as_set_lattices(bench: Bench) -> None:
+def test_cloudburst_clients_get_sets_as_set_lattices(bench: Bench) -> None:
     bench.register("set", lambda library, *members: set(members))
     bench.start()
     bench.kvs.put_bytes("out", dumps(error_value("lost", cb.EXECUTION_ERROR)))

@@ -1,4 +1,4 @@
-"""State that calls must not inherit. The original executors restart after each unpin."""
+"""State that calls must not inherit. The Cloudburst executors restart after each unpin."""
 
 from __future__ import annotations
 

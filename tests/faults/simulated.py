@@ -204,7 +204,7 @@ class Simulation:
             if is_cloudburst:
                 self.cloudburst_program.after(at_s, self.cloudburst_program.call, work)
                 continue
-            if self.pipelines is not None:  # with original programs, a client waits for the inputs itself
+            if self.pipelines is not None:  # with Cloudburst programs, a client waits for the inputs itself
                 at_s = self.pipelines.plan(work, program, at_s, not self.cloudburst_executors)
                 self._last_planned = max(self._last_planned, self.world.now + at_s + FAULTY_S)
             program.after(at_s, program.call, work)

@@ -69,7 +69,7 @@ def arguments_of(work: Work, has_files: bool) -> cb.Arguments | cb.DagCall:
 
 
 def check_answer(work: Work, answer: bytes) -> None:
-    """The errors of original executors, and those that stand in for their results, are not in the journal."""
+    """Errors of Cloudburst executors, and those that stand in for their results, are not in the journal."""
     is_error = error_in(cb.Value.FromString(answer)) is not None
     is_right = (answer in work.endings or work.was_handed_over) if is_error else work.is_right(answer)
     require(is_right, "a caller gets what its call has ended with", work, answer)

@@ -35,7 +35,7 @@ ALL_EVENTS: Final = (*sorted(events.TRANSITIONS), records.REWRITE, records.ITEM,
 
 
 class Run(NamedTuple):
-    """Of a call at one of our executors."""
+    """Of a call at a native executor."""
 
     executor: Address
     session: int
@@ -124,7 +124,7 @@ def unsaved(owner: CallOwner) -> list[Record]:
 
 
 def runs(owner: CallOwner) -> dict[str, Run]:
-    """Return the runs at our executors, by the ids of their calls."""
+    """Return the runs at native executors, by the ids of their calls."""
     return {
         id: run._replace(number=run.number + position)
         for call in owner.table.calls.values()

@@ -44,7 +44,7 @@ _multiexec = next(function for function in DAGS["race"].functions if function.na
 _multiexec.type = cb.MULTIEXEC
 _multiexec.invalid_results.append(INVALID)
 PINNED: Final = ("p", "q")
-"""The functions that an original executor holds."""
+"""The functions that a Cloudburst executor holds."""
 BATCHED, BATCH_SIZE = "b", 3
 """The function that takes batches."""
 RESULTS: Final = {
@@ -63,7 +63,7 @@ RESULTS: Final = {
 
 
 class Features(NamedTuple):
-    """What a run has besides calls and their faults. With any of these, it has no original executors."""
+    """What a run has besides calls and their faults. With any of these, it has no Cloudburst executors."""
 
     is_durable: bool = False
     """`kvs.path`, faults of the disk, and failures of the head's machine."""
@@ -253,7 +253,7 @@ class Process:
         act(*arguments)
 
     def send(self, to: Process, act: Act, *arguments: Any, port: str = "", is_lossy: bool = True) -> None:
-        """Let the receiver call `act`. The original protocol has no remedy for losses, so it gets none."""
+        """Let the receiver call `act`. The Cloudburst protocol has no remedy for losses, so it gets none."""
         world, rng = self.world, self.world.rng
         if (link := world.links.get(key := (self, self.life, to, port, is_lossy))) is None:
             link = world.links[key] = Link(self, to, is_lossy)

@@ -176,7 +176,7 @@ def loses_the_worker(client: Client, folder: Path) -> None:
     assert sum(client.map(abs, range(FURTHER_CALLS))) == sum(range(FURTHER_CALLS))
     with link_down():
         assert calls.outcomes() == each("ExecutorDiedError")
-        # From then on, its executors wait for room in the cluster.
+        # From then on, its executors wait for capacity in the cluster.
         eventually(lambda: not outcome(client.submit(ray_has_worker)), "Ray gives it up", SLOW_S)
         assert Calls(folder / "later").let_end().make(client).outcomes() == each(1)
         assert outcome(client.future(calls.futures["job"].id)) == "ExecutorDiedError"

@@ -198,7 +198,7 @@ def test_a_stopping_group_turns_calls_away_in_slices_and_starts_none(heads: Head
 
         def drain() -> None:
             assert head.handler.drain(head.now) > 0
-            for status in head.node.statuses(head.now):  # the executor has room from now on
+            for status in head.node.statuses(head.now):  # the executor has capacity from now on
                 head.handler.executors.on_status(status.SerializeToString(), head.now)
 
         steps = longest_turn(head, drain)

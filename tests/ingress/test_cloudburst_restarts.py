@@ -1,4 +1,4 @@
-"""What happens to calls when an original executor restarts, or only loses a connection."""
+"""What happens to calls when a Cloudburst executor restarts, or only loses a connection."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ A = "10.0.0.1", 0
 
 
 class CloudburstGroup(Group):
-    """An original executor holds the functions of two DAGs."""
+    """A Cloudburst executor holds the functions of two DAGs."""
 
     def __init__(self) -> None:
         super().__init__(0, dag("kept", "k"), dag("deleted", "d"))

@@ -176,7 +176,7 @@ def test_full_executors_take_turns(sender: Sender, monkeypatch: pytest.MonkeyPat
 
 
 def test_an_unpin_does_not_reach_the_successor_of_its_executor(sender: Sender) -> None:
-    """It would end an executor of the original Cloudburst, right after its new pin."""
+    """It would end an executor of Cloudburst, right after its new pin."""
     sender.out.unpin(FULL, b"for the old one", 100.0)
     for seconds, is_due in ((0.0, True), (UNPIN_S, False)):
         sender.flush(100.0 + seconds)
@@ -256,7 +256,7 @@ def test_more_than_a_thousand_clients_get_their_messages() -> None:
         out.close()
 
 
-def test_without_room_for_another_connection_one_is_closed_and_not_one_each_time(
+def test_without_capacity_for_another_connection_one_is_closed_and_not_one_each_time(
     sender: Sender, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sockets_module, "FREE_S", 1000.0)

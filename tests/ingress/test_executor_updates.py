@@ -106,7 +106,7 @@ def test_the_policy_gets_only_statuses_with_changes(ingress: Ingress) -> None:
     assert len(ingress.statuses) == 3
 
 
-def test_no_call_meets_an_unpin_at_an_original_executor(ingress: Ingress) -> None:
+def test_no_call_meets_an_unpin_at_a_cloudburst_executor(ingress: Ingress) -> None:
     """It would read the unpin first, and end."""
     sent: list[str] = []
     ingress.around.unpin = lambda *_: sent.append("unpin")

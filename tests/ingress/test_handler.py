@@ -142,7 +142,7 @@ def test_a_call_that_comes_back_from_behind_a_slow_one_keeps_its_turn(ingress: I
     assert ingress.finish_all()[before:] == ["b-1", *IDS[1:]]
 
 
-def test_only_the_calls_of_a_loop_are_refused_that_find_no_room_in_the_queue(
+def test_only_the_calls_of_a_loop_are_refused_that_find_no_capacity_in_the_queue(
     tmp_path: Path, loop: Any
 ) -> None:
     ingress = Ingress(tmp_path, **{"scheduler.max_waiting_calls": 20}).begin()

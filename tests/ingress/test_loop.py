@@ -349,7 +349,7 @@ def test_an_executor_that_says_goodbye_still_gets_earlier_messages(ingress: Sett
 
 
 @pytest.mark.slow
-def test_an_executor_whose_sockets_are_full_gets_no_calls_until_they_have_room(
+def test_an_executor_whose_sockets_are_full_gets_no_calls_until_they_have_capacity(
     ingress: Setting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(executor_sender, "HOLD_S", 60.0)  # the machine may be busy

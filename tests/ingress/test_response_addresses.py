@@ -1,4 +1,4 @@
-"""Where callers of the original system want their results."""
+"""Where callers of the Cloudburst system want their results."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ def after_a_kill(path: Path) -> dict[int, Destination]:
 
 def test_the_file_grows_and_keeps_the_open_records(path: Path) -> None:
     file, expected = PendingRecords(path, Destination), {}
-    for first in range(0, 3000, 100):  # more than the file has room for
+    for first in range(0, 3000, 100):  # more than the file has space for
         added = {number: to(f"{number:0500d}") for number in range(first, first + 100)}
         for number, record in added.items():
             file.add(number, record)

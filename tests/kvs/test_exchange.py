@@ -66,7 +66,7 @@ class Client:
         self._take(self.exchange.on_response(answer.SerializeToString(), self.now))
 
     def wait(self) -> None:
-        """Go on to the next time-out, or to the end of the next pause."""
+        """Go on to the next time-out, or to the end of the next backoff."""
         due = self.exchange.next_due()
         assert due is not None
         self.now = due
@@ -203,7 +203,7 @@ def test_keys_without_servers_are_tried_again(servers: dict[str, list[str]]) -> 
             LatticeMismatchError,
             "'k' does not accept a LWW lattice",
         ),
-        # This is how an original Anna refuses a value of another type.
+        # This is how Anna refuses a value of another type.
         (anna.KeyTuple(key="k"), LatticeMismatchError, "'k' does not accept a LWW lattice"),
         (anna.KeyTuple(key="k", error=anna.FULL), KvsError, "the key-value store is full"),
         (anna.KeyTuple(key="k", error=anna.DISK_FULL), KvsError, "the disk is full"),

@@ -24,7 +24,7 @@ WITH_SMALL_DISK = 'mount -t tmpfs -o size=32m tmpfs "$1" && exec "$2" -m "$3" "$
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("size", [700_000, 5_000_000])
 @pytest.mark.slow
-def test_a_full_disk_is_named_and_deleting_makes_room(ip: str, tmp_path: Path, size: int) -> None:
+def test_a_full_disk_is_named_and_deleting_makes_space(ip: str, tmp_path: Path, size: int) -> None:
     """In a namespace of its own, every user may mount a disk, unless the system forbids it."""
     namespace = [*UNSHARE, "--mount", "bash", "-c"]
     mount = [*namespace, 'mount -t tmpfs tmpfs "$0"', str(tmp_path)]

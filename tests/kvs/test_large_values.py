@@ -82,14 +82,14 @@ def test_replaced_and_removed_values_leave_nothing_in_the_file(
     assert file_rows(path) == 6
 
 
-def test_original_clients_read_and_write_whole_values(client: KvsClient, cloudburst: AnnaClient) -> None:
+def test_cloudburst_clients_read_and_write_whole_values(client: KvsClient, cloudburst: AnnaClient) -> None:
     client.put_bytes("ours", LARGE)
     assert cloudburst.wait_for_lww("ours") == LARGE
     cloudburst.put("theirs", anna.LWW, anna.LWWValue(timestamp=1, value=LARGE))
     assert client.get_bytes("theirs") == LARGE
 
 
-def test_an_original_store_gets_whole_values(ip: str, pusher: Pusher) -> None:
+def test_a_cloudburst_store_gets_whole_values(ip: str, pusher: Pusher) -> None:
     with closing(FakeAnna(ip, pusher)) as store, KvsClient(ip, ip, timeout_s=WAIT_S) as client:
         client.put_bytes("k", LARGE)
         assert anna.LWWValue.FromString(store.stored["k"][1]).value == LARGE

@@ -148,7 +148,7 @@ def test_a_reader_keeps_its_value_until_the_last_part(store: Store) -> None:
         downloads.part(readers[0], 2)
 
 
-def test_a_full_disk_takes_the_room_of_removed_values_that_are_being_read(store: Store) -> None:
+def test_a_full_disk_takes_the_space_of_removed_values_that_are_being_read(store: Store) -> None:
     store.put("k", LWW(1, LARGE))
     value, downloads = store.get("k"), Downloads(store.large)
     assert isinstance(value, LargeLWW) and store._file is not None

@@ -252,7 +252,7 @@ def test_a_full_store_takes_only_what_makes_it_smaller() -> None:
     assert store.bytes == 0
 
 
-def test_the_functions_that_were_registered_longest_ago_make_room_for_others(tmp_path: Path) -> None:
+def test_the_functions_that_were_registered_longest_ago_make_space_for_others(tmp_path: Path) -> None:
     path, now, limit = str(tmp_path / "store.db"), 0.0, 12 * PART_BYTES
     large = LWW(1, bytes(PART_BYTES + 1))
     with closing(Store(path, max_bytes=limit, clock=lambda: now)) as store:
@@ -276,7 +276,7 @@ def test_the_functions_that_were_registered_longest_ago_make_room_for_others(tmp
         }
 
 
-def test_the_oldest_results_make_room_for_others(tmp_path: Path) -> None:
+def test_the_oldest_results_make_space_for_others(tmp_path: Path) -> None:
     path = str(tmp_path / "store.db")
     results = [f"{RESULTS}{number}" for number in range(4)]
     with closing(Store(path, max_bytes=160_000)) as store:

@@ -58,7 +58,7 @@ def test_an_idle_group_reads_no_functions_and_still_runs_the_latest_code(anna, t
         await_periods()
         assert [key for key in keys_read(anna)[before:] if key.startswith("funcs/")] == []
 
-        anna.stored["funcs/f1"] = anna.stored["funcs/f2"]  # as an original scheduler registers
+        anna.stored["funcs/f1"] = anna.stored["funcs/f2"]  # as a Cloudburst scheduler registers
         assert named().result(WAIT_S) == 2
 
 

@@ -45,12 +45,12 @@ def pins(group: str) -> set[str]:
 
 
 def reserved() -> set[str]:
-    """Return the names of the pins that have room in Ray."""
+    """Return the names of the pins that have capacity in Ray."""
     return {name for name, info in listed().items() if info["state"] == "CREATED"}
 
 
 def all_reserved() -> set[str]:
-    """Return these and the names of those that still wait for room."""
+    """Return these and the names of those that still wait for capacity."""
     return set(listed())
 
 

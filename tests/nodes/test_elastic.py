@@ -86,7 +86,7 @@ def test_many_calls_start_all_nodes_and_none_is_refused(client: Client, tmp_path
     eventually(is_quiet, "everything is gone", START_S)
 
 
-def test_a_dag_waits_for_room_and_can_be_called_after_the_idle_time(client: Client) -> None:
+def test_a_dag_waits_for_capacity_and_can_be_called_after_the_idle_time(client: Client) -> None:
     for name in ("f", "g"):
         client.register(lambda _, x: x + 1, name)
     client.register_dag("chain", ["f", "g"], [("f", "g")])

@@ -104,8 +104,8 @@ def test_the_tour(nodes: Nodes) -> None:
         assert holders("f") == holders("g") and len(holders("f")) == 1
         assert ray_lists(nodes) == pins(HEAD)
 
-        # A node dies under load. Every call ends, and calls soon succeed again. One pin finds no room until
-        # another node has joined.
+        # A node dies under load. Every call ends, and calls soon succeed again. One pin finds no capacity
+        # until another node has joined.
         (victim,) = holders("f")
         with Load(client) as load:
             nodes.cut(by_address[victim])

@@ -1,4 +1,4 @@
-"""The commands of transcripts for a scheduler: a `World` with the real `Pinning` and original executors."""
+"""The commands of transcripts for a scheduler: a `World` with the real `Pinning` and Cloudburst executors."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ class SchedulerWorld(World):
         pin = next(pin for pin in self.unanswered if not addresses or pin.address in addresses)
         self.unanswered.remove(pin)
         self._answer(pin, {"accept": True, "reject": False}[verdict], is_named="named" in words)
-        if "named" not in words:  # original executors report after each pin
+        if "named" not in words:  # Cloudburst executors report after each pin
             self._report(pin.address)
 
     def do_gone(self, *executors: str) -> None:

@@ -1,4 +1,4 @@
-"""Arrays as an original program has sent them, with Python 3.6, NumPy 1.16 and pyarrow 0.14.1."""
+"""Arrays as a Cloudburst program has sent them, with Python 3.6, NumPy 1.16 and pyarrow 0.14.1."""
 
 from __future__ import annotations
 

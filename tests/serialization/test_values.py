@@ -41,7 +41,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from tests.blobs.files import as_argument
 
 ARRAYS = json.loads((Path(__file__).parents[1] / "wire" / "arrays.json").read_text())
-"""Messages of an original client, and what they mean."""
+"""Messages of a Cloudburst client, and what they mean."""
 SCALARS = (
     st.none() | st.booleans() | st.integers() | st.floats() | st.binary(max_size=70) | st.text(max_size=9)
 )
@@ -87,7 +87,7 @@ def test_a_pickle_whose_module_is_missing_says_so() -> None:
 
 
 @pytest.mark.parametrize("sent", ARRAYS, ids=[array["name"] for array in ARRAYS])
-def test_arrays_of_original_clients_are_read_and_can_be_changed(sent: dict[str, Any]) -> None:
+def test_arrays_of_cloudburst_clients_are_read_and_can_be_changed(sent: dict[str, Any]) -> None:
     array = from_value(cb.Value(body=bytes.fromhex(sent["hex"]), type=cb.NUMPY))
     assert (str(array.dtype), list(array.shape), array.tolist()) == (
         sent["dtype"],
@@ -98,7 +98,7 @@ def test_arrays_of_original_clients_are_read_and_can_be_changed(sent: dict[str, 
 
 
 def recorded(name: str) -> cb.Value:
-    """Return an array as an original client has sent it, with pyarrow 11."""
+    """Return an array as a Cloudburst client has sent it, with pyarrow 11."""
     packed = json.loads((Path(__file__).parents[1] / "wire" / "object_arrays.json").read_text())[name]
     return cb.Value(body=zlib.decompress(base64.b64decode(packed)), type=cb.NUMPY)
 
@@ -119,13 +119,13 @@ OBJECTS: dict[str, list[Any]] = {
 
 
 @pytest.mark.parametrize("name", OBJECTS)
-def test_arrays_of_objects_of_original_clients_are_read(name: str) -> None:
+def test_arrays_of_objects_of_cloudburst_clients_are_read(name: str) -> None:
     array = from_value(recorded(name))
     assert array.dtype == object
     assert repr(array.tolist()) == repr(OBJECTS[name])
 
 
-def test_records_and_matrices_of_original_clients_are_read_but_no_data_frames() -> None:
+def test_records_and_matrices_of_cloudburst_clients_are_read_but_no_data_frames() -> None:
     assert from_value(recorded("records")).dtype == np.dtype([("a", "i4"), ("b", "f8")])
     matrix = from_value(recorded("matrix"))
     assert (type(matrix), matrix.tolist()) == (np.matrix, [[1, 2]])
@@ -241,7 +241,7 @@ def written_by_cloudburst(obj: Any, protocol: int) -> bytes:
 EQUAL_IN_PYTHON = [0, False, 0.0, None, "0", b"0", (0, None), [0, None], {"a": 0}, {1, 2}, math.nan]
 
 
-@pytest.mark.parametrize("protocol", [4, 5])  # of original programs before Python 3.8, and since then
+@pytest.mark.parametrize("protocol", [4, 5])  # of Cloudburst programs before Python 3.8, and since then
 def test_objects_are_compared_whatever_wrote_them(protocol: int) -> None:
     for number, obj in enumerate(EQUAL_IN_PYTHON):
         raw = written_by_cloudburst(obj, protocol)

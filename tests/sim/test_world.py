@@ -64,7 +64,7 @@ def test_locality_uses_the_caches() -> None:
     assert locality.utilization < chance.utilization
 
 
-def test_original_executors_get_the_next_one_shot_call_after_their_status() -> None:
+def test_cloudburst_executors_get_the_next_one_shot_call_after_their_status() -> None:
     outcome = run(
         "random", NO_PERIODS, executors=4, reports="original", call="one-shot", mode="cluster", load=3,
         service="constant", duration_s=20,

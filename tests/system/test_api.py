@@ -130,7 +130,7 @@ def test_an_error_in_a_with_block_cancels_the_calls_that_wait(group: Group, tmp_
 
 
 @pytest.mark.parametrize("way", ["as_completed", "wait", "done", "polling", "with", "asyncio"])
-def test_each_way_to_wait_for_a_nested_call_makes_room(client: Client, way: str) -> None:
+def test_each_way_to_wait_for_a_nested_call_frees_capacity(client: Client, way: str) -> None:
     @client.function
     def leaves(depth: int) -> int:
         if not depth:
@@ -188,7 +188,7 @@ def test_all_executors_can_wait_for_jobs_that_they_retry(client: Client, tmp_pat
     assert [each.result(WAIT_S) for each in waiting] == [""] * 3
 
 
-def test_a_function_makes_room_while_its_own_event_loop_reads_a_stream(client: Client) -> None:
+def test_a_function_frees_capacity_while_its_own_event_loop_reads_a_stream(client: Client) -> None:
     @client.function
     def levels(depth: int) -> Any:
         async def read() -> list[int]:

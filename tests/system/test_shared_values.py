@@ -73,7 +73,7 @@ def test_a_large_variable_of_many_functions_is_uploaded_once(client, monkeypatch
     assert len(uploads) == 1
     array[0] = 7
     assert client.submit(lambda: int(array[0])).result(60) == 7
-    client.delete(uploads[-1])  # as the store does if it needs room
+    client.delete(uploads[-1])  # as the store does if it needs capacity
     for cached in shared_folder().glob(f"cache-*/*{uploads[-1][-32:]}"):
         cached.unlink(missing_ok=True)
     assert client.submit(lambda: int(array[1])).result(60) == 2

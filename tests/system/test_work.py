@@ -71,8 +71,8 @@ def test_no_call_waits_behind_a_long_one_while_an_executor_is_idle(client: Clien
 
 
 @pytest.mark.slow
-def test_no_call_of_an_original_client_is_refused_because_executors_are_busy(client: Client) -> None:
-    """The original scheduler refuses calls after the first thousand within five seconds."""
+def test_no_call_of_a_cloudburst_client_is_refused_because_executors_are_busy(client: Client) -> None:
+    """The Cloudburst scheduler refuses calls after the first thousand within five seconds."""
     client.register(lambda _, x: 2 * x, "double")
     client.register_dag("doubled", ["double"])
     arguments = {"double": [{"body": pickle.dumps(4)}]}

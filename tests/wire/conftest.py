@@ -38,7 +38,7 @@ SETTINGS = {
     "scheduler.pin_timeout_s": 3.0,
     # Without random picks, tests know who gets a call.
     "policy.random_threshold": 0.0,
-    # As the original schedulers.
+    # As the Cloudburst schedulers.
     "policy.max_utilization": 0.7,
     "policy.max_recent_calls": 1000,
     "constants.stats_period_s": 0.5,

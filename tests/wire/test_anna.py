@@ -1,4 +1,4 @@
-"""The key-value store is an original Anna: what a scheduler and its executors request from it."""
+"""The key-value store is Anna: what a scheduler and its executors request from it."""
 
 from __future__ import annotations
 

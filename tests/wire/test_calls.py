@@ -1,4 +1,4 @@
-"""Calls: the exact messages that original executors get, and the client's reply."""
+"""Calls: the exact messages that Cloudburst executors get, and the client's reply."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_each_function_of_a_dag_gets_its_schedule(stage: Stage) -> None:
     triggers = {a: ["BEGIN"], b: [a], c: [a], d: [b, c]}
     for function, (_, schedule) in received.items():
         assert before_s <= schedule.start_time <= time.time()
-        # Original executors read the arguments of their function whether there are any or not.
+        # Cloudburst executors read the arguments of their function whether there are any or not.
         arguments = {name: list(schedule.arguments[name].values) for name in (a, b, c, d)}
         assert arguments == {a: [ONE, WORD], b: [], c: [], d: [WORD]}
         assert schedule == m.DagSchedule(
@@ -141,7 +141,7 @@ def test_arguments_reach_the_executor_unchanged(stage: Stage) -> None:
     assert stage.client.call_dag(name, {function: values}).success
     [schedule] = executor.wait_for("schedule")
     assert list(schedule.arguments[function].values) == values
-    assert schedule.HasField("continuation")  # original executors need it even if it is empty
+    assert schedule.HasField("continuation")  # Cloudburst executors need it even if it is empty
 
 
 def test_an_executor_gets_the_next_call_after_its_status(stage: Stage) -> None:

@@ -1,4 +1,4 @@
-"""An original client of a scheduler with executors."""
+"""A Cloudburst client of a scheduler with executors."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_results_of_calls_are_in_the_store(
 
 
 def reference(key: str) -> m.Value:
-    """A CloudburstReference as an original client pickles it (protocol 2)."""
+    """A CloudburstReference as a Cloudburst client pickles it (protocol 2)."""
     name = key.encode()
     body = (
         b"\x80\x02ccloudburst.shared.reference\nCloudburstReference\n)\x81}("
@@ -125,7 +125,7 @@ def test_each_sink_of_a_dag_sends_its_result(
 
 
 def members(anna: AnnaClient, key: str) -> list[Any]:
-    """What an original client makes of a set."""
+    """What a Cloudburst client makes of a set."""
     found = anna.get(key)
     assert (found.error, found.lattice_type) == (m.NO_ERROR, m.SET)
     values = m.SetValue.FromString(found.payload).values
@@ -167,7 +167,7 @@ def test_invalid_results_of_any_pickle_protocol_do_not_count(
     bodies = (lambda cloudburst: None, lambda cloudburst: "found", lambda cloudburst, value: value)
     for name, body in zip(names, bodies, strict=True):
         assert client.create_function(name, cloudpickle.dumps(body)).success
-    for protocol in (4, 5):  # of original clients before Python 3.8, and since then
+    for protocol in (4, 5):  # of Cloudburst clients before Python 3.8, and since then
         invalid = m.Value(body=pickle.dumps(None, protocol)).SerializeToString()
         last = m.Dag.FunctionReference(name=choose, type=m.MULTIEXEC, invalid_results=[invalid])
         dag = f"{word}dag{protocol}"

@@ -18,7 +18,7 @@ def test_a_pin_names_the_function_and_where_to_answer(stage: Stage) -> None:
         assert pin == m.PinFunction(name=name, response_address=stage.scheduler_ip, batching=batching)
 
 
-def test_an_original_executor_with_a_batching_function_gets_no_other_one(stage: Stage) -> None:
+def test_a_cloudburst_executor_with_a_batching_function_gets_no_other_one(stage: Stage) -> None:
     """It would end."""
     [executor] = stage.executors(1)
     batching = [m.Dag.FunctionReference(name=stage.function(), batching=True)]
@@ -31,7 +31,7 @@ def test_an_original_executor_with_a_batching_function_gets_no_other_one(stage: 
 
 
 def test_a_dag_is_created_again_on_executors_that_do_not_restart(stage: Stage) -> None:
-    """Original executors restart when they are told to unpin a function."""
+    """Cloudburst executors restart when they are told to unpin a function."""
     executors = stage.executors(4, reports_unpins=False)
     functions = [stage.function(), stage.function()]
     name = stage.create_dag(functions, [(functions[0], functions[1])])

@@ -1,4 +1,4 @@
-"""The ports are those of the original systems, and no two threads of an address share one."""
+"""The ports are those of the Cloudburst systems, and no two threads of an address share one."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_ports_of_executors() -> None:
     assert (CLASSIC.threads, WIDE.threads) == (10, 150)
 
 
-def test_high_ports_are_out_of_the_way_of_original_programs_and_clients() -> None:
+def test_high_ports_are_out_of_the_way_of_cloudburst_programs_and_clients() -> None:
     assert HIGH.bases == tuple(base + 26_000 for base in WIDE.bases)
     host = HIGH.address("10.0.0.1")
     assert tcp(host, ports.CONNECT) == "tcp://10.0.0.1:31000"

@@ -1,4 +1,4 @@
-"""Our messages are those of the original systems: recorded bytes parse, and are written with the same
+"""Our messages are those of the Cloudburst systems: recorded bytes parse, and are written with the same
 bytes."""
 
 from __future__ import annotations

@@ -142,7 +142,7 @@ class Group(World):
         return self.report(tid)
 
     def cloudburst(self, tid: int, *functions: str, **fields: Any) -> None:
-        """An original executor reports."""
+        """A Cloudburst executor reports."""
         self.table.on_status(Status("10.0.0.1", tid, functions, **fields), self.now)
 
     def report(self, tid: int, **load: Any) -> list[RunRequest]:

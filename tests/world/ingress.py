@@ -177,4 +177,4 @@ class Ingress:
         self.events.append(event)
 
     def drop_oldest(self) -> None:
-        """There is room for all events."""
+        """There is capacity for all events."""

@@ -20,7 +20,7 @@ _sessions = itertools.count(1)
 
 
 class Node:
-    """One of our executors."""
+    """A native executor."""
 
     def __init__(self, address: Address, functions: tuple[str, ...] = (), kind: str = "cpu") -> None:
         self.status = Status(*address, functions, kind=kind, takes_runs=True)

@@ -1,4 +1,4 @@
-"""Sends calls to our scheduler. Those that are made together share a `Submit` message.
+"""Sends calls to a native scheduler. Those that are made together share a `Submit` message.
 
 A call is sent at once, unless others were made just before it and have no results yet. Then it waits for
 further ones: until the message is full, the program waits for a result, its event loop takes a turn, or

@@ -1,4 +1,7 @@
-"""A client's messages about calls, to our scheduler and back. `peers/older.py` has the original ones."""
+"""A client's messages about calls, to a native scheduler and back.
+
+`peers/older.py` has the Cloudburst ones.
+"""
 
 from __future__ import annotations
 

@@ -223,7 +223,7 @@ class Follower:
         return contextlib.closing(self._connection.other(group_address, to_primary=to_primary))
 
     def _examine(self, group_address: GroupAddress) -> None:
-        """Find out why requests get no reply, although something listens at the end of the route."""
+        """Find out why requests get no reply, although something listens at the address."""
         to_primary = self._connection.to_primary
         with contextlib.suppress(RaySchedError), self._trial(group_address, to_primary=to_primary) as trial:
             try:
@@ -278,7 +278,7 @@ class Follower:
             self._lose()
 
     def other_members(self) -> Iterator[tuple[str, GroupAddress]]:
-        """Yield the `member_address` and the route of each other member that takes calls. This blocks."""
+        """Yield the `member_address` and the address of each other member that takes calls. This blocks."""
         if not self.is_lost:  # for its present list of members
             with contextlib.suppress(RaySchedError):
                 self._earlier.update(dict.fromkeys(greet(self._connection, GREET_S).membership.others))
@@ -289,7 +289,7 @@ class Follower:
     def _greetings(
         self, lost: GroupAddress | None, *, to_primary: bool
     ) -> Iterator[tuple[Connection, Greeting]]:
-        """Yield a connection to each scheduler of the group that greets, except on the `lost` route."""
+        """Yield a connection to each scheduler of the group that greets, except at the `lost` address."""
         for address, is_given in self._candidates():
             named = GroupAddress.parse(address)
             if lost in (named, named.through_relay) or (group_address := self._reachable(address)) in (
@@ -322,7 +322,7 @@ class Follower:
         return [(address, address in given) for address in sorted(found, key=lambda each: each not in likely)]
 
     def _reachable(self, address: str) -> GroupAddress | None:
-        """Return a route of the connection's kind; None if nothing greets there."""
+        """Return an address of the connection's kind; None if nothing greets there."""
         if not (found := greeting_address(address)):
             return None
         group_address = GroupAddress.parse(found)
@@ -337,7 +337,7 @@ class Follower:
         return has_same_protocol and (is_given or bool(store and greeting.membership.store == store))
 
     def _prepared(self, trial: Connection, greeting: Greeting) -> GroupAddress:
-        """Let a scheduler learn this client's functions and DAGs, and return the route for using it."""
+        """Let a scheduler learn this client's functions and DAGs, and return the address for using it."""
         membership = greeting.membership
         if membership.primary or membership.others:
             with contextlib.suppress(RaySchedError):  # if the store is down, plain calls still work

@@ -19,7 +19,7 @@ from ray_sched.wire.message_types import CATCH_UP, STOPPING, USERS
 class Greeting(NamedTuple):
     kvs_address: str
     about: str
-    """The group's description; empty for an original scheduler."""
+    """The group's description; empty for a Cloudburst scheduler."""
 
     @classmethod
     def parse(cls, reply: list[bytes]) -> Greeting:
@@ -58,8 +58,9 @@ def catch_up(connection: Connection, timeout_s: float) -> None:
 
 def greet(connection: Connection, timeout_s: float) -> Greeting:
     """Raises AccessDeniedError, TimedOutError, NotRunningError, BadMessageError."""
-    # An original scheduler accepts any string here, and replies with one part. Ours adds a second part to the
-    # reply to this string. Only then may later requests ask for reasons: they would crash an original one.
+    # A Cloudburst scheduler accepts any string here, and replies with one part. Ours adds a second part to
+    # the reply to this string. Only then may later requests ask for reasons: they would crash a Cloudburst
+    # one.
     what = f"connect to {connection.host}"
     with refusals.watching(connection):
         reply = connection.request(ports.CONNECT, [WANTS_REASON], what, timeout_s, attempts=READ_ATTEMPTS)

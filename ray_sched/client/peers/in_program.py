@@ -1,6 +1,6 @@
 """What a program does in the scheduler's place: it waits for the inputs of calls, and retries calls.
 
-Original executors read no inputs, so their calls are sent with the values. They store a result without
+Cloudburst executors read no inputs, so their calls are sent with the values. They store a result without
 sending an answer, so no scheduler sees their errors. They may also join a group after a client connects.
 """
 

@@ -1,4 +1,4 @@
-"""The adapters for groups with original programs, and for original schedulers."""
+"""The adapters for groups with Cloudburst programs, and for Cloudburst schedulers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from ray_sched.wire.message_types import (
 from ray_sched.wire.versions import ONLY_NATIVE
 
 CLOUDBURST_OPTIONS: Final = ("retries", "retry_on", "priority", "detached", "affinity")
-"""The options that work with an original scheduler.
+"""The options that work with a Cloudburst scheduler.
 
 The client retries by itself. The scheduler has no queue to order, and keeps every result. Affinity is only a
 hint.
@@ -53,7 +53,7 @@ _CLOUDBURST_LACKS: Final = {
 
 
 def peer_of(about: str) -> Peer:
-    """Return the peer for what a scheduler says about itself. An original one says nothing.
+    """Return the peer for what a scheduler says about itself. A Cloudburst one says nothing.
 
     Raises ConfigError for a group between the versions 0.2.0 and 0.3.0.
     """
@@ -84,7 +84,7 @@ def peer_of(about: str) -> Peer:
 def own_peer(config: Config) -> Peer:
     """Return the peer for an actor of a group.
 
-    The actor starts before any executor, and original executors may join later.
+    The actor starts before any executor, and Cloudburst executors may join later.
     """
     peer = MixedPeer(is_durable=bool(config.kvs.path))
     peer.runs_now = True
@@ -94,7 +94,7 @@ def own_peer(config: Config) -> Peer:
 
 
 class MixedPeer(Peer):
-    """A group of this version that has original programs, or may get them.
+    """A group of this version that has Cloudburst programs, or may get them.
 
     Its scheduler decides for each call whether it needs values in the places of futures.
     """
@@ -113,11 +113,14 @@ class _NoAnswers(AnswerStream):
     """An answer stream that only checks that the scheduler still replies."""
 
     def confirm(self, wait_s: float = 0.0) -> None:
-        """Do nothing: a confirmation would crash an original scheduler."""
+        """Do nothing: a confirmation would crash a Cloudburst scheduler."""
 
 
 class CloudburstChannel(Channel):
-    """An original scheduler takes one call in each request, and then forgets it. Results are in the store."""
+    """A Cloudburst scheduler takes one call in each request, and then forgets it.
+
+    Results are in the store.
+    """
 
     stream_type = _NoAnswers
     can_cancel = False
@@ -160,15 +163,15 @@ class CloudburstChannel(Channel):
         raise BadMessageError("a Cloudburst scheduler cannot cancel calls")
 
     def _look_up(self, name: str, timeout_s: float, watch: bool) -> pb.CallStates:
-        """Find nothing: an original scheduler tracks neither calls nor their progress."""
+        """Find nothing: a Cloudburst scheduler tracks neither calls nor their progress."""
         return pb.CallStates()
 
     def keep_in_touch(self) -> None:
-        """Do nothing: an original scheduler tracks no programs."""
+        """Do nothing: a Cloudburst scheduler tracks no programs."""
 
 
 class CloudburstPeer(Peer):
-    """A scheduler that speaks only the original protocol: Cloudburst's, or ours of version 0.2."""
+    """A scheduler that speaks only the Cloudburst protocol: Cloudburst's, or ours of version 0.2."""
 
     channel_type = CloudburstChannel
     takes_blocks = splits_code = tracks_programs = False

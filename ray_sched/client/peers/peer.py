@@ -49,7 +49,7 @@ class Peer:
     takes_stored_arguments = True
     """Whether the executors read large arguments from the store."""
     takes_stored_jobs = False
-    """Whether they do so for jobs, even if not for other calls. Original executors get no jobs."""
+    """Whether they do so for jobs, even if not for other calls. Cloudburst executors get no jobs."""
     takes_blocks = True
     """Whether the scheduler takes the items of a map in blocks."""
     takes_parts = False
@@ -115,7 +115,7 @@ class Peer:
     # --- requests ---
 
     def request_parts(self, body: bytes) -> list[bytes]:
-        """Return the parts of a request of the original protocol."""
+        """Return the parts of a request of the Cloudburst protocol."""
         return [body, WANTS_REASON]
 
     def needs_archive_in_store(self, name: str) -> bool:

@@ -20,7 +20,7 @@ class GroupAddress(NamedTuple):
 
     @classmethod
     def parse(cls, address: str) -> GroupAddress:
-        """Return the route for `HOST` or `HOST:PORT`. A port that no scheduler has is that of a relay."""
+        """Return the address for `HOST` or `HOST:PORT`. A port that no scheduler has is that of a relay."""
         name, _, port = address.partition(":")
         if not port.isdecimal() or int(port) in {layout.connect for layout in ports.LAYOUTS.values()}:
             return cls(address)
@@ -28,7 +28,7 @@ class GroupAddress(NamedTuple):
 
     @property
     def through_relay(self) -> GroupAddress:
-        """The route to the same group through its relay."""
+        """The address of the same group through its relay."""
         return self if self.relay_port else GroupAddress(*ports.endpoint(self.host, ports.RELAY))
 
     def __str__(self) -> str:

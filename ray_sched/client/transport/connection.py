@@ -54,7 +54,7 @@ IDLE_S: Final = 0.5
 STANDBY_SLEEP_S: Final = 0.05
 """The shortest sleep of the connection's own thread while another thread receives."""
 RESEND_S: Final = 0.01
-"""Pause between attempts to send requests while there is no connection."""
+"""Interval between attempts to send requests while there is no connection."""
 
 OnReply = Callable[["list[bytes] | RaySchedError"], None]
 """Is called with the parts of a reply, or with the reason why there is none."""
@@ -78,7 +78,7 @@ class MovedError(TimedOutError):
     was_sent = True
     """If False, no scheduler has got the request."""
     is_same_scheduler = False
-    """If True, only the route has changed."""
+    """If True, only the address has changed."""
 
 
 class AbandonedError(MovedError):
@@ -131,7 +131,7 @@ class Connection:
         self.host = name or str(self.group_address)
         """The group's host, as `connect` takes it. It stays the same if the connection moves."""
         self._keeps_scheduler = False
-        """Whether the move in progress changes only the route."""
+        """Whether the move in progress changes only the address."""
         self._successor: Connection | None = None
         self.timeouts = 0
         """How many requests have timed out."""
@@ -607,7 +607,7 @@ class Connection:
         )
 
     def move(self, group_address: GroupAddress, *, is_same_scheduler: bool = False) -> None:
-        """Send all further requests along another route, which has a relay if the present one has.
+        """Send all further requests to another address, which has a relay if the present one has.
 
         The subscribers' `on_moved` is called, and then each request without a reply gets MovedError. No
         request is sent again by itself. Through a relay, that happens when the new relay has answered.

@@ -27,7 +27,7 @@ DIRECT_S: Final = 0.2
 This time is used up only if a firewall drops the packets to that port.
 """
 PROBE_BACKOFF_S: Final = 4.0
-"""The pause after a probe that has used up its time, as when the scheduler's machine is off."""
+"""The backoff after a probe that has used up its time, as when the scheduler's machine is off."""
 LIVENESS_S: Final = 1.5
 """Time for a scheduler's machine to accept a connection. TCP repeats a lost first packet after a second."""
 
@@ -62,7 +62,7 @@ class Liveness(enum.Enum):
 
 
 def liveness_of(group_address: GroupAddress) -> Liveness:
-    """Probe the scheduler or the relay at the end of a route."""
+    """Probe the scheduler or the relay at an address."""
     target = (
         (group_address.host, group_address.relay_port)
         if group_address.relay_port

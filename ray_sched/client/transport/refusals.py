@@ -28,7 +28,7 @@ from ray_sched.wire.sockets import new_context
 FIRST_CHECK_S: Final = 0.1
 """A request that has no reply after this time may have been refused."""
 POLL_S: Final = 0.25
-"""The pause between two checks. The group may still be starting."""
+"""The interval between two checks. The group may still be starting."""
 HANDSHAKE_S: Final = 2.0
 
 _GREETING_START: Final = b"\xff" + bytes(8) + b"\x7f\x03\x01"
@@ -69,7 +69,7 @@ def watching(connection: Connection) -> Iterator[None]:
 
 
 def check_access(group_address: GroupAddress, keys: Keys | None) -> None:
-    """Raise AccessDeniedError if a group runs at the end of the route, and refuses this client."""
+    """Raise AccessDeniedError if a group runs at the address, and refuses this client."""
     target = (
         (group_address.host, group_address.relay_port)
         if group_address.relay_port

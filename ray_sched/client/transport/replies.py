@@ -23,7 +23,7 @@ _REASONS: Final[dict[int, str]] = {
     cb.NO_RESOURCES: "no executor is available: try again later, or start more executors",
     cb.DAG_ALREADY_EXISTS: "a DAG of that name already exists: delete it first",
 }
-"""The reasons for the error codes of original schedulers, which send none."""
+"""The reasons for the error codes of Cloudburst schedulers, which send none."""
 
 
 def response_in(

@@ -132,6 +132,6 @@ def _helper(name: str) -> Any:
     return globals()[name]
 
 
-# An original executor may join the group after this client.
+# A Cloudburst executor may join the group after this client.
 for _each in (_with_values, _call_closure, _call_partial):
     by_value(_each, _helper, _each.__name__)

@@ -45,7 +45,7 @@ REQUEST_S: Final = 60.0
 """Enough for a restart of the scheduler."""
 LAST_REQUEST_S: Final = 1.0
 FIRST_BACKOFF_S, LONGEST_BACKOFF_S = 0.005, 0.25
-"""The pauses between requests for a result that is being copied or made again."""
+"""The backoffs between requests for a result that is being copied or made again."""
 UNREACHABLE_S: Final = 600.0
 """A server that could not be reached is not tried again for this time."""
 CHECK_S: Final = 30.0

@@ -1,7 +1,7 @@
 """Results that a client reads from the key-value store.
 
-Kept results are there after they have left the scheduler's table. And original executors, or any executors
-behind an original scheduler, store a result without sending an answer.
+Kept results are there after they have left the scheduler's table. And Cloudburst executors, or any executors
+behind a Cloudburst scheduler, store a result without sending an answer.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ray_sched.wire.answer_forms import stored_key
 STORE_WAIT_S: Final = 1.0
 """Our key-value store answers when there is a result, or after this time."""
 FIRST_POLL_S: Final = 0.0005
-"""Anna answers at once, so the store is asked again after this pause. It grows to `LONGEST_POLL_S`."""
+"""Anna answers at once, so the store is asked again after this interval. It grows to `LONGEST_POLL_S`."""
 LONGEST_POLL_S: Final = 0.02
 
 

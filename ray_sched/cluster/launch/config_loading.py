@@ -1,6 +1,6 @@
 """Reads the configuration from a YAML file, environment variables and flags.
 
-Flags win over variables, and variables over the file. The file may use the keys of the original Cloudburst.
+Flags win over variables, and variables over the file. The file may use the keys of Cloudburst.
 Every error names the source, the setting, its value and what is allowed.
 """
 
@@ -53,7 +53,7 @@ _CLOUDBURST_SETTINGS: Final = {
     "scheduler.routing_address": "kvs.host",
     "scheduler.policy": "policy.name",
 }
-"""Keys of the original Cloudburst, and the settings that they stand for."""
+"""Keys of Cloudburst, and the settings that they stand for."""
 _CLOUDBURST_IGNORED: Final = ("executor.thread_id", "scheduler.metric_address", "benchmark")
 
 # fmt: off

@@ -166,7 +166,7 @@ class Header:
         """True if the header alone makes the calls prefer some executors."""
         self.is_from_http = fields.as_json
         self.is_cloudburst = not (self.reply_to or to.reply_to or fields.as_json or options.ByteSize())
-        """True if an original client has made the call."""
+        """True if a Cloudburst client has made the call."""
         is_at_id = self.is_stored and not (to.key or is_causal or self.is_continued or self.is_step)
         self.executor_may_store = fields.executor_may_store and self.is_cloudburst and is_at_id
         """True if the result may be in the store before the Ingress knows it. No error may replace it."""
@@ -177,7 +177,7 @@ class Header:
         """True if the table lists the calls for the ledger, for their files, or as blocks."""
         self.turn: CallerId = fields.client_id or self.reply_to
         self.promise = _promise_of(self)
-        """Why an original executor cannot keep what the calls ask for; "" if it can."""
+        """Why a Cloudburst executor cannot keep what the calls ask for; "" if it can."""
         self.is_checked = False
         self.derived: dict[tuple[bytes, int, bool], Header] = {}
         """A cache of the headers of the call's steps: see `DagRun.header_of`."""
@@ -301,7 +301,7 @@ class Call:
 
     @property
     def is_over(self) -> bool:
-        """True if the call has ended, or is with original executors, which do not report its end."""
+        """True if the call has ended, or is with Cloudburst executors, which do not report its end."""
         return isinstance(self.state, (Ended, HandedOver))
 
     @property

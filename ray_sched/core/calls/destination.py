@@ -32,7 +32,7 @@ class Destination(NamedTuple):
 
     call_id: str
     address: str
-    """A ZeroMQ address for the result alone, as callers of the original Cloudburst expect it."""
+    """A ZeroMQ address for the result alone, as callers of Cloudburst expect it."""
     key: str
     """The result's store key. It is the call's id if the caller has chosen none."""
     causal: bool

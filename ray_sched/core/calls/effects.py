@@ -11,7 +11,7 @@ from ray_sched.core.calls.destination import Destination
 from ray_sched.core.placement.executor import Address, Executor
 
 Sends = list[tuple[Executor, str, bytes]]
-"""Messages of the original protocol: the executor, the name of its port in `Layout`, and the bytes."""
+"""Messages of the Cloudburst protocol: the executor, the name of its port in `Layout`, and the bytes."""
 
 
 class Write(NamedTuple):
@@ -45,7 +45,7 @@ class Effects:
     """
 
     to_executors: list[tuple[Address, bytes, bytes]] = field(default_factory=list)
-    """Messages for the call ports of our executors: address, bytes and type. They may get lost."""
+    """Messages for the call ports of native executors: address, bytes and type. They may get lost."""
     to_cloudburst: Sends = field(default_factory=list)
     to_callers: list[tuple[str, tuple[bytes, ...]]] = field(default_factory=list)
     """A ZeroMQ address and the parts of a message."""

@@ -314,7 +314,7 @@ class FunctionKey(NamedTuple):
     time_limit_ms: int = 0
     consistency: int = 0
     is_for_cloudburst: bool = False
-    """True if our executors cannot load the function."""
+    """True if native executors cannot load the function."""
 
 
 class FunctionQueue(CallQueue):
@@ -453,7 +453,7 @@ class _Figures:
 class WaitingCalls:
     """The calls of all lanes.
 
-    With room at an executor, calls leave right after they came. So those that find no others enter the
+    With capacity at an executor, calls leave right after they came. So those that find no others enter the
     figures only when somebody reads these, or when something else changes.
     """
 

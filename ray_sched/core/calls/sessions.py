@@ -1,4 +1,4 @@
-"""The Ingress's session with each of our executors: which calls it has, and whether it is still there.
+"""The Ingress's session with each of native executors: which calls it has, and whether it is still there.
 
 A session outlives the Ingress. It also outlives the executor's process: the next process, its *successor*,
 reports from a file what became of each run. Each run has a number that is never used again, so a late outcome
@@ -101,7 +101,7 @@ class SessionNews(NamedTuple):
 
 
 class Sessions:
-    """The sessions with all our executors. `unix_offset_s` is the Unix time minus the monotonic time."""
+    """The sessions with all native executors. `unix_offset_s` is the Unix time minus the monotonic time."""
 
     def __init__(self, config: Config, effects: Effects, unix_offset_s: float) -> None:
         self.by_address: dict[Address, ExecutorSession] = {}

@@ -23,7 +23,7 @@ Candidates = tuple[int, int]
 
 @dataclass(slots=True)
 class Queued:
-    """The call waits for an executor with room. Only these calls make a cluster grow."""
+    """The call waits for an executor with capacity. Only these calls make a cluster grow."""
 
     phase: ClassVar[str] = QUEUED
     detail: ClassVar[Detail] = None
@@ -31,7 +31,7 @@ class Queued:
 
 @dataclass(slots=True)
 class Sent:
-    """The call is on its way to one of our executors, or there."""
+    """The call is on its way to a native executor, or there."""
 
     phase: ClassVar[str] = SENT
     executor: Address
@@ -52,7 +52,7 @@ class Sent:
 
 @dataclass(slots=True)
 class HandedOver:
-    """The call is with original executors, one for each function. They do not report its end."""
+    """The call is with Cloudburst executors, one for each function. They do not report its end."""
 
     phase: ClassVar[str] = SENT
     executors: tuple[Address, ...]

@@ -3,7 +3,7 @@
 The Scheduler stores the settings of functions with a public name. A private function has them in its name,
 which each call and each stored job carries. So they need no registry, and outlast every restart.
 
-The traits of a public function follow from its stored signature, which only our client sends.
+The traits of a public function follow from its stored signature, which only a native client sends.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Traits(NamedTuple):
     """The properties of a function that decide on which executors it gives the right answers."""
 
     is_native: bool
-    """True if our client has registered the function, so it may use what original executors lack."""
+    """True if a native client has registered the function, so it may use what Cloudburst executors lack."""
     keeps_state: bool
     """True if a call may see what earlier calls on its executor have changed."""
 

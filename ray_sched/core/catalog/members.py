@@ -4,7 +4,7 @@ A *peer* is any group that sends updates to this one. The *members* of a system 
 that have joined it. Each member sends updates to all members that it knows, and names the live ones. So a
 group only needs the address of one member. A group is live while its updates arrive.
 
-Schedulers of the original Cloudburst, and groups up to version 0.4, do not name themselves. They are not
+Schedulers of Cloudburst, and groups up to version 0.4, do not name themselves. They are not
 tracked here.
 """
 

@@ -11,7 +11,7 @@ from ray_sched.wire import internal_pb2
 def status_message(
     dags: Mapping[str, Iterable[str]], locations: Iterable[tuple[str, Address]], threads: int
 ) -> internal_pb2.SchedulerStatus:
-    """`dags` has the functions of each DAG. Original schedulers know the ports of so many `threads`.
+    """`dags` has the functions of each DAG. Cloudburst schedulers know the ports of so many `threads`.
 
     Such a scheduler ends at the call of a DAG with a function that it cannot place. So it does not get these.
     """

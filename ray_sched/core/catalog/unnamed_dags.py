@@ -2,7 +2,7 @@
 
 Such a DAG belongs to the programs that have registered it. Jobs and functions may call it after these
 programs have ended, so it exists until nobody has registered it for `EXPIRES_S`. But its pins may each take a
-whole executor, and our executors run it without them. So the pins end with the DAG's last program.
+whole executor, and native executors run it without them. So the pins end with the DAG's last program.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Decisions that serve only the original executors and the management node of Cloudburst."""
+"""Decisions that serve only the Cloudburst executors and the management node of Cloudburst."""

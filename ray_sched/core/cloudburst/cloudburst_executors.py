@@ -1,19 +1,19 @@
-"""Decides which calls may go to executors of the original Cloudburst, and which executor gets them.
+"""Decides which calls may go to executors of Cloudburst, and which executor gets them.
 
-Original executors report neither their load nor the end of a call, and ignore our fields of a message. So:
+Cloudburst executors report neither their load nor the end of a call, and ignore our fields of a message. So:
 
-1. If a kind has both our executors and original ones, a call goes to an original one only if it gets the same
-   answer and the same guarantees there. That holds if an original client calls a function of an original
-   client. All other calls wait for ours, however busy they are.
-2. Where a kind has only original executors, they get all calls. A call is refused if it asks for something
+1. If a kind has both native executors and Cloudburst ones, a call goes to a Cloudburst one only if it gets
+   the same answer and the same guarantees there. That holds if a Cloudburst client calls a function of a
+   Cloudburst client. All other calls wait for ours, however busy they are.
+2. Where a kind has only Cloudburst executors, they get all calls. A call is refused if it asks for something
    that they cannot keep (`Header.promise`).
-3. A function that keeps state runs only where it is pinned. If that is on original executors, its DAG is
+3. A function that keeps state runs only where it is pinned. If that is on Cloudburst executors, its DAG is
    treated as in rule 2. The call then goes at once to the executors that hold the functions. While
    such a function has no pin, its DAG calls do not begin.
-4. An original executor restarts after each unpin. The calls of its other DAGs wait until their functions are
+4. A Cloudburst executor restarts after each unpin. The calls of its other DAGs wait until their functions are
    pinned again.
-5. If our executors cannot load a function of an original client, its calls are treated as in rule 2. Its
-   pins go to original executors, because ours reject them.
+5. If native executors cannot load a function of a Cloudburst client, its calls are treated as in rule 2. Its
+   pins go to Cloudburst executors, because ours reject them.
 6. A DAG call's colocated functions go to one machine, if one holds them all.
 7. An executor that holds a function only for a deleted DAG gets its calls only if no other one holds it.
 """
@@ -38,7 +38,7 @@ ONE: Final = (1, 0)
 
 
 class SharedArgumentError(BadMessageError):
-    """An argument is in shared memory, and the executor may be an original one."""
+    """An argument is in shared memory, and the executor may be a Cloudburst one."""
 
 
 class CloudburstExecutors:
@@ -57,15 +57,15 @@ class CloudburstExecutors:
         self._traits = traits
         self._has_settings = has_settings
         self.unloadable: dict[str, tuple[int, ...]] = {}
-        """The functions that our executors cannot load, each with `Route.codes` of that version."""
+        """The functions that native executors cannot load, each with `Route.codes` of that version."""
 
     @property
     def are_known(self) -> bool:
-        """True if the table has an executor that may be an original one."""
+        """True if the table has an executor that may be a Cloudburst one."""
         return bool(self._table.cloudburst)
 
     def check_function(self, header: Header, kind: str, now: float) -> None:
-        """Raise BadMessageError if a new call has only original executors, and would lose a guarantee."""
+        """Raise BadMessageError if a new call has only Cloudburst executors, and would lose a guarantee."""
         if not self.has_native(kind, now) and (promise := self._promise_of(header, [header.name])):
             executors = self._table.executors.values()
             if any(each.reported and each.kind == kind for each in executors):
@@ -75,7 +75,7 @@ class CloudburstExecutors:
                 )
 
     def check_dag(self, header: Header, plan: Plan, now: float) -> None:
-        """Raise BadMessageError if a new DAG call needs original executors, and would lose a guarantee."""
+        """Raise BadMessageError if a new DAG call needs Cloudburst executors, and would lose a guarantee."""
         promise = self._promise_of(header, plan.names)
         if promise and self._has_cloudburst_holder(plan) and not self.runs_on_native(plan, now):
             raise BadMessageError(
@@ -84,21 +84,21 @@ class CloudburstExecutors:
             )
 
     def may_run(self, call: Call, kind: str, now: float) -> bool:
-        """Return whether an original executor may get the call of a function."""
+        """Return whether a Cloudburst executor may get the call of a function."""
         header = call.header
         if self.has_native(kind, now):
             return header.is_cloudburst and not header.is_step and not self._traits_of(header.name).is_native
         return not (header.is_step or self._needs_native(call) or self._has_settings(header.name))
 
     def may_stand_in(self, call: Call, kind: str) -> bool:
-        """Return whether an original executor can run a call whose function ours cannot load."""
+        """Return whether a Cloudburst executor can run a call whose function ours cannot load."""
         header = call.header
         if header.is_dag or header.is_step or header.is_of_map or self._needs_native(call):
             return False
         return not self._traits_of(header.name).is_native and bool(self._table.cloudburst_for_one_shots(kind))
 
     def should_get_dag(self, call: Call, plan: Plan, was_for_native: bool, now: float) -> bool:
-        """Return whether a DAG call goes to the executors that hold its functions, by the original protocol.
+        """Return whether a DAG call goes to the executors that hold its functions, as in Cloudburst.
 
         A call that `was_for_native` waits for native executors, unless others have its functions by now.
         No function of the DAG may have settings.
@@ -110,7 +110,7 @@ class CloudburstExecutors:
     def without_native_pin(self, plan: Plan) -> str:
         """Return a function of a DAG that steps cannot reach; "" if there is none.
 
-        That is a function that keeps state, and whose pin is on an original executor or may go to one.
+        That is a function that keeps state, and whose pin is on a Cloudburst executor or may go to one.
         """
         for name in plan.names if self.are_known else ():
             holders = self._table.functions.get(name) or ()
@@ -120,7 +120,7 @@ class CloudburstExecutors:
         return ""
 
     def in_restart(self, plan: Plan) -> str:
-        """Return a function of a DAG whose original executor restarts, or may do so; "" if there is none."""
+        """Return a function of a DAG whose Cloudburst executor restarts or may restart; else ""."""
         table = self._table
         for name in plan.names:
             if name in table.lost_at or any(map(_may_end, table.functions.get(name) or ())):
@@ -128,7 +128,10 @@ class CloudburstExecutors:
         return ""
 
     def hold(self, function: str) -> bool:
-        """Return whether an original executor holds a function. One that has not reported yet may be ours."""
+        """Return whether a Cloudburst executor holds a function.
+
+        One that has not reported yet may be ours.
+        """
         return any(
             each.reported and not each.takes_runs for each in self._table.functions.get(function) or ()
         )
@@ -137,16 +140,16 @@ class CloudburstExecutors:
         return traits_of(function, self._traits)
 
     def has_native(self, kind: str, now: float) -> bool:
-        """Return whether our executors of a kind are there, or will come."""
+        """Return whether native executors of a kind are there, or will come."""
         table = self._table
         if table.reporting[kind].items or table.may_come(kind, now):
             return True
         return any(table.executors[address].kind == kind for address in table.native)
 
     def _needs_native(self, call: Call) -> bool:
-        """Return whether only our executors can run a call.
+        """Return whether only native executors can run a call.
 
-        Original executors read no inputs. And after a failed attempt here, the client would count attempts
+        Cloudburst executors read no inputs. And after a failed attempt here, the client would count attempts
         from 0.
         """
         header = call.header
@@ -158,7 +161,7 @@ class CloudburstExecutors:
         return header.promise
 
     def runs_on_native(self, plan: Plan, now: float) -> bool:
-        """Return whether our executors can run all functions of a DAG."""
+        """Return whether native executors can run all functions of a DAG."""
         table = self._table
         if table.native and not self.are_known:
             return True

@@ -1,7 +1,7 @@
-"""Converts between calls and the messages of the original protocol.
+"""Converts between calls and the messages of the Cloudburst protocol.
 
-Original clients, and clients of 0.2, send a `FunctionCall` or a `DagCall`. Original schedulers take these
-from our client. Original executors take a `FunctionCall`, or the schedules and triggers of a DAG.
+Cloudburst clients, and clients of 0.2, send a `FunctionCall` or a `DagCall`. Cloudburst schedulers take these
+from a native client. Cloudburst executors take a `FunctionCall`, or the schedules and triggers of a DAG.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _START_TIME_TAG: Final = cb.DagSchedule.START_TIME_FIELD_NUMBER << 3 | FIXED_64
 
 CloudburstCall = cb.FunctionCall | cb.DagCall
 
-# --- from the original protocol ---
+# --- from the Cloudburst protocol ---
 
 
 def split(call: CloudburstCall, body: bytes = b"") -> tuple[Header, bytes]:
@@ -137,11 +137,11 @@ def continued(
     ).SerializeToString()
 
 
-# --- to the original protocol ---
+# --- to the Cloudburst protocol ---
 
 
 def rename_arrays(arguments: cb.Arguments) -> None:
-    """Let NumPy 1 load the arrays in arguments of our client."""
+    """Let NumPy 1 load the arrays in arguments of a native client."""
     for value in arguments.values:
         if value.type == cb.DEFAULT:
             value.body = for_numpy_1(value.body)
@@ -217,7 +217,7 @@ class DagMessages:
 
 @lru_cache(maxsize=256)
 def _schedule_fields(header: Header) -> bytes:
-    """Schedules of the original Cloudburst always have the field `continuation`."""
+    """Schedules of Cloudburst always have the field `continuation`."""
     fields = header.fields
     schedule = cb.DagSchedule(
         consistency=fields.consistency,

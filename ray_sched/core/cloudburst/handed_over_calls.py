@@ -1,6 +1,6 @@
-"""The calls that were handed over to original executors.
+"""The calls that were handed over to Cloudburst executors.
 
-An original executor stores the result or sends it to the caller, and never reports that. So the call stays
+A Cloudburst executor stores the result or sends it to the caller, and never reports that. So the call stays
 `HandedOver` until a time-out. If one of its executors ends before that, an error is stored for the call, but
 a result takes precedence over that error. The call then stays in the table for a while, so that the next
 Ingress stores the error if this one is killed.

@@ -1,4 +1,4 @@
-"""Sends calls to original executors, in the messages of the original protocol.
+"""Sends calls to Cloudburst executors, in the messages of the Cloudburst protocol.
 
 `cloudburst_executors.py` says which calls go there, and `handed_over_calls.py` follows them.
 """

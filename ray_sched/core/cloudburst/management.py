@@ -1,8 +1,8 @@
 """What an executor reports to Cloudburst's management node.
 
 That node adds up statistics for 5 to 6 s, and then looks up each function with run times in the latest
-statuses. It ends if none lists the function. Our executors also run functions that are not pinned, and go on
-after an unpin. So:
+statuses. It ends if none lists the function. Native executors also run functions that are not pinned, and go
+on after an unpin. So:
 
 - Run times are reported only for a pinned function that an earlier status has listed. Statuses and statistics
   have a connection each, and may overtake each other.

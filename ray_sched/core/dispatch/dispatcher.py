@@ -192,7 +192,7 @@ class Dispatcher:
         return self._pacing.needs_check(offer.call, now) and type(offer.queue.home) is not FunctionQueue
 
     def _prepare(self, offer: Offer, is_producer: bool, now: float) -> ResolvedTarget | None:
-        """Return the route of the next call; None if the call has left its queue instead."""
+        """Return the resolved target of the next call; None if the call has left its queue instead."""
         call = offer.call
         if is_producer and self._pacing.hold(call, self.waiting, now):
             return None

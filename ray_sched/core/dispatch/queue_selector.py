@@ -107,7 +107,7 @@ class QueueSelector:
         """Start a DAG call in the first of these ways that applies. Raises RaySchedError to refuse it.
 
         1. Hand it over to the Cloudburst executors that hold its functions.
-        2. Pause it while a function has no usable pin, because the pin decides between the other ways.
+        2. Delay it while a function has no usable pin, because the pin decides between the other ways.
         3. Return a queue, if one native executor can run the whole chain. The other ways return None.
         4. Begin its steps.
         """

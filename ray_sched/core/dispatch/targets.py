@@ -1,8 +1,8 @@
 """What the Ingress knows of functions and DAGs, and what follows from it for all calls of one target.
 
-A route is worked out for the first call that needs it. It holds until the Scheduler reports a change.
+A target is resolved for the first call that needs it. It holds until the Scheduler reports a change.
 
-A function of an original client counts as one with state, until an executor has loaded its latest code and
+A function of a Cloudburst client counts as one with state, until an executor has loaded its latest code and
 found none (`executor/cloudburst/stateless.py`). So the first call of a chain runs as steps, and later ones
 whole.
 
@@ -24,7 +24,7 @@ from ray_sched.core.placement.function_queues import FunctionQueues
 from ray_sched.errors import NoSuchDagError
 
 MAX_TARGETS: Final = 10_000
-"""Callers choose the names, so the routes need a limit."""
+"""Callers choose the names, so the cache needs a limit."""
 
 
 class ResolvedTarget(NamedTuple):
@@ -40,13 +40,13 @@ class ResolvedTarget(NamedTuple):
     has_settings: bool
     """True if one of the `functions` has batches or `setup`, or is deployed."""
     has_cloudburst_functions: bool = False
-    """True if the DAG has stateless functions of original clients."""
+    """True if the DAG has stateless functions of Cloudburst clients."""
     is_pinned: bool = False
     """True if the call may run only where its function is pinned."""
 
 
 class ResolvedTargets(dict[Target, ResolvedTarget]):
-    """The route of each target. Call `clear` after a change of `plans`, or of what `queues` knows.
+    """A cache of resolved targets. Call `clear` after a change of `plans`, or of what `queues` knows.
 
     Looking up a DAG that does not exist raises NoSuchDagError.
     """
@@ -56,7 +56,7 @@ class ResolvedTargets(dict[Target, ResolvedTarget]):
         self._codes = queues.known.codes
         self.queues = queues
         self._stateless: dict[str, int] = {}
-        """The functions of original clients that keep no state, each with the code for which that holds."""
+        """The functions of Cloudburst clients that keep no state, each with the code for which that holds."""
 
     def learn_stateless(self, pinned: Iterable[str], stateless: Mapping[str, int]) -> None:
         """Note what an executor has found out about its pinned functions: see `ThreadStatus.stateless`."""

@@ -2,8 +2,8 @@
 
 - A job with the option `at` follows the clock.
 - For rows, a step forwards is time that has passed, as when the machine has slept.
-- After a step backwards, a row may be *misdated*: its pause or its lifetime ends later than it would if it
-  began now. Such a row gets a deadline on the monotonic clock, which is the whole pause or lifetime from now
+- After a step backwards, a row may be *misdated*: its delay or its lifetime ends later than it would if it
+  began now. Such a row gets a deadline on the monotonic clock, which is the whole delay or lifetime from now
   on. The row does not change, because the clock may be wrong now, and be corrected later.
 """
 
@@ -54,7 +54,7 @@ class ClockSteps:
         self._owner = ledger.owner
 
     def on_step(self, now: float) -> None:
-        """Recompute the pauses of the jobs in the table that have the option `at`."""
+        """Recompute the delays of the jobs in the table that have the option `at`."""
         self._ledger.stepped_at = now
         for call in [each for each in self._owner.table.calls.values() if each.header.is_delayed]:
             if call.header.options.at_unix_s and isinstance(call.state, Delayed) and not call.failures:

@@ -41,7 +41,7 @@ class RowState(NamedTuple):
 
 
 def longest_delay_s(row: Row, header: Header) -> float:
-    """Return the longest pause that a call can have. If its row says more, the clock was set back."""
+    """Return the longest delay that a call can have. If its row says more, the clock was set back."""
     if row.attempts:
         named_s = requested_backoff_s(row.answer)  # rows of earlier versions name none
         return max(named_s or longest_job_backoff_s(row.attempts), NO_EXECUTOR_DELAY_S)

@@ -5,13 +5,13 @@
 | the function returns | ends with its result |
 | the function raises an error of `retry_on` | is repeated, `retries` times |
 | it reaches its time limit, and TimeLimitError matches `retry_on` | is repeated, `retries` times |
-| the function raises `Retry`, which may name the pause | is repeated, `retries` times |
+| the function raises `Retry`, which may name the backoff | is repeated, `retries` times |
 | its executor is gone | is repeated, `retries` times |
 | memory has run out: it would end the next executor, too | fails |
 | it has not started: the executor is busy or stops, or the run was lost | waits again; no attempt counts |
 
 A call is not repeated after it was cancelled, or after its caller has got an item. An attempt at a DAG runs
-all of its functions. The pauses between attempts double, and each varies by up to a half. They stay within
+all of its functions. The backoffs between attempts double, and each varies by up to a half. They stay within
 `retry_delay_s`. Without it, they grow from about 0.1 s to 10 s, and those of a job to an hour.
 """
 
@@ -72,12 +72,12 @@ PROGRAM_GONE: Final = f"{NOT_SHARED}, and its client was closed"
 
 
 def backoff_s(failures: int, rng: Rng, longest_s: float = LONGEST_BACKOFF_S) -> float:
-    """Return the pause after this number of failed attempts."""
+    """Return the backoff after this number of failed attempts."""
     return _backoff_s(failures, longest_s, rng.random())
 
 
 def chosen_backoff_s(failures: int, rng: Rng, retry_delay_s: Sequence[float]) -> float:
-    """Return the pause after this number of failed attempts, for a call with `retry_delay_s`."""
+    """Return the backoff after this number of failed attempts, for a call with `retry_delay_s`."""
     first_s = retry_delay_s[0]
     longest_s = retry_delay_s[1] if len(retry_delay_s) > 1 else max(LONGEST_JOB_BACKOFF_S, 2 * first_s)
     usual_s = min(first_s * 2.0 ** min(failures - 1, 60), longest_s)
@@ -86,7 +86,7 @@ def chosen_backoff_s(failures: int, rng: Rng, retry_delay_s: Sequence[float]) ->
 
 
 def requested_backoff_s(answer: bytes) -> float | None:
-    """Return the pause that an error value names, if it does."""
+    """Return the backoff that an error value names, if it does."""
     with contextlib.suppress(BadMessageError):
         error = parse(cb.Value, answer).error
         if error.HasField("retry_after_s") and is_delay(error.retry_after_s):
@@ -95,7 +95,7 @@ def requested_backoff_s(answer: bytes) -> float | None:
 
 
 def encode_backoff(seconds: float) -> bytes:
-    """Return what to append to an error value, so that it names a pause."""
+    """Return what to append to an error value, so that it names a backoff."""
     return cb.Value(error=cb.RemoteError(retry_after_s=seconds)).SerializeToString()
 
 

@@ -56,7 +56,7 @@ class Cancellations:
         return not has_begun
 
     def _stop_run(self, call: Call, scope: Cancellation.Scope, now: float) -> None:
-        if (session := self._sessions.of(call)) is not None:  # original executors cannot stop a call
+        if (session := self._sessions.of(call)) is not None:  # Cloudburst executors cannot stop a call
             self._keys.remove(call, now)
             self._table.mark(call, CANCEL, now, scope)
             self._sessions.cancel(session, call.run, scope)
@@ -78,7 +78,7 @@ class Cancellations:
         self.stop_steps(run, Cancellation.WAITING, now)
 
     def take_back(self, call: Call, until: float, now: float) -> None:
-        """Pause a call whose run was never sent. Do nothing if the call no longer has that run."""
+        """Delay a call whose run was never sent. Do nothing if the call no longer has that run."""
         if self._sessions.take_back(call):
             self._delays.delay(call, until, now)
             if self._attempts.is_unwanted(call):
@@ -96,7 +96,7 @@ class Cancellations:
         return True
 
     def turn_away(self, call: Call, now: float) -> None:
-        """Handle a waiting call while the group stops: a job is paused, and any other call ends."""
+        """Handle a waiting call while the group stops: a job is delayed, and any other call ends."""
         run = self._dag_runs.of_call(call)
         if not call.header.is_job:
             self.interrupt(call, Outcome.NOT_RUN, STOPS, failure(STOPS, cb.NO_RESOURCES), now)

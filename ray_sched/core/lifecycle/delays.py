@@ -17,7 +17,7 @@ from ray_sched.core.slices import SLICE
 class Delays:
     """The timers of waiting calls.
 
-    A job with a pause above `longest_timer_s` has none: the `Ledger` resumes it.
+    A job with a delay above `longest_timer_s` has none: the `Ledger` resumes it.
     """
 
     def __init__(self, table: CallTable, sessions: Sessions, longest_timer_s: float) -> None:
@@ -49,7 +49,7 @@ class Delays:
         self.hold(call, HOLD, Delayed(until, error), now)
 
     def is_far(self, call: Call) -> bool:
-        """Return whether a job has a pause that is too long for a timer."""
+        """Return whether a job has a delay that is too long for a timer."""
         if not isinstance(call.state, Delayed) or not call.header.is_job:
             return False
         has_place_in_lock = call.header.lock and (call.failures or not call.header.is_delayed)

@@ -1,6 +1,6 @@
 """The options of calls: which ones the group takes, and which ones a release gives.
 
-Our client checks more strictly, but others may send any message.
+A native client checks more strictly, but others may send any message.
 
 A release's options replace those that are declared in the caller's copy of the source file, and fill in those
 that the caller has left out. Options that the caller has chosen for this one call stay.

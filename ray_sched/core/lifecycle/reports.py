@@ -1,4 +1,4 @@
-"""What our executors report about their runs, and what it means if one of them is gone."""
+"""What native executors report about their runs, and what it means if one of them is gone."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class RunReports:
     # --- executors ---
 
     def on_status(self, address: Address, status: internal.ThreadStatus, now: float) -> None:
-        """Process a status of one of our executors, with the reports in it."""
+        """Process a status of a native executor, with the reports in it."""
         session, replaced, ignored = self._sessions.on_status(address, status, now)
         self._executors.on_load(address, status, max(0, session.sent - status.last_run), now)
         if replaced is not None:

@@ -3,7 +3,7 @@
 | if | then |
 | --- | --- |
 | a machine is lost before it has stored a large result | the call runs again if it has `retries`, or fails |
-| the store is away, and too many results wait for it | calls with such results pause, or are refused |
+| the store is away, and too many results wait for it | calls with such results delay, or are refused |
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class StoreFailures:
         )
 
     def tick(self, now: float) -> None:
-        """Pause the queued calls that have to wait for the store. `Admission` keeps them out of the queue."""
+        """Delay the queued calls that have to wait for the store. `Admission` keeps them out of the queue."""
         mode, was_stuck = self._mode, self._mode.is_store_stuck
         mode.is_store_stuck = self._results.backlog.is_stuck(now)
         if was_stuck or not mode.is_store_stuck:

@@ -83,7 +83,7 @@ def pin_requests(
 
 
 def parse_answer_name(name: str) -> tuple[Address | None, str]:
-    """Parse `ip:tid/function`, the name in our executors' answers. Return (None, "") for anything else."""
+    """Parse `ip:tid/function`, the name in native executors' answers. Return (None, "") for anything else."""
     executor, slash, function = name.partition("/")
     ip, colon, tid = executor.rpartition(":")
     if not (slash and colon and ip and tid.isascii() and tid.isdigit()):

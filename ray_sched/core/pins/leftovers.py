@@ -48,7 +48,7 @@ class Leftovers:
         self._pins.move(pin, LOST, now, trace)
 
     def keep(self, wanted: TrackedPin, address: Address, now: float) -> bool:
-        """Let a DAG have a function that it lacks on an executor that has it already, if there is room."""
+        """Give a DAG a missing pin on an executor that already has the function, if there is capacity."""
         if not self._placement.may_keep(wanted, address):
             return False
         self._pins.move(wanted, HELD, now, "has it already", address)

@@ -12,10 +12,10 @@ What happens to a pin that is:
 A deleted DAG keeps the pins that its pending calls need, under another name (`retire`). The next DAG of its
 name shares them, or waits for their executors if there are no others.
 
-Our executors name themselves and the function when they answer a pin. The original ones do not, but they send
-a status after each pin. If it names the function, they have accepted the pin. If as many pins were rejected
-as functions are missing in statuses, these functions' pins are the rejected ones. Answers and statuses can
-overtake each other.
+Native executors name themselves and the function when they answer a pin. The Cloudburst ones do not, but they
+send a status after each pin. If it names the function, they have accepted the pin. If as many pins were
+rejected as functions are missing in statuses, these functions' pins are the rejected ones. Answers and
+statuses can overtake each other.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Pinning:
         return [pin.value() for pin in self._pins.of(HELD) if pin.creation is None]
 
     def placed(self) -> list[Pin]:
-        """Return the pins that take room on their executors."""
+        """Return the pins that use capacity on their executors."""
         return [pin.value() for pin in self._pins.of(*PLACED)]
 
     def missing(self) -> dict[str, list[str]]:
@@ -201,7 +201,7 @@ class Pinning:
         return self._advance(now)
 
     def retired(self) -> frozenset[tuple[Address, str]]:
-        """Return the functions that original executors hold only for deleted DAGs."""
+        """Return the functions that Cloudburst executors hold only for deleted DAGs."""
         return frozenset(
             (pin.address, pin.function)
             for pin in self._pins.of(*self._deleted)
@@ -211,7 +211,7 @@ class Pinning:
         )
 
     def _is_needless(self, pin: TrackedPin, address: Address) -> bool:
-        """Return whether a deleted DAG can do without a pin. Our executors need pins only for state."""
+        """Return whether a deleted DAG can do without a pin. Native executors need pins only for state."""
         request = pin.request
         return bool(request.deleted_dag) and not request.traits.keeps_state and self._pins.is_native(address)
 

@@ -1,15 +1,15 @@
 """Which executor a pin goes to.
 
-- A function goes to a free executor of its kind that has room for it.
-- A function of our client goes to one of our executors, if one has room.
-- Colocated functions go to one node: an empty one with room for all of them, else any with room for all, else
-  the one with the most room.
-- Executors of the original Cloudburst restart after an unpin message, which takes seconds. So
+- A function goes to a free executor of its kind that has capacity for it.
+- A function of a native client goes to a native executor, if one has capacity.
+- Colocated functions go to one node: an empty one with capacity for all of them, else any with capacity for
+  all, else the one with the most capacity.
+- Executors of Cloudburst restart after an unpin message, which takes seconds. So
   others come first.
-- An original executor that holds several functions ends if one of them takes batches. So such a function gets
-  an original executor for itself.
-- A new DAG shares the pins that the deleted DAG of its name still has. But an original executor never loads a
-  pinned function again, so its pin is shared only if the code is the same.
+- A Cloudburst executor that holds several functions ends if one of them takes batches. So such a function
+  gets a Cloudburst executor for itself.
+- A new DAG shares the pins that the deleted DAG of its name still has. But a Cloudburst executor never loads
+  a pinned function again, so its pin is shared only if the code is the same.
 
 The policy chooses among the executors that these rules leave.
 """
@@ -56,7 +56,7 @@ class Placement:
         self._capacity = capacity
 
     def choose(self, pin: TrackedPin, owed: int) -> Executor | None:
-        """Return an executor for the pin; None unless more than `owed` executors have room for it."""
+        """Return an executor for the pin; None unless more than `owed` executors have capacity for it."""
         candidates = [e for e in self._executors.free[pin.request.kind] if self._may_take(pin, e)]
         if len(candidates) <= owed:
             return None
@@ -89,13 +89,13 @@ class Placement:
         return None
 
     def has_capacity_for_all(self, pin: TrackedPin) -> bool:
-        """Return whether executors have room for all pins of the pin's DAG and kind at once."""
+        """Return whether executors have capacity for all pins of the pin's DAG and kind at once."""
         free = [executor.address for executor in self._executors.free[pin.request.kind]]
         needed = sum(other.request.kind == pin.request.kind for other in self._pins.of(pin.dag))
         return needed <= sum(max(0, self._capacity - len(self._placed(address))) for address in free)
 
     def may_come_free(self, pin: TrackedPin) -> bool:
-        """Return whether an executor without room is about to lose a function."""
+        """Return whether an executor without capacity is about to lose a function."""
         return any(
             other.address not in pin.tried and self._delays(other, pin.function)
             for other in self._pins.of(LEAVING, CANCELLED)
@@ -128,7 +128,7 @@ class Placement:
         if not is_native and any(p.function == function and p.request.deleted_dag == pin.dag for p in placed):
             return False
         if self._capacity:
-            # The capacity counts pins on our executors, and functions on original ones.
+            # The capacity counts pins on native executors, and functions on Cloudburst ones.
             if is_native and len(placed) >= self._capacity:
                 return False
             if len(self._functions_at(executor) - {function}) >= self._capacity:

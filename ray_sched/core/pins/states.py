@@ -40,7 +40,7 @@ TRANSITIONS: Final = {
 NEEDED: Final = frozenset({WANTED, SENT, HELD})
 """The states in which a DAG needs the pin."""
 PLACED: Final = frozenset({SENT, HELD, CANCELLED})
-"""The states in which the pin takes room on its executor."""
+"""The states in which the pin uses capacity on its executor."""
 LEFT_OVER: Final = frozenset({LEAVING, LOST})
 """The states in which the executor may have the function, though no DAG needs it there."""
 

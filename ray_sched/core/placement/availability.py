@@ -1,10 +1,10 @@
 """Which executors may get a call.
 
-- Executors of ray_sched report their load. They have room while their unfinished runs take less than
+- Executors of ray_sched report their load. They have capacity while their unfinished runs take less than
   `CAPACITY_US` and a round trip to them: an idle executor always does, a busy one if its runs are known to be
-  short. While more calls wait than there are executors, one also has room when a longer run should end within
-  that time, or within a tenth of its usual time.
-- Executors of the original Cloudburst report no load. They are free for a one-shot call while they hold no
+  short. While more calls wait than there are executors, one also has capacity when a longer run should end
+  within that time, or within a tenth of its usual time.
+- Executors of Cloudburst report no load. They are free for a one-shot call while they hold no
   function (without a management node always). After the call they are free again with their next status.
   They restart after an unpin, and are not free until then.
 - An overloaded executor is left out while others are available. It reported more than
@@ -63,7 +63,7 @@ class Availability:
     def __init__(self, config: Config, places_calls: bool) -> None:
         """Without `places_calls`, the table serves pins only.
 
-        Then our executors are `free` like original ones.
+        Then native executors are `free` like Cloudburst ones.
         """
         self._places_calls = places_calls
         self._policy = config.policy
@@ -78,7 +78,7 @@ class Availability:
         self.free = defaultdict[str, ExecutorPool](ExecutorPool)
         """Executors that report no load and can take a one-shot call, by kind."""
         self.with_capacity = defaultdict[str, ExecutorPool](ExecutorPool)
-        """Executors that report their load and have room, by kind."""
+        """Executors that report their load and have capacity, by kind."""
         self.reporting = defaultdict[str, IndexedSet](IndexedSet)
         """The executors that report their load, by kind, without the extra ones: they add no capacity."""
         self.nodes = defaultdict[str, dict[str, list[Executor]]](dict)
@@ -86,7 +86,7 @@ class Availability:
         self.last_executors: dict[str, Executor] = {}
         """The executor that got each function or chain last. It has the code."""
         self.limited_capacity: dict[Executor, None] = {}
-        """Executors with room only for calls of `Executor.least_depth` or deeper, and reserved ones."""
+        """Executors with capacity only for calls of `Executor.least_depth` or deeper, and reserved ones."""
         self.restricted: dict[Executor, None] = {}
         """Extra executors, and those that refuse some calls: see `displaced_calls.py`."""
         self.run_us: dict[str, int] = {}
@@ -114,7 +114,7 @@ class Availability:
         executor.left_us += run_us * runs
         if is_batch:
             executor.batch_runs = len(executor.runs)
-        if executor.left_us >= CAPACITY_US + executor.round_trip_us:  # else its room stays as it is
+        if executor.left_us >= CAPACITY_US + executor.round_trip_us:  # else its capacity stays as it is
             self._plan_ahead(executor, now + executor.round_trip_us / 1e6 if executor.was_idle else math.inf)
 
     def on_load(self, address: Address, status: internal.ThreadStatus, in_flight: int, now: float) -> None:
@@ -163,7 +163,7 @@ class Availability:
             self._plan_ahead(executor, now)
 
     def look_ahead(self, now: float, waiting: int) -> None:
-        """Give room to executors whose runs should end soon, if enough calls wait.
+        """Give capacity to executors whose runs should end soon, if enough calls wait.
 
         With fewer calls, one might wait behind a slow run while another executor is idle.
         """
@@ -174,7 +174,7 @@ class Availability:
                 self._update_capacity(executor)
 
     def capacity_us(self, executor: Executor) -> int:
-        """Return how much more work an executor has room for."""
+        """Return how much more work an executor has capacity for."""
         capacity_us = RESERVED_CAPACITY_US if executor.is_reserved else CAPACITY_US
         return capacity_us + executor.round_trip_us - executor.left_us
 
@@ -266,7 +266,7 @@ class Availability:
     # --- executors that report no load ---
 
     def for_one_shots(self, kind: str) -> list[Executor]:
-        """Return our and the original executors that can run one-shot calls, however busy they are now."""
+        """Return our and the Cloudburst executors that can run one-shot calls, however busy they are now."""
         return [
             executor
             for executor in self.executors.values()

@@ -34,7 +34,7 @@ class Status(NamedTuple):
     """A random number for each process of the executor; 0 for the first one, and always for original
     Cloudburst executors."""
     takes_runs: bool = False
-    """True if the executor speaks our protocol for calls, and not only the original one."""
+    """True if the executor speaks the native protocol for calls, and not only the Cloudburst one."""
     is_extra: bool = False
     labels: tuple[tuple[str, str], ...] = ()
     """The names and values of the Ray node's labels."""
@@ -72,7 +72,7 @@ class Executor:
     """When each function was pinned, or reported by another scheduler.
 
     For a while, these functions count even if a status lacks them, because that status may be older. A status
-    of an original executor that lists a function confirms it. A status of ours does not: it may be older,
+    of a Cloudburst executor that lists a function confirms it. A status of ours does not: it may be older,
     too, if the function was pinned there before.
     """
     peer_reported: set[str] = field(default_factory=set)
@@ -80,14 +80,14 @@ class Executor:
     awaiting_status: bool = False
     """True if the next status counts as a change, for instance because the executor was sent an unpin."""
     unpinned: tuple[str, float] | None = None
-    """The function of an unpin, and a time. An original executor ends after an unpin.
+    """The function of an unpin, and a time. A Cloudburst executor ends after an unpin.
 
     Until that time, a status that names the function counts as sent before the executor's end.
     """
     is_draining: bool = False
-    """True from the decision to unpin a function of an original executor until the unpin is sent."""
+    """True from the decision to unpin a function of a Cloudburst executor until the unpin is sent."""
     is_cut_off: bool = False
-    """True if the connection to an original executor has broken, and it is not known yet why."""
+    """True if the connection to a Cloudburst executor has broken, and it is not known yet why."""
 
     is_booked: bool = False
     """True from a one-shot call until the next status."""
@@ -108,7 +108,7 @@ class Executor:
     """The number of calls that the executor was sent within `policy.window_s`."""
 
     takes_runs: bool = False
-    """True if the executor speaks our protocol for calls, and not only the original one."""
+    """True if the executor speaks the native protocol for calls, and not only the Cloudburst one."""
     reports: bool = False
     """True if the present process has reported its load. The fields below are only used in that case."""
     sent_at: float = 0.0
@@ -132,11 +132,17 @@ class Executor:
     others: int = 0
     """The number of unfinished runs that `runs` lacks, such as those from before a restart."""
     foreign_runs: int = 0
-    """The number of unfinished runs from other schedulers. They leave room: see `core/runs/sharing.py`."""
+    """The number of unfinished runs from other schedulers.
+
+    They leave capacity: see `core/runs/sharing.py`.
+    """
     least_depth: int = 0
     """The executor runs only calls of this depth or deeper, because a function there waits for a call."""
     takes_any: bool = False
-    """True if only paused generators wait there. Then any call may go there if no other executor has room."""
+    """True if only blocked generators wait there.
+
+    Then any call may go there if no other executor has capacity.
+    """
 
     # See `displaced_calls.py`.
     is_extra: bool = False

@@ -8,8 +8,9 @@ An executor is gone when
 - it has sent no status for `executor_timeout_s`, or
 - Ray reports its death, or its next process reports for the first time.
 
-An executor that is gone is removed from the table. One that Ray restarts stays there, and so does an original
-one whose process has ended. It holds nothing and gets no call until its new process has sent a status.
+An executor that is gone is removed from the table. One that Ray restarts stays there, and so does a
+Cloudburst one whose process has ended. It holds nothing and gets no call until its new process has sent a
+status.
 
 A status lists all functions that an executor holds. If a function is missing, the executor was restarted or
 has unpinned it. New pins are an exception for a short time: the answer to a pin, and a status that was sent
@@ -36,9 +37,9 @@ MAX_STALL_S = 2.0
 """If two checks for silent executors are further apart than this, this process itself was suspended."""
 
 RESTART_S = 10.0
-"""If an original executor still names a function this long after an unpin, the unpin was lost."""
+"""If a Cloudburst executor still names a function this long after an unpin, the unpin was lost."""
 OURS_GRACE_S = 5.0
-"""How long a status of one of our executors can arrive after its answer to a later pin: TCP repeats lost
+"""How long a status of a native executor can arrive after its answer to a later pin: TCP repeats lost
 packets after up to three seconds."""
 
 LOST_S = 60.0
@@ -74,9 +75,9 @@ class ExecutorTable(Availability):
         self.affinities = Affinities()
         self.to_add = ToAdd()
         self.lost_at: dict[str, float] = {}
-        """When functions have lost their last pin, because the process of an original executor has ended."""
+        """When functions have lost their last pin, because the process of a Cloudburst executor has ended."""
         self.retired: frozenset[tuple[Address, str]] = frozenset()
-        """The functions that original executors hold only for deleted DAGs. Their code may be outdated."""
+        """The functions that Cloudburst executors hold only for deleted DAGs. Their code may be outdated."""
         self._departed = BoundedDict[Address, None](DEPARTED_KEPT)
         self._replaced = BoundedDict[Address, int](DEPARTED_KEPT)
         """The last process of each restarted executor that has ended."""
@@ -190,7 +191,7 @@ class ExecutorTable(Availability):
         return True
 
     def if_settled(self, address: Address) -> Executor | None:
-        """Return one of our executors, unless a status with its present state would change something."""
+        """Return a native executor, unless a status with its present state would change something."""
         executor = self.executors.get(address)
         if executor is None or executor.awaiting_status or executor.suspected or executor.listed is None:
             return None
@@ -238,11 +239,11 @@ class ExecutorTable(Availability):
             self._remove_function(executor, function)
 
     def will_be_unpinned(self, address: Address) -> None:
-        """Send an original executor no further DAG calls, because an unpin is going to end its process."""
+        """Send a Cloudburst executor no further DAG calls, because an unpin is going to end its process."""
         self.executors[address].is_draining = True
 
     def await_restart(self, address: Address, function: str, now: float) -> None:
-        """Send an original executor no call until it has restarted after this unpin."""
+        """Send a Cloudburst executor no call until it has restarted after this unpin."""
         executor = self.executors.get(address)
         if executor is not None and not executor.takes_runs:
             executor.unpinned, executor.is_draining = (function, now + RESTART_S), False
@@ -306,7 +307,7 @@ class ExecutorTable(Availability):
     def _is_outdated(self, executor: Executor, function: str, now: float) -> bool:
         """Return whether a status that arrives now is certainly newer than what is known of the function.
 
-        Original executors do not report restarts, so their statuses are believed sooner.
+        Cloudburst executors do not report restarts, so their statuses are believed sooner.
         """
         is_own_pin = executor.is_native and function not in executor.peer_reported
         grace_s = OURS_GRACE_S if is_own_pin else self._pin_grace_s
@@ -373,7 +374,7 @@ class ExecutorTable(Availability):
             self._forget_load(executor)
 
     def restarts(self, address: Address, now: float) -> None:
-        """Note that the process of an original executor has ended. Usually the next one follows."""
+        """Note that the process of a Cloudburst executor has ended. Usually the next one follows."""
         executor = self.executors[address]
         held = executor.functions.difference(executor.unpinned[:1] if executor.unpinned else ())
         self.died(address)
@@ -382,7 +383,7 @@ class ExecutorTable(Availability):
         self.lost_at.update({function: now for function in held if function not in self.functions})
 
     def set_cut_off(self, address: Address, *, is_cut_off: bool) -> None:
-        """Note that the connection to an original executor has broken, or that the executor is back."""
+        """Note that the connection to a Cloudburst executor has broken, or that the executor is back."""
         executor = self.executors.get(address)
         if executor is not None and executor.is_cut_off != is_cut_off:
             executor.is_cut_off = is_cut_off
@@ -406,7 +407,7 @@ class ExecutorTable(Availability):
         return silent
 
     def cloudburst_for_one_shots(self, kind: str) -> list[Executor]:
-        """Return the original executors that can run one-shot calls, however busy they are now."""
+        """Return the Cloudburst executors that can run one-shot calls, however busy they are now."""
         return [each for each in self.for_one_shots(kind) if each.reported and not each.takes_runs]
 
     def has_left(self, address: Address) -> bool:

@@ -3,12 +3,12 @@
 Such a function has queues of its own. So its calls delay no others while a batch fills, or while its
 executors are busy.
 
-1. A batch has the calls that wait when an executor gets room, in the order of the queue. They may be of any
-   clients, but have one depth, one time limit and one consistency.
+1. A batch has the calls that wait when an executor gets capacity, in the order of the queue. They may be of
+   any clients, but have one depth, one time limit and one consistency.
 2. A batch that is not full waits for `batch_wait_s`, and for an executor that has no other batch.
 3. A call is repeated in a batch of its own. So an item that has failed a whole batch does not fail it again.
 4. In a DAG, a function that keeps state goes only to executors on which it is pinned.
-5. A function that our executors cannot load has a queue, too. Its calls go to original executors.
+5. A function that native executors cannot load has a queue, too. Its calls go to Cloudburst executors.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class FunctionQueues:
         return traits_of(function, self.known.traits).keeps_state
 
     def holders(self, queue: FunctionQueue) -> list[Executor]:
-        """Return our executors on which the function of a queue is pinned."""
+        """Return native executors on which the function of a queue is pinned."""
         pinned = self._executors.functions.get(queue.key.function, ())
         return [each for each in pinned if each.takes_runs and each.kind == queue.kind]
 
@@ -71,7 +71,7 @@ class FunctionQueues:
         return self._queue_at(key)
 
     def queue_for_cloudburst(self, function: str, kind: str) -> FunctionQueue:
-        """Return the queue of a function that our executors cannot load."""
+        """Return the queue of a function that native executors cannot load."""
         key = FunctionKey(function, kind, is_for_cloudburst=True)
         return self._queue_at(key)
 

@@ -1,8 +1,8 @@
 """Chooses the partners of a nameless release's executors.
 
 Such an executor asks Ray for nothing. It shares the node, the GPUs and the other resources of a *partner*: an
-ordinary executor of its kind. So it always finds room, even if one GPU has several models, or an old and a
-new version. A partner stays for as long as it is one.
+ordinary executor of its kind. So it always finds capacity, even if one GPU has several models, or an old and
+a new version. A partner stays for as long as it is one.
 
 1. The executors of one release have different partners.
 2. The next partner is the one with the fewest such executors.

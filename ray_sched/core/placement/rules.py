@@ -16,7 +16,7 @@ follows from its state in the table, so no failure can lose a slot.
   ends, and a stopped call until its process ends.
 - If a more deeply nested call waits here for another call, that call gets the same depth. Otherwise it might
   find no executor.
-- A pause is a limit without any slot. A call that it holds is *parked*: it keeps its place in its lock, and
+- A pause is a limit without any slot. A call that it holds is *paused*: it keeps its place in its lock, and
   does not queue for its limit. `core/lifecycle/pause_gate.py` says which calls a pause holds.
 """
 
@@ -67,7 +67,7 @@ class Rules:
         self._paused_calls: dict[Call, str] = {}
         """The `waiting` calls that a pause holds, each with its name."""
         self._woken: deque[Call] = deque()
-        """Parked calls whose pauses may no longer hold them."""
+        """Paused calls whose pauses may no longer hold them."""
         self._depths = depths
         self._is_durable = is_durable
         self._due_locks: dict[str, None] = {}
@@ -118,14 +118,14 @@ class Rules:
         self.paused[pause] += 1
 
     def wake(self, calls: Iterable[Call]) -> None:
-        """Let `take_woken` yield those of these calls that are parked."""
+        """Let `take_woken` yield those of these calls that are paused."""
         self._woken += filter(self._paused_calls.__contains__, calls)
 
     def wake_all(self) -> None:
         self._woken = deque(sorted(self._paused_calls, key=attrgetter("came_at")))
 
     def take_woken(self) -> Iterator[Call]:
-        """Yield a slice of the woken calls, which are no longer parked. The caller admits each again."""
+        """Yield a slice of the woken calls, which are no longer paused. The caller admits each again."""
         for _ in range(min(len(self._woken), SLICE)):
             if (call := self._woken.popleft()) in self._paused_calls:
                 self._unpause(call)

@@ -2,12 +2,12 @@
 
 1. A call needs a share of an executor: its run time divided by `WORTH_US`, and at most 1. So three long calls
    need three executors, and a thousand calls of a millisecond need one.
-2. Executors are started at once, since a node takes long to start. An executor for which Ray has no room is
-   withdrawn when it has not been needed for `SETTLE_S`.
+2. Executors are started at once, since a node takes long to start. An executor for which Ray has no capacity
+   is withdrawn when it has not been needed for `SETTLE_S`.
 3. The group keeps the highest number of executors that was needed within the idle time. The others leave.
    Those on the node that has been idle for longest leave first, because Ray can only remove a node without
    executors.
-4. While another kind has no executor for lack of room, idle executors leave before the idle time is over.
+4. While another kind has no executor for lack of capacity, idle executors leave before the idle time is over.
 5. A release's calls are often short, and few of them wait. So it also gets executors by how busy they are.
 """
 
@@ -33,7 +33,7 @@ SETTLE_S: Final = 1.0
 TARGET_UTILIZATION: Final = 0.7
 """Above this share of busy time, calls often have to wait."""
 MAX_STARTING: Final = 200
-"""The most executors for which Ray looks for room at the same time."""
+"""The most executors for which Ray looks for capacity at the same time."""
 
 Needed = Mapping[str, int]
 """Numbers of executors by kind, without the kinds of which none is needed."""
@@ -87,7 +87,7 @@ class Placed(NamedTuple):
 
     kind: str = CPU
     node: str = ""
-    """The executor's node. Empty while Ray has no room for the executor, or while it starts."""
+    """The executor's node. Empty while Ray has no capacity for the executor, or while it starts."""
     idle_s: float = 0.0
     """How long the executor has been idle; 0 if it has work, or pins that would be lost."""
     is_leaving: bool = False

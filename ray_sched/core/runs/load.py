@@ -113,7 +113,7 @@ class ExecutorLoad:
         self.waits: list[int] = []
         """The depths of the calls whose functions wait for other calls, or `FOR_READER`."""
         self.required_depth = 0
-        """Calls below this depth have no room for another reason: see `require_depth`."""
+        """Calls below this depth have no capacity for another reason: see `require_depth`."""
         self._required: dict[object, int] = {}
         self.occupancy = 0
         """As in `ThreadStatus`."""
@@ -135,7 +135,7 @@ class ExecutorLoad:
         return max(max(self.waits) + 1, self.required_depth) if self.waits else self.required_depth
 
     def require_depth(self, part: object, depth: int) -> None:
-        """Leave no room for calls below a depth, until the same part of the executor requires another."""
+        """Leave no capacity for calls below a depth, until the same part of the executor requires another."""
         self._required[part] = depth
         self.required_depth = max(self._required.values())
 

@@ -36,7 +36,7 @@ Record = tuple[Any, ...]
 
 
 class IngressSession:
-    """The session with one scheduler. An original scheduler never sends a run."""
+    """The session with one scheduler. A Cloudburst scheduler never sends a run."""
 
     def __init__(self, address: str, session: int, last_report: int, now: float) -> None:
         self.address = address

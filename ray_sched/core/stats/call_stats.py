@@ -100,7 +100,7 @@ def _ends_in(ended: list[Logged]) -> dict[tuple[type, int], int]:
 
 
 MAX_FUNCTIONS: Final = 1000
-"""The function that was counted first makes room for a further one."""
+"""The function that was counted first makes space for a further one."""
 
 
 class CallCounts:

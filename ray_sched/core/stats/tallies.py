@@ -32,7 +32,7 @@ def count_in(logged: list[Logged]) -> int:
 @dataclass(slots=True)
 class Tally:
     calls: int = 0
-    """The calls that have ended, or have gone to original executors, which do not report the end."""
+    """The calls that have ended, or have gone to Cloudburst executors, which do not report the end."""
     failed: int = 0
     """How many of the `calls` have failed for good."""
     retries: int = 0

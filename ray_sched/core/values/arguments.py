@@ -7,7 +7,7 @@ lost result again.
 | event | the values |
 | --- | --- |
 | an executor cannot read the program's files | go to the store: the Ingress asks the program for that |
-| the executor cannot read the store either, or is an original one | go into the call's message |
+| the executor cannot read the store either, or is a Cloudburst one | go into the call's message |
 | the program is gone, or no longer has them | are lost, and a call that waits for them fails |
 | the call has no use for them, and its row is final | are freed, in the program and in the store |
 

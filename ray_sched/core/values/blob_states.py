@@ -61,7 +61,7 @@ class Writing:
     order: Order
     write: Write
     key: str
-    """Where the store has the copy itself, if the machine's folders had no room for it."""
+    """Where the store has the copy itself, if the machine's folders had no space for it."""
 
 
 @dataclass(frozen=True, slots=True)

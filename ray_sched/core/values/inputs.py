@@ -261,7 +261,7 @@ class Inputs:
                     self.due.extend([call] * (not self.waiting[call]))
 
     def on_over(self, calls: Sequence[Call], now: float) -> None:
-        """Handle calls that have ended or gone to original executors: wake waiters, and release inputs."""
+        """Handle calls that have ended or gone to Cloudburst executors: wake waiters, and release inputs."""
         self.wake(calls)
         for call in calls:
             if self._has_ledger and Holder.CALL in call.holders:

@@ -12,8 +12,8 @@ where `blobs.py` says.
 The Ingress writes small results itself. A large one is written by its machine (`blobs.py`), and other
 programs are answered after that write. Until then the attempt may still fail.
 
-The executor of a chain stores the result for an original client itself. It may die before it reports that, so
-the error of such a call never replaces a stored value.
+The executor of a chain stores the result for a Cloudburst client itself. It may die before it reports that,
+so the error of such a call never replaces a stored value.
 
 A job's result needs no write if its size is at most `IN_ROW_BYTES`. It stays in the job's row, and the
 embedded store reads it there (`kvs/store_file.py`).
@@ -177,7 +177,7 @@ class Results:
         self._effects.writes.append(Write(header.to.key, 0, error, False, None, _writer(header)))
 
     def hand_over(self, call: Call, now: float) -> None:
-        """Send the callers the store key at which original executors will store a call's result."""
+        """Send the callers the store key at which Cloudburst executors will store a call's result."""
         header = call.header
         if header.to.reply_to or self._watchers:
             answer = answer_forms.will_be_at(header.key_of(call.id))

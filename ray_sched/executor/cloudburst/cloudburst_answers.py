@@ -1,9 +1,9 @@
-"""Delivers the results of the original protocol: to the store, to the caller, or to the next functions.
+"""Delivers the results of the Cloudburst protocol: to the store, to the caller, or to the next functions.
 
 No scheduler owns such a call. So it is in a file until its result is stored or sent, and the next process
 answers it with an error. Writes are asynchronous, and are repeated until the store answers.
 
-An original client also gets the result of a chain from here, although an Ingress owns that call.
+A Cloudburst client also gets the result of a chain from here, although an Ingress owns that call.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 MAX_RETRIES: Final = 100_000
 """Failed writes that may wait to be repeated."""
 BACKOFF_S: Final = 0.05
-"""Pause before the next result if too many writes have failed."""
+"""Backoff before the next result if too many writes have failed."""
 MAX_WRITES: Final = 1000
 """Writes in flight or failed. The next one waits until one of them is done."""
 

@@ -1,4 +1,4 @@
-"""Finds out whether a function of an original client certainly keeps no state.
+"""Finds out whether a function of a Cloudburst client certainly keeps no state.
 
 Such a function gives the same answers on every executor, and in any order of its calls. The check is strict:
 if in doubt, a function keeps state, and then runs only where it is pinned. A function is stateless if

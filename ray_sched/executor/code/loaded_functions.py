@@ -2,7 +2,7 @@
 
 A function is stored at the store key `funcs/<name>`, as a serialized `Value` or as a bare pickle. It is a
 callable, or a tuple `(cls, args)`: then the executor creates `cls(library, *args)` once, and calls its method
-`run`. This object keeps its state from call to call. So does a function of an original client. Other
+`run`. This object keeps its state from call to call. So does a function of a Cloudburst client. Other
 functions start each call with fresh objects: see `fresh_functions.py`.
 
 A function with `setup` keeps its state, too. It usually has executors of its own (`nameless_release.py`).
@@ -74,7 +74,7 @@ class LoadError(RaySchedError):
 
     summary = ""
     is_cloudburst = False
-    """True if an original client has registered the function."""
+    """True if a Cloudburst client has registered the function."""
 
 
 @dataclass(frozen=True)
@@ -93,7 +93,7 @@ class _Loaded:
     """The size of its large variables, which are not in `body`."""
     is_usual: bool = False
     is_cloudburst: bool = False
-    """Whether an original client has registered it."""
+    """Whether a Cloudburst client has registered it."""
     is_stateless: bool = False
     """True if it `is_cloudburst`, and certainly keeps no state."""
     run: str = ""
@@ -126,7 +126,7 @@ class Functions:
     ) -> None:
         """Without `programs`, functions use the modules of this process.
 
-        Functions that original clients have registered get the `cloudburst_library`.
+        Functions that Cloudburst clients have registered get the `cloudburst_library`.
         """
         self._read = read
         self._library = library
@@ -136,7 +136,7 @@ class Functions:
         self._pinned: dict[str, _Loaded] = {}
         self._others: OrderedDict[str, _Loaded] = OrderedDict()
         self._removed = BoundedDict[str, None](MAX_UNPINNED)
-        """The latest functions for which there was no room."""
+        """The latest functions for which there was no capacity."""
         self._used_s: dict[str, float] = {}
         """When a function of each run was last called, on the monotonic clock."""
         self._key_in_release: Callable[[str], str] | None = None
@@ -243,7 +243,7 @@ class Functions:
         return loaded is not None and loaded.is_usual and loaded.code >= code
 
     def is_cloudburst(self, name: str) -> bool:
-        """Return whether a function is loaded, and an original client has registered it."""
+        """Return whether a function is loaded, and a Cloudburst client has registered it."""
         loaded = self._pinned.get(name) or self._others.get(name)
         return loaded is not None and loaded.is_cloudburst
 
@@ -258,7 +258,7 @@ class Functions:
         return loaded.types[takes_batches]
 
     def _keep(self, name: str, new: _Loaded) -> None:
-        """Keep a function without a pin, and remove those for which there is no more room."""
+        """Keep a function without a pin, and remove those for which there is no more capacity."""
         if name in self._removed:
             del self._removed[name]
             self._unpinned_limit = min(self._unpinned_limit + 1, MAX_UNPINNED)
@@ -325,8 +325,8 @@ class Functions:
         """Load the current version of the function, and keep it until `unpin`.
 
         Loading is put off until the first call if the function cannot share the process with its present
-        calls, or if the import may need a `setup`. A function of an original client keeps its state if it has
-        not changed.
+        calls, or if the import may need a `setup`. A function of a Cloudburst client keeps its state if it
+        has not changed.
 
         Raises FunctionNotFoundError, LoadError, or an error of the key-value store.
         """

@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 BUSY_S: Final = 0.05
 """The I/O thread receives if the run thread has not done so for this time. It checks that as often."""
 IDLE_POLL_S: Final = 0.2
-"""The pause between the I/O thread's checks while the executor is idle."""
+"""The interval between the I/O thread's checks while the executor is idle."""
 IDLE_S: Final = 1.0
 """The executor counts as idle if nothing has run for this time."""
 LATE_BLOCK_S: Final = 3 * BLOCK_US / 1e6
@@ -148,7 +148,7 @@ class IoThread:
         self._parts.kvs.get_future(IDENTITY).add_done_callback(on_read)
 
     def _find_changed_functions(self, now: float) -> None:
-        """Look for code that an original scheduler has replaced. Our schedulers say so in each run."""
+        """Look for code that a Cloudburst scheduler has replaced. Native schedulers say so in each run."""
         parts = self._parts
         names = {FUNCTIONS + name: name for name in parts.functions.names() if not is_named_by_content(name)}
         is_idle = now - self._run_thread.last_work >= parts.config.constants.reload_period_s

@@ -1,4 +1,4 @@
-"""Sends user messages, and the triggers, continuations and results of the original protocol."""
+"""Sends user messages, and the triggers, continuations and results of the Cloudburst protocol."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ class Receiver:
     also read it.
 
     Args:
-        begin: Adds a call of the original protocol to the file of unfinished calls, and returns its number.
+        begin: Adds a call of the Cloudburst protocol to the file of unfinished calls, and returns its number.
         on_typed: Gets our own messages, and their types.
         on_broken: Gets a local channel that has ended, and has to close it.
         inbox: Gets the user messages, as bytes.
@@ -231,7 +231,7 @@ class Receiver:
         if len(sockets) > 1:
             sockets = sorted(sockets, key=lambda each: self._order.get(each, -1))
         for socket in sockets:
-            if type(socket) is LocalChannel:  # an Ingress sends only what there is room for
+            if type(socket) is LocalChannel:  # an Ingress sends only what there is capacity for
                 self._receive_local(socket)
                 continue
             if socket in unwanted:

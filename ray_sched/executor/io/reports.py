@@ -107,7 +107,7 @@ class Reports:
         """Whether a message came to the depart port. Only then does the management node expect an answer."""
         self._is_stopped = False
         self._has_cloudburst_ports = tid < config.ports.threads
-        """Original programs send to `base + tid`, so other threads stay hidden from them."""
+        """Cloudburst programs send to `base + tid`, so other threads stay hidden from them."""
         self.has_mgmt = bool(config.mgmt) and self._has_cloudburst_ports
         self._ip = ip
         self._tid = tid
@@ -345,7 +345,7 @@ class Reports:
         with self._lock:
             self.last_utilization = self.utilization.take(now)
             self._load.forget_reported()
-            if not self._journal.is_complete and not self._closed:  # the disk may have room again
+            if not self._journal.is_complete and not self._closed:  # the disk may have space again
                 self._journal.rewrite()
             self._state = ()  # the Ingress should read all of this status
             self._send_status(self.last_utilization, blobs)

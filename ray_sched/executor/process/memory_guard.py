@@ -28,7 +28,7 @@ The file has the process's id and start time, and then why it ended: see `previo
 """
 LONGEST_POLL_S, SHORTEST_POLL_S = 0.25, 0.01
 FASTEST_GROWTH = 10 * 2**30
-"""The most bytes that functions fill in a second. The pause between two checks follows from it."""
+"""The most bytes that functions fill in a second. The interval between two checks follows from it."""
 RESERVE, MAX_RESERVE = 0.05, 2**30
 """The share of the memory that stays free, and the most bytes that this reserve may have."""
 RAY_THRESHOLD = "0.95"
@@ -106,7 +106,7 @@ class Guard:
                 time.sleep(min(max(free_memory.left / FASTEST_GROWTH, SHORTEST_POLL_S), LONGEST_POLL_S))
 
     def free_memory(self) -> FreeMemory:
-        """Return the room of the machine or of the control group that has least left."""
+        """Return the free memory of the machine or of the control group that has least left."""
         machine = _table(f"{self._root}/proc/meminfo")
         found = [FreeMemory(1024 * machine["MemAvailable"], 1024 * machine["MemTotal"])]
         for group, total, used, stat, cached in self._limits:

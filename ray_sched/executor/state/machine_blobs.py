@@ -104,7 +104,7 @@ class MachineBlobs:
         return cb.BlobRef(name=name, size=size, machines=[self._ip], origins=[self.origin])
 
     def add_to_store(self, name: str, parts: Sequence[memoryview]) -> cb.BlobRef:
-        """Write a result for which the folders have no room. Raises RaySchedError."""
+        """Write a result for which the folders have no space. Raises RaySchedError."""
         size = shared_files.size_of(parts)
         if size > MAX_VALUE_BYTES:
             raise KvsError(f"the store accepts at most {MAX_VALUE_BYTES} bytes")

@@ -77,7 +77,7 @@ class UserLibrary:
         return values if isinstance(ref, list) else values[ref]
 
     def put(self, key: str = _NOT_GIVEN, value: Any = _NOT_GIVEN, *, ref: str = _NOT_GIVEN) -> Any:
-        """Store a value, and return True; in a function of an original client, `{key: True}`.
+        """Store a value, and return True; in a function of a Cloudburst client, `{key: True}`.
 
         `ref` is the original name of `key`. Raises as `get` does, what pickling the value raises, and
         LatticeMismatchError if the store key holds a counter or a set.
@@ -154,7 +154,7 @@ class UserLibrary:
 
 
 class CloudburstLibrary(UserLibrary):
-    """The library for functions of original clients. Sets that are put at one store key are united."""
+    """The library for functions of Cloudburst clients. Sets that are put at one store key are united."""
 
     _is_cloudburst = True
 
@@ -166,5 +166,5 @@ class CloudburstLibrary(UserLibrary):
         return {key: True}
 
     def send(self, dest: Address, bytestr: bytes) -> None:
-        """Send a message. It may be a pickle with arrays, and the receiver may be an original executor."""
+        """Send a message. It may be a pickle with arrays, and the receiver may be a Cloudburst executor."""
         super().send(dest, for_numpy_1(bytestr) if type(bytestr) is bytes else bytestr)

@@ -4,7 +4,7 @@ An executor that has read a large value leaves it in the `MachineCache`, under i
 also on other executors, map that file instead of reading the value again.
 
 Each read checks whether the value has changed, on the embedded store's machine without a message (see
-`change_counters`). The original Anna can only answer with the whole value. So shared values, which never
+`change_counters`). Anna can only answer with the whole value. So shared values, which never
 change, are not checked there, and with `kvs.cache_age_s` other values are checked only once in that time.
 """
 

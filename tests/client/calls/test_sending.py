@@ -63,7 +63,7 @@ def test_a_call_is_sent_again_if_the_queue_is_full(ingress: FakeIngress) -> None
     assert future.get(WAIT_S) == "done"
 
 
-def test_retries_are_left_to_the_ingress_unless_an_original_executor_has_stored_the_error(
+def test_retries_are_left_to_the_ingress_unless_a_cloudburst_executor_has_stored_the_error(
     ingress: FakeIngress, kvs: KvsClient
 ) -> None:
     function = ingress.client.function(abs).options(retries=1)
@@ -162,7 +162,7 @@ def test_a_result_with_a_key_is_read_when_it_is_stored(ingress: FakeIngress, kvs
     assert future.reference() == CloudburstReference("mine")
 
 
-def test_the_result_of_an_original_executor_is_awaited_in_the_store(
+def test_the_result_of_a_cloudburst_executor_is_awaited_in_the_store(
     ingress: FakeIngress, kvs: KvsClient
 ) -> None:
     future = ingress.client.call_dag("pipeline")
@@ -194,7 +194,7 @@ def test_a_callback_can_register_functions_but_not_wait_for_results(ingress: Fak
 
 
 def refused_for_futures(ingress: FakeIngress, make: Callable[[], Future[Any]]) -> Future[Any]:
-    """Make a call that an original executor would get. Return when it waits in the program."""
+    """Make a call that a Cloudburst executor would get. Return when it waits in the program."""
     ingress.refusal = refusal(
         advised("Cloudburst executors do not support futures as arguments", NEEDS_VALUES)
     )

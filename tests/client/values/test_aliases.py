@@ -41,7 +41,7 @@ def test_arguments_are_joined_if_they_have_an_object_in_common(arguments: Any, j
 
 
 @pytest.mark.parametrize("weights", [[1.0], [1.0] * 50_000])
-def test_joined_arguments_keep_references_hashes_and_a_form_for_original_executors(weights: Any) -> None:
+def test_joined_arguments_keep_references_hashes_and_a_form_for_cloudburst_executors(weights: Any) -> None:
     needs = ArgumentDependencies()
     joined, apart = (
         build_arguments(
@@ -60,7 +60,7 @@ def test_joined_arguments_keep_references_hashes_and_a_form_for_original_executo
     assert joined.hash == apart.hash
 
 
-def test_an_original_executor_gets_keywords_by_position() -> None:
+def test_a_cloudburst_executor_gets_keywords_by_position() -> None:
     keywords = {"c": 3, "other": 4, "b": 2}
     arguments = build_arguments("f", "f", (1,), keywords, ArgumentDependencies(), False, ["b", "c"])
     values = [*map(from_value, arguments.values)]

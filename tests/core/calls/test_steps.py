@@ -89,7 +89,7 @@ def test_the_key_of_the_result_gets_each_sink_before_the_caller_does(group: Grou
     assert group.store() == {"out": value("last")} and {*group.answers["1"]} == {value(first)}
 
 
-def test_an_original_client_finds_the_first_result_in_the_store(group: Group) -> None:
+def test_a_cloudburst_client_finds_the_first_result_in_the_store(group: Group) -> None:
     _, c = branches(group, "fork", caller="", reply_to="")
     group.finish(c, "first")
     assert group.store() == {"1": value("first")}

@@ -1,4 +1,4 @@
-"""Chains of original functions: when they run whole, and who stores their results."""
+"""Chains of Cloudburst functions: when they run whole, and who stores their results."""
 
 from __future__ import annotations
 

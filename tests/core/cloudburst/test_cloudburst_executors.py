@@ -1,4 +1,4 @@
-"""Which calls go to original executors, and where functions with state run."""
+"""Which calls go to Cloudburst executors, and where functions with state run."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def busy_and_mixed() -> Group:
 
 
 @pytest.mark.parametrize("options", [{}, {"retries": 3}, {"key": "k"}, {"caller": ""}, *PROMISES.values()])
-def test_a_call_of_our_client_waits_for_our_executors(options: dict[str, Any]) -> None:
+def test_a_call_of_a_native_client_waits_for_native_executors(options: dict[str, Any]) -> None:
     group = busy_and_mixed()
     assert group.call(id="waits", **options) == group.effects.to_cloudburst == []
     assert ids(group.finish(0)) == ["waits"]
 
 
-def test_an_original_client_reaches_an_original_executor_only_with_an_original_function() -> None:
+def test_a_cloudburst_client_reaches_a_cloudburst_executor_only_with_a_cloudburst_function() -> None:
     group = busy_and_mixed()
     group.call("ours", "waits", **OF_CLOUDBURST_CLIENT)
     assert group.effects.to_cloudburst == []
@@ -51,14 +51,14 @@ def test_an_original_client_reaches_an_original_executor_only_with_an_original_f
     assert ids(group.finish(0)) == ["waits"]
 
 
-def test_affinity_does_not_exclude_original_executors() -> None:
+def test_affinity_does_not_exclude_cloudburst_executors() -> None:
     group = Group(0)
     group.cloudburst(5)
     group.call(affinity="customer-17")
     assert [executor.tid for executor, _, _ in group.effects.to_cloudburst] == [5]
 
 
-def test_calls_keep_waiting_for_ours_if_an_original_executor_joins() -> None:
+def test_calls_keep_waiting_for_ours_if_a_cloudburst_executor_joins() -> None:
     group = Group(1)
     for id in "long", "first", "second":
         group.call(id=id)
@@ -67,7 +67,7 @@ def test_calls_keep_waiting_for_ours_if_an_original_executor_joins() -> None:
     assert ids(group.finish(0) + group.finish(0)) == ["first", "second"]
 
 
-def test_calls_wait_for_our_executors_while_these_restart() -> None:
+def test_calls_wait_for_native_executors_while_these_restart() -> None:
     group = Group(1)
     group.cloudburst(5)
     group.table.remove(("10.0.0.1", 0))
@@ -75,7 +75,7 @@ def test_calls_wait_for_our_executors_while_these_restart() -> None:
     assert ids(group.join(0)) == ["waits"]
 
 
-def test_a_kind_with_only_original_executors_gets_calls_beside_ours_of_another_kind() -> None:
+def test_a_kind_with_only_cloudburst_executors_gets_calls_beside_ours_of_another_kind() -> None:
     group = Group(1)
     group.cloudburst(5, kind="gpu")
     group.call(kind="gpu")
@@ -84,7 +84,7 @@ def test_a_kind_with_only_original_executors_gets_calls_beside_ours_of_another_k
 
 @pytest.mark.parametrize("name", ["f", CHAIN])
 @pytest.mark.parametrize("reason", PROMISES)
-def test_original_executors_alone_refuse_what_they_cannot_keep(name: str, reason: str) -> None:
+def test_cloudburst_executors_alone_refuse_what_they_cannot_keep(name: str, reason: str) -> None:
     group = Group()
     group.cloudburst(0, "a", "b", "c")
     with pytest.raises(BadMessageError, match=reason):
@@ -101,7 +101,7 @@ def test_a_dag_of_our_functions_runs_on_ours_wherever_it_is_pinned() -> None:
     assert group.tids(group.call(CHAIN, time_limit_ms=500)) == [0]
 
 
-def test_a_dag_with_state_on_an_original_executor_runs_there_or_is_refused() -> None:
+def test_a_dag_with_state_on_a_cloudburst_executor_runs_there_or_is_refused() -> None:
     group = Group()
     group.owner.known.traits.update(a=NATIVE_FUNCTION, b=CLOUDBURST_FUNCTION, c=NATIVE_FUNCTION)
     group.join(0, "a", "c")
@@ -183,7 +183,7 @@ def mixed_chain() -> Group:
     return group
 
 
-def test_a_dag_waits_for_a_lost_pin_before_it_goes_to_original_executors() -> None:
+def test_a_dag_waits_for_a_lost_pin_before_it_goes_to_cloudburst_executors() -> None:
     group = mixed_chain()
     group.join(0)
     assert group.call(CHAIN, **OF_CLOUDBURST_CLIENT) == group.effects.to_cloudburst == []
@@ -205,7 +205,7 @@ def test_an_executor_that_is_ending_gets_no_dag() -> None:
     assert group.call(CHAIN) == group.effects.to_cloudburst == []
 
 
-def test_a_step_fails_at_once_if_its_pin_moves_to_an_original_executor() -> None:
+def test_a_step_fails_at_once_if_its_pin_moves_to_a_cloudburst_executor() -> None:
     group = with_counter()
     [first] = group.call("two", "fails")
     group.join(7)
@@ -215,7 +215,7 @@ def test_a_step_fails_at_once_if_its_pin_moves_to_an_original_executor() -> None
     assert "not pinned on any native executor" in group.error("fails")
 
 
-# --- functions that our executors cannot load ---
+# --- functions that native executors cannot load ---
 
 
 def cannot_load(group: Group, run: RunRequest) -> list[RunRequest]:
@@ -233,14 +233,14 @@ def with_old_function() -> Group:
     return group
 
 
-def test_its_calls_wait_for_original_executors_and_delay_no_others() -> None:
+def test_its_calls_wait_for_cloudburst_executors_and_delay_no_others() -> None:
     group = with_old_function()
     assert group.call("old", "second") == [] and functions(group.call()) == ["f"]
     group.cloudburst(5)
     assert group.flush() == [] and len(group.effects.to_cloudburst) == 2
 
 
-def test_its_calls_get_the_error_if_no_original_executor_can_run_them() -> None:
+def test_its_calls_get_the_error_if_no_cloudburst_executor_can_run_them() -> None:
     group = with_old_function()
     cannot_load(group, *group.call("old", "with a limit", time_limit_ms=500))
     group.call("old", "waits")
@@ -249,7 +249,7 @@ def test_its_calls_get_the_error_if_no_original_executor_can_run_them() -> None:
     assert all("it does not load" in group.error(id) for id in ("with a limit", "waits"))
 
 
-def test_our_executors_try_it_again_after_a_new_registration() -> None:
+def test_native_executors_try_it_again_after_a_new_registration() -> None:
     group = with_old_function()
     group.handler.on_registered("old")
     assert functions(group.call("old", **OF_CLOUDBURST_CLIENT)) == ["old"]

@@ -1,4 +1,4 @@
-"""Calls on original executors, which never report their ends."""
+"""Calls on Cloudburst executors, which never report their ends."""
 
 from __future__ import annotations
 

@@ -170,7 +170,7 @@ def test_items_count_one_by_one_for_a_limit_a_lock_and_a_batch() -> None:
     assert len(send(group, 10, 100_000)[0].batch) == 4 and len(group.calls) == 10
 
 
-def test_an_original_executor_gets_one_item() -> None:
+def test_a_cloudburst_executor_gets_one_item() -> None:
     group = Group()
     group.cloudburst(0)
     send(group, 5)

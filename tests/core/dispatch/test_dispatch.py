@@ -1,4 +1,4 @@
-"""Which executor gets a call. Most rules for original executors are in `tests/scenarios`."""
+"""Which executor gets a call. Most rules for Cloudburst executors are in `tests/scenarios`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.world.messages import CHAIN, DIAMOND, ON_GPU, arguments, functions, h
 
 FIRST = "10.0.0.1", 0
 
-# --- our executors ---
+# --- native executors ---
 
 
 def test_each_executor_gets_one_call_and_further_ones_wait_in_order() -> None:
@@ -151,7 +151,7 @@ def executors_of(group: Group, calls: int, name: str, given: Any) -> Counter[int
     return seen
 
 
-def test_the_round_robin_policy_chooses_among_executors_with_room() -> None:
+def test_the_round_robin_policy_chooses_among_executors_with_capacity() -> None:
     assert len(executors_of(Group(3, **{"policy.name": "round-robin"}), 6, "f", arguments())) > 1
 
 
@@ -212,7 +212,7 @@ def test_calls_fail_if_no_executor_comes_for_a_minute() -> None:
     assert "no executor for 'f' was available for 60 s" in group.error("waits")
 
 
-def test_an_original_executor_that_replaces_one_of_ours_gets_calls() -> None:
+def test_a_cloudburst_executor_that_replaces_one_of_ours_gets_calls() -> None:
     group = Group(1)
     assert group.call()  # its end is never reported
     group.cloudburst(0)
@@ -221,7 +221,7 @@ def test_an_original_executor_that_replaces_one_of_ours_gets_calls() -> None:
     assert (executor.address, cb.FunctionCall.FromString(message).name) == (FIRST, "g")
 
 
-# --- original executors ---
+# --- Cloudburst executors ---
 
 
 class CloudburstGroup(Group):

@@ -1,4 +1,4 @@
-"""The pauses between attempts that a user has chosen: with `retry_delay_s`, or by raising `Retry`."""
+"""The backoffs between attempts that a user has chosen: with `retry_delay_s`, or by raising `Retry`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.world.messages import DIAMOND
         ([0], 4, 0, 0),
     ],
 )
-def test_pauses_double_and_vary_within_the_option(
+def test_backoffs_double_and_vary_within_the_option(
     option: list[float], failures: int, least_s: float, most_s: float
 ) -> None:
     rng = random.Random(1)
@@ -53,7 +53,7 @@ def test_five_retries_outlast_a_server_that_is_away_for_ten_seconds(
 @pytest.mark.parametrize("restart", [Head.settle, Head.restart_ingress, Head.lose_power, Head.down_and_up])
 @pytest.mark.parametrize("is_raised", [False, True])
 @pytest.mark.parametrize("lock", ["", "kept in memory"])
-def test_a_long_pause_outlasts_restarts(head: Head, restart: object, is_raised: bool, lock: str) -> None:
+def test_a_long_backoff_outlasts_restarts(head: Head, restart: object, is_raised: bool, lock: str) -> None:
     head.submit("job", retries=1, retry_delay_s=[1] if is_raised else [DAY, DAY], lock=lock)
     head.fail(DAY if is_raised else None)
     restart(head)  # type: ignore[operator]
@@ -66,7 +66,7 @@ def test_a_long_pause_outlasts_restarts(head: Head, restart: object, is_raised: 
 
 
 @both_ways
-def test_a_raised_pause_takes_its_time_after_the_clock_was_set_back(head: Head, how: str) -> None:
+def test_a_raised_backoff_takes_its_time_after_the_clock_was_set_back(head: Head, how: str) -> None:
     head.submit("job", retries=1)
     head.fail(DAY)
     step(head, -YEAR, how)
@@ -76,14 +76,14 @@ def test_a_raised_pause_takes_its_time_after_the_clock_was_set_back(head: Head, 
     assert head.finish_all() == ["job"]
 
 
-def test_a_step_of_a_dag_chooses_the_pause_of_the_whole(head: Head) -> None:
+def test_a_step_of_a_dag_chooses_the_backoff_of_the_whole(head: Head) -> None:
     head.submit("dag", name=DIAMOND, retries=1)
     head.fail(HOUR)
     assert head.jobs()["dag"].due_at == pytest.approx(head.unix_s + HOUR, abs=1)
 
 
 @pytest.mark.parametrize("after_s", [math.nan, math.inf, -1])
-def test_a_raised_pause_that_is_no_time_is_ignored(head: Head, after_s: float) -> None:
+def test_a_raised_backoff_that_is_no_time_is_ignored(head: Head, after_s: float) -> None:
     head.submit("job", retries=1)
     head.fail(after_s)
     head.later(1)
@@ -96,7 +96,7 @@ def test_a_wrong_option_is_refused(head: Head, option: list[float]) -> None:
         head.submit("job", retries=1, retry_delay_s=option)
 
 
-def test_the_pause_of_a_plain_call_outlasts_a_restart_of_the_ingress(head: Head) -> None:
+def test_the_backoff_of_a_plain_call_outlasts_a_restart_of_the_ingress(head: Head) -> None:
     head.submit("call", detached=False, retries=1)
     head.fail(HOUR)
     head.restart_ingress()

@@ -87,7 +87,7 @@ def test_a_delay_that_began_while_the_clock_was_ahead_ends(head: Head, how: str)
     assert head.finish_all() == ["shelved"]
 
 
-def test_a_pause_that_began_while_the_clock_was_ahead_ends(head: Head) -> None:
+def test_a_backoff_that_began_while_the_clock_was_ahead_ends(head: Head) -> None:
     head.submit("a", retries=20)
     step(head, YEAR)
     head.fail()

@@ -118,7 +118,7 @@ def test_a_job_that_is_refused_after_a_restart_gets_its_error(head: Head, result
     assert "the disk is full" in error_of(head.answers["a"][-1])
 
 
-def test_new_jobs_leave_the_last_room_to_accepted_ones(head: Head, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_jobs_leave_the_last_space_to_accepted_ones(head: Head, monkeypatch: pytest.MonkeyPatch) -> None:
     head.submit("a", "b")
     monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, *[100] * 8)))
     with pytest.raises(RaySchedError, match=r"the disk of .*store\.db is full: free some space"):

@@ -59,7 +59,7 @@ class Cluster:
         return self.pinning.create(dag, requests, self.now)[1]
 
     def answer(self, success: bool, pin: SendPin | None = None) -> list[Effect]:
-        """An executor of ray_sched answers this pin. Without one, the original executor with the oldest pin
+        """An executor of ray_sched answers this pin. Without one, the Cloudburst executor with the oldest pin
         answers, and sends its status."""
         if pin:
             return self.pinning.on_answer(success, answer_name(pin.address, pin.function), self.now)
@@ -124,7 +124,7 @@ def test_a_function_is_not_pinned_where_its_unpin_could_overtake_the_pin() -> No
     assert sent(c.status(A, "g")) == SendPin(A, "f", False)
 
 
-def test_an_original_executor_gets_no_pin_until_it_has_unpinned_everything() -> None:
+def test_a_cloudburst_executor_gets_no_pin_until_it_has_unpinned_everything() -> None:
     c = Cluster(A, local=True, capacity=0)
     c.create("dag", "f")
     c.answer(True)
@@ -177,7 +177,7 @@ def test_an_executor_that_another_one_has_named_may_still_answer_anonymously() -
     assert finished(c.answer(True)).pins == (Pin("two", "f", A),)
 
 
-def test_the_status_of_an_original_executor_decides_about_its_pin() -> None:
+def test_the_status_of_a_cloudburst_executor_decides_about_its_pin() -> None:
     c = Cluster(A, B, C)
     first = sent(c.create("dag", "f")).address
     assert c.status(first) == []  # it may be older than the pin
@@ -324,7 +324,7 @@ def test_a_pin_without_an_answer_is_forgotten_and_still_unpinned_if_it_is_accept
     assert c.answer(True, pin) == [SendUnpin(A, "f")]
 
 
-# --- room in Ray ---
+# --- capacity in Ray ---
 
 
 def test_two_pins_of_a_function_on_one_executor_can_be_overdue_at_once() -> None:
@@ -337,7 +337,7 @@ def test_two_pins_of_a_function_on_one_executor_can_be_overdue_at_once() -> None
     assert finished(c.later(TIMEOUT_S)).reason
 
 
-def test_a_pin_takes_room_from_when_it_is_sent_until_it_is_released() -> None:
+def test_a_pin_uses_capacity_from_when_it_is_sent_until_it_is_released() -> None:
     c = Cluster(A)
     assert c.pinning.placed() == []
     pin = sent(c.create("dag", "f"))
@@ -348,7 +348,7 @@ def test_a_pin_takes_room_from_when_it_is_sent_until_it_is_released() -> None:
     assert c.pinning.placed() == []
 
 
-def test_our_executors_have_room_for_a_function_once_for_each_dag() -> None:
+def test_native_executors_have_capacity_for_a_function_once_for_each_dag() -> None:
     c = Cluster(A, B, local=True, capacity=1)
     places = set()
     for address in (A, B):
@@ -375,7 +375,7 @@ def test_a_new_dag_waits_for_executors_that_may_come_and_takes_none_before_all_f
     assert "no free GPU executor" in finished(c.create("other", PinRequest("h", kind="gpu"))).reason
 
 
-def test_executors_with_functions_of_another_scheduler_do_not_count_as_room() -> None:
+def test_executors_with_functions_of_another_scheduler_do_not_count_as_capacity() -> None:
     c = Cluster(A)
     c.table.to_add["cpu"] = ""
     c.status(B, "of another scheduler")
@@ -426,7 +426,7 @@ def test_replicas_that_others_have_pinned_leave_with_the_last_dag_of_their_funct
     assert [pin.address for pin in cluster.create("next", "h")] == [B]
 
 
-def test_a_function_of_our_client_is_pinned_on_our_executor_if_that_has_room() -> None:
+def test_a_function_of_a_native_client_is_pinned_on_a_native_executor_if_that_has_capacity() -> None:
     cluster = Cluster(A, B)
     cluster.table.on_status(Status(*C, takes_runs=True), cluster.now)
     pins = cluster.create("d", *[PinRequest(name, traits=NATIVE_FUNCTION) for name in "fg"])
@@ -460,7 +460,7 @@ def test_the_next_dag_shares_a_pin_that_has_or_loads_its_code(is_native: bool, d
 
 
 @pytest.mark.parametrize("digest", ["old", ""])
-def test_the_next_dag_waits_for_the_only_original_executor_if_the_code_may_differ(digest: str) -> None:
+def test_the_next_dag_waits_for_the_only_cloudburst_executor_if_the_code_may_differ(digest: str) -> None:
     c = with_deleted_dag(request=PinRequest("f", digest=digest), is_native=False)
     transaction, effects = c.pinning.create("d", [PinRequest("f", digest=digest and "new")], c.now)
     assert (effects, c.pinning.waits_for_capacity(transaction)) == ([], True)
@@ -469,7 +469,7 @@ def test_the_next_dag_waits_for_the_only_original_executor_if_the_code_may_diffe
     assert sent(c.status(A)).address == A
 
 
-def test_a_deleted_dag_keeps_no_pin_of_a_function_that_runs_on_any_of_our_executors() -> None:
+def test_a_deleted_dag_keeps_no_pin_of_a_function_that_runs_on_any_of_native_executors() -> None:
     c = Cluster(A)
     c.answer(True, sent(c.create("d", PinRequest("f", traits=NATIVE_FUNCTION))))
     assert c.pinning.retire("d", "deleted", c.now) == [SendUnpin(A, "f")]

@@ -1,4 +1,4 @@
-"""Which executors may get a call: free ones, those with room, and overloaded ones."""
+"""Which executors may get a call: free ones, those with capacity, and overloaded ones."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_a_suspected_executor_is_overloaded_until_it_reports() -> None:
     assert t.executors[A].last_seen == 5.0
 
 
-def test_an_executor_whose_send_queue_is_full_is_overloaded_until_that_has_room() -> None:
+def test_an_executor_whose_send_queue_is_full_is_overloaded_until_that_has_capacity() -> None:
     t = table(max_recent_calls=1)
     t.on_status(status(A, "f"), 0.0)
     t.suspect(A, full=True)
@@ -136,7 +136,7 @@ def with_capacity(t: ExecutorTable) -> set[Address]:
     return {e.address for e in t.with_capacity["cpu"]}
 
 
-def test_an_executor_has_room_when_it_is_idle_and_not_during_a_long_run() -> None:
+def test_an_executor_has_capacity_when_it_is_idle_and_not_during_a_long_run() -> None:
     t = reporting()
     assert with_capacity(t) == {A} and free(t) == set()
     t.add_runs(t.executors[A], 10 * CAPACITY_US, 1, 1.0)
@@ -147,7 +147,7 @@ def test_an_executor_has_room_when_it_is_idle_and_not_during_a_long_run() -> Non
     assert with_capacity(t) == {A}
 
 
-def test_an_executor_has_room_for_short_runs_that_take_a_millisecond_together() -> None:
+def test_an_executor_has_capacity_for_short_runs_that_take_a_millisecond_together() -> None:
     t = reporting()
     for _ in range(10):
         assert with_capacity(t) == {A}
@@ -159,7 +159,7 @@ def test_an_executor_has_room_for_short_runs_that_take_a_millisecond_together() 
 
 
 @pytest.mark.parametrize("fields", [{"open": 3}, {"is_late": True}])
-def test_runs_from_other_schedulers_and_late_functions_take_the_room(fields: dict[str, int]) -> None:
+def test_runs_from_other_schedulers_and_late_functions_take_the_capacity(fields: dict[str, int]) -> None:
     t = reporting()
     load(t, 1.0, **fields)
     assert with_capacity(t) == set()
@@ -167,7 +167,7 @@ def test_runs_from_other_schedulers_and_late_functions_take_the_room(fields: dic
     assert with_capacity(t) == {A}
 
 
-def test_while_a_function_waits_for_a_nested_call_there_is_only_room_for_nested_calls() -> None:
+def test_while_a_function_waits_for_a_nested_call_there_is_only_capacity_for_nested_calls() -> None:
     t = reporting()
     load(t, 1.0, least_depth=1)
     assert with_capacity(t) == set()
@@ -190,7 +190,7 @@ def test_the_first_run_on_a_new_executor_does_not_make_a_function_long() -> None
 
 
 @pytest.mark.parametrize("how", ["remove", "died", "suspect"])
-def test_an_executor_that_is_gone_or_unreachable_has_no_room(how: str) -> None:
+def test_an_executor_that_is_gone_or_unreachable_has_no_capacity(how: str) -> None:
     t = reporting(A, B)
     getattr(t, how)(A)
     assert with_capacity(t) == {B}
@@ -212,7 +212,7 @@ def test_the_round_trip_falls_at_once_and_rises_slowly() -> None:
     assert measured == pytest.approx([4000, 2000, 2250, 2000], abs=2)
 
 
-def test_a_distant_executor_has_room_for_the_runs_of_a_round_trip() -> None:
+def test_a_distant_executor_has_capacity_for_the_runs_of_a_round_trip() -> None:
     t = reporting()
     round_trip_us = measure(t, 0.002)
     assert t.capacity_us(t.executors[A]) == CAPACITY_US + round_trip_us

@@ -13,7 +13,10 @@ from tests.world.node import Node
 
 
 class Programs(Group):
-    """Each function is a program of its own. Its calls are async: they occupy a process and need no room."""
+    """Each function is a program of its own.
+
+    Its calls are async: they occupy a process and need no capacity.
+    """
 
     def __init__(self, executors: int, **settings: Any) -> None:
         self.occupancy: dict[int, int] = {}

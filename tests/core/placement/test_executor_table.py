@@ -30,8 +30,8 @@ def test_a_new_pin_survives_a_status_that_was_sent_before_it(named: bool, grace_
 
 
 @pytest.mark.parametrize("named", [False, True])
-def test_only_the_pin_of_an_original_executor_is_confirmed_by_the_next_status(named: bool) -> None:
-    """Our executors may be unpinned and pinned again before their statuses arrive."""
+def test_only_the_pin_of_a_cloudburst_executor_is_confirmed_by_the_next_status(named: bool) -> None:
+    """Native executors may be unpinned and pinned again before their statuses arrive."""
     t = table()
     t.on_status(status(A), 0.0)
     t.pinned(A, "f", 1.0, named=named)

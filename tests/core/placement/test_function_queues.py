@@ -44,7 +44,7 @@ def test_a_single_call_goes_at_once_and_the_next_batch_has_what_has_come_meanwhi
     assert batches(finish_all(group)) == [["4", "5"]]
 
 
-def test_an_executor_with_a_short_batch_has_room_only_for_a_full_one() -> None:
+def test_an_executor_with_a_short_batch_has_capacity_only_for_a_full_one() -> None:
     group = group_with()
     group.table.set_run_time("f", 10)
     group.call()
@@ -143,7 +143,7 @@ def test_calls_of_one_lock_are_never_in_one_batch_and_stay_on_their_executor() -
     assert (batches(runs), group.tids(runs)) == ([["b"]], [group.tid(first)])
 
 
-def test_original_executors_get_no_call_of_a_batch_function() -> None:
+def test_cloudburst_executors_get_no_call_of_a_batch_function() -> None:
     group = group_with(0, b=FunctionSettings(4))
     group.cloudburst(0, "a", "b", "c")
     for name in "b", CHAIN:

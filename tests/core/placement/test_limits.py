@@ -124,7 +124,7 @@ def test_held_calls_count_against_the_size_of_the_queue():
         group.call(limit="api")
 
 
-def test_original_executors_are_refused_in_words():
+def test_cloudburst_executors_are_refused_in_words():
     group = Group()
     group.cloudburst(0)
     with pytest.raises(BadMessageError, match=r"Cloudburst executor, .* neither limits nor locks"):

@@ -84,7 +84,7 @@ def test_running_calls_keep_their_executors() -> None:
 
 
 class Fleet:
-    """Ray places up to `room` executors, two on each node."""
+    """Ray places up to `capacity` executors, two on each node."""
 
     def __init__(self, capacity: float = math.inf, idle_timeout_s: float = IDLE_S) -> None:
         self.scaling = Scaling("cpu", idle_timeout_s)
@@ -150,7 +150,7 @@ def test_an_executor_that_restarts_is_not_withdrawn() -> None:
     assert scaling.change(0, executors, 2 * SETTLE_S).withdraw == ("new",)
 
 
-def test_what_finds_no_room_is_withdrawn_when_it_is_not_needed_any_more() -> None:
+def test_what_finds_no_capacity_is_withdrawn_when_it_is_not_needed_any_more() -> None:
     fleet = Fleet(capacity=2)
     assert fleet.step(5, 30) == 5 and fleet.started == 5
     soon = fleet.scaling.change(3, fleet.executors, fleet.now - 1.0 + SETTLE_S / 2)
@@ -190,7 +190,7 @@ def test_each_kind_is_needed_for_its_own_calls() -> None:
     assert needed(group) == (1, 2)
 
 
-def test_idle_executors_make_room_for_another_kind() -> None:
+def test_idle_executors_free_capacity_for_another_kind() -> None:
     scaling, executors = (
         Scaling("cpu", 300.0),
         {"idle": Placed(node="a", idle_s=5.0), "busy": Placed(node="a")},

@@ -81,7 +81,7 @@ def test_a_dag_call_waits_for_its_inputs(name: str) -> None:
     assert inputs_of(first) == {"a": value(1)}
 
 
-def test_an_input_at_an_original_executor_is_read_from_the_store() -> None:
+def test_an_input_at_a_cloudburst_executor_is_read_from_the_store() -> None:
     group = Pipelines(0)
     group.table.to_add.clear()
     group.cloudburst(5)
@@ -309,7 +309,7 @@ def test_making_a_result_again_uses_up_a_retry() -> None:
     assert "no `retries` left" in group.error("b")
 
 
-def test_attempts_on_original_executors_count() -> None:
+def test_attempts_on_cloudburst_executors_count() -> None:
     group = Pipelines(2)
     group.lose(group.make("a", retries=1, repetition=1))
     assert group.needs("b", "a") == []

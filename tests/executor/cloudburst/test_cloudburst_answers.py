@@ -1,4 +1,4 @@
-"""Results of the original protocol that cannot be stored or sent at once."""
+"""Results of the Cloudburst protocol that cannot be stored or sent at once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which functions of original clients may run on any executor."""
+"""Which functions of Cloudburst clients may run on any executor."""
 
 from __future__ import annotations
 

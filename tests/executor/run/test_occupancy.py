@@ -147,7 +147,7 @@ def test_the_process_ends_if_a_thread_keeps_it_from_another_program(executor: Pr
     assert executor.process.wait(WAIT_S) == 1
 
 
-def test_a_call_of_an_original_scheduler_waits_for_the_async_calls_of_another_program(
+def test_a_call_of_a_cloudburst_scheduler_waits_for_the_async_calls_of_another_program(
     executor: Process,
 ) -> None:
     bench, first = executor.bench, executor.occupy("task")
@@ -157,7 +157,7 @@ def test_a_call_of_an_original_scheduler_waits_for_the_async_calls_of_another_pr
 
 
 @pytest.mark.parametrize("occupant", ["task", "waits"])
-def test_a_nested_call_of_an_original_scheduler_does_not_wait_for_ever(
+def test_a_nested_call_of_a_cloudburst_scheduler_does_not_wait_for_ever(
     executor: Process, occupant: str
 ) -> None:
     bench, first = executor.bench, executor.occupy(occupant)

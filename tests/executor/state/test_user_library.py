@@ -41,7 +41,7 @@ def test_a_message_goes_to_the_port_of_its_thread_and_names_its_sender() -> None
     ((address, raw),) = library.sent
     assert address == "tcp://10.0.0.3:5504"
     assert pickle.loads(raw) == (("10.0.0.1", 2), b"hello")
-    # The Python version of the original executors knows no later protocol.
+    # The Python version of the Cloudburst executors knows no later protocol.
     assert raw[:2] == b"\x80\x04"
 
 

@@ -182,7 +182,7 @@ def test_without_a_cache_each_read_asks_the_store(kvs: KvsClient) -> None:
     assert [reader.read("key")[1] for _ in range(2)] == [False, False]
 
 
-def test_an_original_store_is_asked_once_per_max_age(kvs: KvsClient) -> None:
+def test_a_cloudburst_store_is_asked_once_per_max_age(kvs: KvsClient) -> None:
     reader = Reader(kvs, changes=ELSEWHERE, max_age_s=600)
     kvs.put_bytes("key", dumps(LARGE))
     reader.read("key")

@@ -1,4 +1,4 @@
-"""A client as the original one: a REQ socket for each of the scheduler's seven request ports."""
+"""A client as the Cloudburst one: a REQ socket for each of the scheduler's seven request ports."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class LegacyClient:
         if not socket.poll(int(self._timeout_s * 1000)):
             self._sockets.pop(port).close()
             raise NoReplyError(f"no reply from {ports.tcp(self._ip, port)} within {self._timeout_s} s")
-        (reply,) = socket.recv_multipart()  # original clients read one part
+        (reply,) = socket.recv_multipart()  # Cloudburst clients read one part
         return reply
 
     def close(self) -> None:

@@ -47,16 +47,17 @@ def _read_as_cloudburst(message: object) -> None:
 class FakeExecutor:
     """Binds the seven ports of an executor thread.
 
-    It reports its status after each pin, unpin and one-shot call, as an original executor does. It does not
-    report every 5 s: tests call `report`. Unless it has `name_in_answers`, it is an original one: then
-    its test fails after a message at which an original executor would end, or which it would misread.
+    It reports its status after each pin, unpin and one-shot call, as a Cloudburst executor does. It does not
+    report every 5 s: tests call `report`. Unless it has `name_in_answers`, it is a Cloudburst one: then
+    its test fails after a message at which a Cloudburst executor would end, or which it would misread.
 
     Args:
         pusher: Sends the statuses. Those of executors that share one arrive in order.
         verdict: A verdict, or a function that returns one for a pin.
-        name_in_answers: Returns the `response_id` of the answer to a pin. Original executors leave it empty.
+        name_in_answers: Returns the `response_id` of the answer to a pin. Cloudburst executors leave it
+        empty.
         reports_calls: Whether to report after a one-shot call.
-        reports_unpins: Whether to report after an unpin. Original executors first restart for seconds.
+        reports_unpins: Whether to report after an unpin. Cloudburst executors first restart for seconds.
         also_reports_to: Further schedulers.
     """
 

@@ -15,7 +15,7 @@ from . import messages as m
 from .sockets import Mailbox, Pusher
 
 EPOCH_S = 6.0
-"""The original management node adds up statistics for at most this time."""
+"""The Cloudburst management node adds up statistics for at most this time."""
 
 
 class FakeManagement:
