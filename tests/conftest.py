@@ -14,9 +14,11 @@ from hypothesis import HealthCheck, settings
 from ray_sched.cluster.ray_environment import OWN_CLUSTER
 from tests import parallel
 from tests.addresses import new_address, remove_leftovers
+from tests.namespaces import keep_clone_readable
 from tests.without_extras import extras_hidden
 
 os.environ.update(OWN_CLUSTER)  # before a test imports Ray
+keep_clone_readable()
 
 # A shell ignores SIGINT in a background job. Programs that tests interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:

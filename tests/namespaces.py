@@ -3,7 +3,25 @@
 from __future__ import annotations
 
 import os
+import stat
+import sys
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 UNSHARE: Final = ("unshare",) if os.geteuid() == 0 else ("unshare", "--map-root-user")
-"""Root needs no user namespace. In one, it could not enter a clone in another user's home folder."""
+"""Root needs no user namespace."""
+
+
+def keep_clone_readable() -> None:
+    """As root, join the Unix groups of the closed folders above the clone and Python.
+
+    Under `sudo`, these are in another user's home folder, often with mode 0750. Root loses its privilege to
+    enter that folder in a user namespace and after `setuid`, but keeps its groups.
+    """
+    paths = [Path(each).resolve() for each in (__file__, sys.prefix, sys.base_prefix)]
+    folders = [folder.stat() for path in paths for folder in path.parents]
+    groups = {each.st_gid for each in folders if each.st_uid and not each.st_mode & stat.S_IXOTH}
+    if groups and os.geteuid() == 0:
+        with suppress(PermissionError):  # this is a user namespace already
+            os.setgroups([*groups.union(os.getgroups())])
