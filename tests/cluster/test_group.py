@@ -1,4 +1,4 @@
-"""The start and the stop of a group on a real Ray cluster, with stand-ins for the actors."""
+"""The start and the stop of a group, on a real Ray cluster or in threads, with stand-ins for the actors."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from ray_sched.cluster.local_mode import ThreadRuntime
 from ray_sched.cluster.ray_nodes import gpus_of_each, host_node, living_nodes
 from ray_sched.config import Config
 from ray_sched.errors import AlreadyRunningError, NotRunningError, PortTakenError, TimedOutError
-from tests.addresses import new_address
 from tests.cluster import standins
 from tests.local_cluster import local_cluster
 from tests.waiting import eventually
@@ -68,6 +67,7 @@ def test_gpu_executors_share_gpus_only_if_there_are_too_few(
     assert gpus_of_each(wanted, executors, gpus) == share
 
 
+@pytest.mark.usefixtures("in_threads")
 def test_actors_become_ready_in_order_and_stop_in_the_opposite_order(config: Config) -> None:
     seen: list[str] = []
     config = config.replace(**{"executor.count": 2, "executor.gpu_count": 1})
@@ -91,23 +91,19 @@ def test_actors_become_ready_in_order_and_stop_in_the_opposite_order(config: Con
     socket.create_server((config.host, 5000)).close()
 
 
-@pytest.fixture(scope="module")
-def running(cluster: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Group]:
-    """A group that no test changes, with a key-value store elsewhere."""
-    config = Config(host=new_address()).replace(
-        **{
-            "kvs.path": str(tmp_path_factory.mktemp("running") / "calls"),
-            "kvs.host": "127.0.5.9",
-            "executor.count": 0,
-        }
-    )
-    group = Group.start(config, parts=standins.parts())
-    yield group
-    group.stop(timeout_s=20)
+@pytest.mark.usefixtures("in_threads")
+def test_with_an_anna_there_is_no_kvs_actor(config: Config) -> None:
+    started = Group.start(config.replace(**{"kvs.host": "127.0.5.9"}), parts=standins.parts())
+    started.stop(timeout_s=20)
+    assert sorted(started.handles) == ["gossip", "ingress", "policy", "scheduler", "stats"]
 
 
-def test_with_an_anna_there_is_no_kvs_actor(running: Group) -> None:
-    assert sorted(running.handles) == ["gossip", "ingress", "policy", "scheduler", "stats"]
+@pytest.fixture
+def running(config: Config) -> Iterator[Group]:
+    """A group whose order of actors is not that of their names."""
+    started = Group.start(config, parts=standins.parts(standins.Stats, standins.Scheduler))
+    yield started
+    started.stop(timeout_s=20)
 
 
 def test_a_second_group_of_the_name_is_refused_and_the_first_keeps_running(running: Group) -> None:
