@@ -26,7 +26,7 @@ from ray_sched.blobs.shared_files import digest
 from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.future import Future
 from ray_sched.client.transport.connection import Connection
-from ray_sched.client.transport.presence import at_exit
+from ray_sched.client.transport.presence import at_exit, cancel_at_exit
 from ray_sched.client.unused import when_unused
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.catalog.registry import EXPIRES_S
@@ -149,6 +149,7 @@ class SharedValues:
                 if since > _last_job() and not self._users(key):
                     self._kvs.remove(key)
         self._since.clear()
+        cancel_at_exit(self.close)
 
     def _users(self, key: str) -> list[Future[Any]]:
         since = self._since.get(key, 0)

@@ -12,6 +12,7 @@ import runpy
 import signal
 import sys
 import threading
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -221,8 +222,12 @@ def process_state() -> list[Any]:
 
 @pytest.mark.parametrize("count", [5, pytest.param(200, marks=pytest.mark.nightly)])
 def test_groups_leave_the_process_as_it_was(count: int) -> None:
+    connections = weakref.WeakSet[object]()
+
     def one_test() -> None:
         with local_group() as group:
+            connections.add(group.client._connection)
+            group.client.share("value")
             assert group.client.jobs() == []
             tasks.nested.options(delay_s=3600).enqueue(1)
             group.run_jobs()
@@ -239,3 +244,5 @@ def test_groups_leave_the_process_as_it_was(count: int) -> None:
     eventually(lambda: counts()[0] <= threads, "no thread is left")
     eventually(lambda: counts()[1] <= files, "no descriptor is left")
     assert process_state() == before
+    gc.collect()
+    assert len(connections) <= 1, "decorated functions keep only their latest client"

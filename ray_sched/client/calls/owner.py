@@ -310,9 +310,8 @@ class Calls:
 
     def close(self, *, ends_group: bool = False) -> None:
         """Fail all unfinished calls with NotRunningError. They continue in the group, unless `ends_group`."""
-        self.shutdown.close_streams()
-        self.shutdown.leave(waits_for_capacity=False)
-        self.large_arguments.close()  # only now: `leave` copies from its files
+        self.shutdown.close()
+        self.large_arguments.close()  # only now: the shutdown copies from its files
         self.large_results.close(ends_group)
         if not self._is_ending:
             self.channel.say_goodbye()

@@ -22,7 +22,7 @@ from ray_sched.client.calls.pending_call import (
     SentArguments,
 )
 from ray_sched.client.transport.connection import Connection
-from ray_sched.client.transport.presence import at_exit, ends_normally
+from ray_sched.client.transport.presence import at_exit, cancel_at_exit, ends_normally
 from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.core.calls.call import header_of
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
@@ -66,6 +66,12 @@ class ClientShutdown:
         at_exit(self._on_exit)
         if self.has_left:
             warnings.warn(TOO_LATE, RuntimeWarning, stacklevel=1)
+
+    def close(self) -> None:
+        """Leave now, instead of at the end of the program."""
+        self.close_streams()
+        self.leave(waits_for_capacity=False)
+        cancel_at_exit(self._on_exit)
 
     def close_streams(self) -> None:
         for call in [*self._table.unfinished.values()]:

@@ -23,6 +23,8 @@ from ray_sched.wire.ports import CONNECT
 
 GOODBYE_S: Final = 1.0
 """How long the end of a program waits for the scheduler."""
+_exit_hooks: Final[dict[tuple[int, object], Callable[[], None]]] = {}
+"""The functions that `at_exit` has yet to call, by process id and registration."""
 
 
 class Presence:
@@ -50,6 +52,7 @@ class Presence:
     def say_goodbye(self) -> None:
         """Let the program's calls go on after its end."""
         if self._has_reported:
+            cancel_at_exit(self._on_exit)
             self._has_reported = False
             with contextlib.suppress(RaySchedError):
                 parts = [GOODBYE + self._id.encode(), WANTS_REASON]
@@ -63,19 +66,26 @@ class Presence:
 def at_exit(function: Callable[[], None]) -> None:
     """Call a function when this process ends normally. `atexit` does nothing in processes of
     `multiprocessing`."""
-    waiting = {os.getpid(): function}
+    token = object()
+    _exit_hooks[os.getpid(), token] = function
 
     def call_once() -> None:  # and not in a fork
-        waiting.pop(os.getpid(), lambda: None)()
+        _exit_hooks.pop((os.getpid(), token), lambda: None)()
 
-    weakref.finalize(
-        at_exit, int
-    )  # the first one registers all finalizers, which remove files: they run later
+    # The first finalizer registers the exit hook of all finalizers. These remove files, and must run later.
+    weakref.finalize(at_exit, int).detach()
     atexit.register(call_once)
     if "multiprocessing.util" in sys.modules:
         from multiprocessing import util
 
         util.Finalize(None, call_once, exitpriority=0)
+
+
+def cancel_at_exit(function: Callable[[], None]) -> None:
+    """Undo `at_exit`, which would keep a closed client in memory."""
+    for key, each in _exit_hooks.copy().items():
+        if each == function:
+            _exit_hooks.pop(key, None)
 
 
 def ends_normally() -> bool:
