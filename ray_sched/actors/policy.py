@@ -108,7 +108,8 @@ class PolicyActor:
         if sent or was_restarted():
             self._pinning.recall(sent, time.monotonic())
         self._waiters: dict[int, Future[PinsDone]] = {}
-        self._kvs = KvsClient.of_group(config)
+        self._kvs: KvsClient | None = None
+        """Is opened at its first use: the group of a test usually ends before that."""
         self._reservations = Reservations(config, self._placed_pins)
         self._executors = Executors(
             config,
@@ -292,7 +293,8 @@ class PolicyActor:
         self._ticker.join(self._config.threads_stop_timeout_s)
         for part in reversed(self._in_ray):
             part.stop(self._config.threads_stop_timeout_s / 2)
-        self._kvs.close()
+        if self._kvs is not None:
+            self._kvs.close()
         with self._lock:
             self._pin_log.close()
 
@@ -479,6 +481,7 @@ class PolicyActor:
         with self._lock:
             ips = sorted(self._table.ips())
         if ips:
+            self._kvs = self._kvs or KvsClient.of_group(self._config)
             future = self._kvs.get_many_future([CACHED_KEYS + ip for ip in ips])
             future.add_done_callback(self._on_cached_keys)
 

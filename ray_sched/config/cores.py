@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,8 +10,12 @@ from pathlib import Path
 
 def usable_cores(root: Path = Path("/")) -> int:
     """Return the number of cores, limited by the CPU affinity of this process and by its cgroups."""
-    cores = len(os.sched_getaffinity(0))
-    return max(1, min([cores, *map(int, _quotas(root))]))
+    return max(1, int(min(len(os.sched_getaffinity(0)), _lowest_quota(root))))
+
+
+@functools.cache
+def _lowest_quota(root: Path) -> float:
+    return min(_quotas(root), default=float("inf"))
 
 
 def _quotas(root: Path) -> Iterator[float]:

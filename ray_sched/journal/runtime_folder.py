@@ -86,9 +86,11 @@ def keep_from_ageing(folder: Path) -> None:
 
 def remove_files(config: Config) -> None:
     """Remove what a killed group has left for its next start, here and in shared memory."""
-    files = [*runtime_folder(config.executor.runtime_dir).glob(f"{config.host}-*")]
-    for ending in ("", ":*"):
-        files += map(Path, glob.glob(address_path("*", config.host + ending)))
+    # The host is in no pattern: each group's patterns would be compiled, and stay in a cache.
+    folder = runtime_folder(config.executor.runtime_dir)
+    files = [file for file in folder.iterdir() if file.name.startswith(f"{config.host}-")]
+    ending = address_path("*", config.host).partition("*")[2]
+    files += [Path(path) for path in glob.glob(address_path("*", "*")) if f"{ending}:" in f"{path}:"]
     for file in files:
         if file.is_dir():
             shutil.rmtree(file, ignore_errors=True)

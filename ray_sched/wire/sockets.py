@@ -316,9 +316,9 @@ class Channels:
                 self._freed_at = time.monotonic()
                 self._evict(0)
             return None
-        socket.linger = 0
-        socket.sndhwm = HIGH_WATER_MARK
-        socket.ipv6 = ":" in parts[1]
+        socket.setsockopt(zmq.LINGER, 0)
+        socket.setsockopt(zmq.SNDHWM, HIGH_WATER_MARK)
+        socket.setsockopt(zmq.IPV6, ":" in parts[1])
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
         socket.setsockopt(zmq.IMMEDIATE, self._only_connected)
         try:
@@ -388,8 +388,9 @@ def bind(
     `holders` as possible owners of the port, or ConfigError if this machine does not have the address.
     """
     socket: Socket = context.socket(kind)
-    socket.linger = 0
-    socket.rcvhwm = socket.sndhwm = HIGH_WATER_MARK
+    socket.setsockopt(zmq.LINGER, 0)
+    socket.setsockopt(zmq.RCVHWM, HIGH_WATER_MARK)
+    socket.setsockopt(zmq.SNDHWM, HIGH_WATER_MARK)
     socket.setsockopt(zmq.MAXMSGSIZE, max_message_bytes)
     socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, keep_alive_probes)
     if authenticator is not None:

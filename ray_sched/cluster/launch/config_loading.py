@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import functools
 import ipaddress
 import json
 import logging
@@ -127,9 +128,10 @@ def load(
     return config.replace(**{POLICY_OPTIONS: {**config.policy.options, **options}})
 
 
-def fields() -> Iterator[Field]:
+@functools.cache
+def fields() -> tuple[Field, ...]:
     """Return all settings."""
-    yield from _fields(Config, "")
+    return tuple(_fields(Config, ""))
 
 
 def fields_of_kind(name: str) -> Iterator[Field]:
