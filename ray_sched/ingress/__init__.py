@@ -1,4 +1,4 @@
 """The parts of the Ingress actor: its loop, its ports, its journal and its threads.
 
-The decisions are in `core`. `call_reports` reads the table for people.
+The decisions are in `core`. `call_reports` builds the reports for `status` and `why`.
 """

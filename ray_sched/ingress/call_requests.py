@@ -2,6 +2,8 @@
 
 Native clients send the messages of `calls.proto`. Cloudburst clients and clients of 0.2 send a `FunctionCall`
 or a `DagCall`, which becomes the same `Call`.
+
+A new call *joins* an earlier one with the same idempotency key: it shares that call's result.
 """
 
 from __future__ import annotations
@@ -199,7 +201,7 @@ class CallRequests:
     def _new_jobs(
         self, header: Header, ids: list[str], arguments: list[bytes], size: int, now: float
     ) -> list[str]:
-        """Return what `_new_among` does. Raises KvsError, too, if their large arguments are lost."""
+        """Return the ids that are new, as `_new_among` does. Raises KvsError if large arguments are lost."""
         new = self._new_among(header, ids, size, now)
         if header.has_files and new and not (header.key and self._owner.results.keys.is_taken(header)):
             by_id = dict(zip(ids, arguments, strict=True))

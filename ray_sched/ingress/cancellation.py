@@ -1,4 +1,4 @@
-"""Cancels calls by their ids, and all calls of a program, in slices (see `core/slices.py`)."""
+"""Cancels calls by their ids, or all calls of a program, incrementally (see `core/slices.py`)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class CancelRequests:
     def of_names(self, names: Iterable[str], scope: Cancellation.Scope) -> Work[Reached]:
         """Cancel what the names stand for. Raises KvsError.
 
-        A name is a call's id, an idempotency key, a block's root, or a program's id.
+        A name is a call's id, an idempotency key, the id of a chunk of a map, or a program's id.
         """
         reached = Reached.NOTHING
         self._ledger.note_changes(self._work.now)
@@ -47,7 +47,10 @@ class CancelRequests:
         return reached
 
     def of_program(self, program: str, scope: Cancellation.Scope) -> Work[Reached]:
-        """Cancel all calls of a program. Raises KvsError only if `program` is the id that its jobs have."""
+        """Cancel all calls of a program.
+
+        Raises KvsError only for an id from `programs.detached`, as jobs have.
+        """
         began_at = self._work.now
         reached = yield from self._in_table(program, scope, lambda call: True)
         if program == detached(program):

@@ -1,4 +1,7 @@
-"""Finds the pending calls of deleted DAGs, in slices. `scheduler/draining_dags.py` asks for them."""
+"""Finds the pending calls of deleted DAGs, incrementally (`core/slices.py`).
+
+A deleted DAG has *drained* when it has none. `scheduler/draining_dags.py` then releases its pins.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.calls_pb2 import Outcome
 
 SKIPPING_COST: Final = 25
-"""Skipping a slice of other calls counts as dealing with this many calls."""
+"""The work that is charged for scanning a slice of unrelated calls, in units of one handled call."""
 LONGEST_DELAY_S: Final = 60.0
 """A call that would wait longer for its time fails, because it would block its DAG's pins."""
 BUSY_S: Final = 7.5

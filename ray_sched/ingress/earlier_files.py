@@ -1,4 +1,7 @@
-"""The files that a killed Ingress of 0.2 has left: its waiting calls run, and its sent ones get an error."""
+"""Recovers calls from the files that a killed Ingress of version 0.2 has left.
+
+Its waiting calls run, and its sent ones get an error.
+"""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ Calls of the Cloudburst protocol are sent at once, and pins at the end of a turn
 executor's socket is full, those of calls are held until there is capacity again, and so are the messages
 behind them. `flush` says when, so that new calls go elsewhere in the meantime.
 
-Our own messages are sent at once, or dropped: their numbers show what is missing. A peer with a local channel
+Native messages are sent at once, or dropped: their numbers show what is missing. A peer with a local channel
 gets them over that channel.
 """
 
@@ -58,11 +58,11 @@ EXECUTOR_PORTS: Final = ("pin", "call", "schedule", "trigger")
 
 class SendOutcome(Enum):
     FULL = auto()
-    """The first message is held for the executor."""
+    """The executor's socket has become full, so messages for it are now held."""
     HAS_CAPACITY = auto()
-    """None is held any more, and there is capacity again."""
+    """All held messages are gone, and the executor's socket has capacity again."""
     UNSENDABLE = auto()
-    """The executor does not take messages that cannot be held."""
+    """A message of a kind that is never held could not be sent."""
     DROPPED = auto()
 
 
@@ -71,7 +71,7 @@ class SendReport(NamedTuple):
     address: Address
     kind: str = ""
     message: bytes = b""
-    """The one that was dropped."""
+    """The message that was dropped, if any."""
 
 
 class ExecutorSender:
@@ -108,7 +108,7 @@ class ExecutorSender:
         return sum(len(messages) for by_kind in self._held.values() for messages in by_kind.values())
 
     def send_typed(self, address: Address, body: bytes, message_type: bytes) -> None:
-        """Send one of our messages to an executor's port for calls."""
+        """Send a message of the native protocol to an executor's port for calls."""
         self.push(self._place(address, CALL), body, message_type)
 
     def put(self, address: Address, kind: str, *messages: bytes) -> None:

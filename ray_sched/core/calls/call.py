@@ -1,4 +1,8 @@
-"""The one record of a call, for functions and DAGs alike, and the header that the calls of a batch share."""
+"""Defines `Call`, the record of a function call or DAG call, and the `Header` that a batch of calls shares.
+
+A *step* is one function of a DAG that runs as a separate call. A *run* is one delivery of a call to an
+executor. A *row* is the SQLite record of a job, which the *ledger* writes (`core/jobs`).
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ CallerId = bytes | str
 
 
 class Holder(str, Enum):
-    """Who needs a call, and so keeps it in the table. `ray-sched why` shows the values."""
+    """A reason why a call must stay in the `CallTable`. `ray-sched why` shows the values."""
 
     CALLER = "a result that its client has not acknowledged"
     FUTURE = "the future of its large result"
@@ -92,7 +96,7 @@ class AttemptNotes:
         self.prints += progress.lines
 
     def for_error(self) -> bytes:
-        """Return what is added to the error value of a job."""
+        """Return the arguments and printed lines, serialized for appending to a failed job's error."""
         error = cb.RemoteError(arguments=self.arguments, prints=self.prints)
         return cb.Value(error=error).SerializeToString()
 
@@ -104,7 +108,7 @@ class Queue(Protocol):
 
 
 class Target(NamedTuple):
-    """What a call is for. Calls with one target have one route, and are counted together."""
+    """The function or DAG that a call runs. Calls with one target are resolved and counted together."""
 
     name: str
     is_dag: bool
@@ -163,7 +167,7 @@ class Header:
         self.is_ruled = bool(self.limit or self.lock)
         self.affinity = options.affinity
         self.has_preferences = bool(self.affinity or self.lock or self.has_locations)
-        """True if the header alone makes the calls prefer some executors."""
+        """True if the calls prefer some executors because of an affinity, a lock or named locations."""
         self.is_from_http = fields.as_json
         self.is_cloudburst = not (self.reply_to or to.reply_to or fields.as_json or options.ByteSize())
         """True if a Cloudburst client has made the call."""
@@ -174,10 +178,10 @@ class Header:
         """True if the ledger or the limits must see the call's transitions."""
         self.is_of_map, self.chunk_size = fields.HasField("chunk_size"), fields.chunk_size
         self.is_indexed = self.is_kept or self.has_files or self.is_of_map
-        """True if the table lists the calls for the ledger, for their files, or as blocks."""
+        """True if the `CallTable` has to add the calls to one of its secondary indexes."""
         self.turn: CallerId = fields.client_id or self.reply_to
         self.promise = _promise_of(self)
-        """Why a Cloudburst executor cannot keep what the calls ask for; "" if it can."""
+        """Why a Cloudburst executor cannot honor the options of these calls; "" if it can."""
         self.is_checked = False
         self.derived: dict[tuple[bytes, int, bool], Header] = {}
         """A cache of the headers of the call's steps: see `DagRun.header_of`."""
@@ -195,7 +199,7 @@ class Header:
 
     @cached_property
     def sharing_key(self) -> SharingKey:
-        """What the calls have in common that can run beside the same other calls."""
+        """The properties that decide with which other calls these calls can share an executor's process."""
         return self.name, self.is_dag, bool(self.options.time_limit_ms), self.depth
 
     def key_of(self, call_id: str) -> str:
@@ -306,7 +310,7 @@ class Call:
 
     @property
     def is_provisional(self) -> bool:
-        """True while only a machine has a large result that must be stored.
+        """True while a large result that must be stored exists only on the machine that has made it.
 
         If that machine fails, the attempt fails.
         """

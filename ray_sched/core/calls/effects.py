@@ -28,7 +28,7 @@ class Write(NamedTuple):
     early_answer: bytes | None = None
     """What the caller of a pending call gets after this write: see `Results.deliver_sink`."""
     yields: bool = False
-    """True for an error value that any result at the store key wins over, whichever comes first."""
+    """True for an error value that never overwrites a result, and that a later result overwrites."""
 
     def ttl_s(self, usual_s: int) -> int:
         """Return for how many seconds the store keeps the value; 0 is for ever."""
@@ -41,7 +41,7 @@ class Write(NamedTuple):
 class Effects:
     """The messages and writes that the core asks for. Whoever carries them out empties the lists.
 
-    Nobody replaces a list, so that one `any` can tell whether several are empty.
+    The lists are never replaced, so other objects may keep references to them.
     """
 
     to_executors: list[tuple[Address, bytes, bytes]] = field(default_factory=list)
@@ -55,7 +55,7 @@ class Effects:
     removals: list[str] = field(default_factory=list)
     """The store keys to remove."""
     unlinks: list[str] = field(default_factory=list)
-    """The linked files that have lost their last call. A new call may have got one since."""
+    """Hard links to argument files that no call needs any more. Check again before removing one."""
     moves: list[Call] = field(default_factory=list)
     """The calls whose linked files have to go to the store. `CallOwner.on_moved` is called afterwards."""
     probes: list[Address] = field(default_factory=list)

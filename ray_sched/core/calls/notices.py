@@ -1,4 +1,8 @@
-"""What one part of the owner leaves for a part above it. The owner passes the notices on in their order."""
+"""Messages between the components of `CallOwner`, which avoid circular dependencies.
+
+A lower component appends a notice to a queue. `CallOwner` delivers the notices in order to the higher
+components that handle them.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from ray_sched.errors import RaySchedError
 
 
 class ToPlace(NamedTuple):
-    """A call has become `Queued`, and is in no queue yet. The other fields are as for `Admission.place`."""
+    """A call has become `Queued`, and must be put into a queue. For the fields see `Admission.place`."""
 
     call: Call
     first: bool = False
@@ -18,13 +22,13 @@ class ToPlace(NamedTuple):
 
 
 class ToAdmit(NamedTuple):
-    """A step was added to the table."""
+    """A step (the call of one function of a DAG) was created, and needs `Admission.admit`."""
 
     step: Call
 
 
 class ToDelay(NamedTuple):
-    """A call cannot be placed yet."""
+    """A call cannot be queued yet, and has to be delayed."""
 
     call: Call
     until: float

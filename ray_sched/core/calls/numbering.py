@@ -54,7 +54,7 @@ class Outgoing(Generic[T]):
 class Incoming:
     def __init__(self) -> None:
         self.received = self.seen = 0
-        """As in `Receipt`."""
+        """The number of the last message that was received in order, and the highest number seen."""
 
     def take(self, number: int, oldest: int = 0) -> bool:
         """Return whether this message is the next one. `oldest` is the sender's `Outgoing.oldest`."""

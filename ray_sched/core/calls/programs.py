@@ -178,7 +178,7 @@ class Programs:
         return [known.program for known in due if known.connection < 0 and not known.program.closed_at]
 
     def refused(self, id: str, now: float) -> None:
-        """Take a missing program for dead, because its address refuses connections."""
+        """Treat a program that `missing` has returned as dead, because its address refuses connections."""
         known = self._known.get(id)
         if known is not None and known.connection < 0:
             self._save(known, now - GONE_S)

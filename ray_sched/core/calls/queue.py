@@ -147,7 +147,7 @@ class _Order(dict[int, _Priorities]):
 
 
 class CallQueue:
-    """The waiting calls that the same executors can run. `shares` has the accounts of their kind."""
+    """The waiting calls that the same executors can run. `shares` has the clients' fair-share accounts."""
 
     is_pinned = False
     """True if the calls may run only where their function is pinned."""
@@ -164,7 +164,7 @@ class CallQueue:
         self.deferred: dict[Hashable, DeferredQueue] = {}
         """The queues to which calls have moved on from here."""
         self.due: dict[DeferredQueue, None] = {}
-        """Those of them about which the policy has to be asked again."""
+        """The `deferred` queues about which the policy has to be asked again."""
 
     @property
     def home(self) -> CallQueue:
@@ -231,7 +231,7 @@ class CallQueue:
         return _first_in(priorities[priorities.oldest_besides(highest)])
 
     def heads(self) -> Iterator[Call]:
-        """Yield the first call of each line, in the order of their turns. Only the first lines count."""
+        """Yield the first call of each `Line`, in scheduling order. `MAX_SEARCHED` bounds the search."""
         if self.deepest >= 0:
             yield self.first()
         for _, priorities in sorted(self._order.items(), reverse=True) if self._order is not None else ():
@@ -302,7 +302,7 @@ def _take_following(line: Line, taken: list[Call], most: int, is_alike: IsAlike)
 
 
 class FunctionKey(NamedTuple):
-    """What the calls in a `FunctionQueue` have in common. Four of the fields are for batches."""
+    """What the calls in a `FunctionQueue` have in common. Only calls with equal keys can form a batch."""
 
     function: str
     kind: str
@@ -451,10 +451,10 @@ class _Figures:
 
 
 class WaitingCalls:
-    """The calls of all lanes.
+    """All queued calls, with statistics about them.
 
-    With capacity at an executor, calls leave right after they came. So those that find no others enter the
-    figures only when somebody reads these, or when something else changes.
+    A call that finds the queues empty usually leaves at once. So it is added to the statistics lazily: when
+    they are read, or at the next change.
     """
 
     def __init__(self) -> None:
@@ -469,7 +469,7 @@ class WaitingCalls:
         """The number of waiting calls. Each item of a block counts."""
         self._counted = _Figures()
         self._latest: tuple[CallQueue, Sequence[Call]] | None = None
-        """The calls that `_counted` lacks, with their queue."""
+        """The latest calls and their queue, if they are not in the statistics (`_counted`) yet."""
 
     @property
     def _figures(self) -> _Figures:

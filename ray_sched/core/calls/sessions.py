@@ -1,4 +1,6 @@
-"""The Ingress's session with each of native executors: which calls it has, and whether it is still there.
+"""The Ingress's session with each native executor: which calls it has, and whether it is alive.
+
+A *run* is one delivery of a call to an executor.
 
 A session outlives the Ingress. It also outlives the executor's process: the next process, its *successor*,
 reports from a file what became of each run. Each run has a number that is never used again, so a late outcome
@@ -145,7 +147,10 @@ class Sessions:
         return SessionNews(session, replaced, ignored)
 
     def _follow_numbers(self, session: ExecutorSession, status: internal.ThreadStatus) -> list[Call]:
-        """Handle a new process, or run numbers that are ahead of ours. Return the calls that were ignored."""
+        """Handle an executor that has restarted, or that has seen higher run numbers than this session sent.
+
+        Returns the calls whose runs the executor has ignored because of their low numbers.
+        """
         is_new_process = session.pid != status.pid
         is_behind = session.sent < status.last_run < MAX_NUMBER  # the clock was set back
         ignored = []

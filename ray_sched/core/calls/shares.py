@@ -108,7 +108,10 @@ class Account:
         self.rank = rank
 
     def forget_idle(self) -> None:
-        """Remove the accounts below this one that have no calls, and no debt to a waiting account."""
+        """Remove the child accounts without calls.
+
+        An account that is ahead of the virtual time stays while others wait, so that its usage still counts.
+        """
         for name, child in [*self.children.items()]:
             has_debt = self._waiting and child.rank[0] > self._virtual_us
             if not (child.lines or child.running_us or has_debt):

@@ -2,6 +2,8 @@
 
 Each transition is a record for the journal, and an event for `ray-sched why`. A restarted Ingress repeats the
 records through the same method.
+
+A *block* is a chunk of a map's items that is stored as one `Call`. A *row* is the SQLite record of a job.
 """
 
 from __future__ import annotations
@@ -200,14 +202,14 @@ class CallTable:
         return parts
 
     def load_delayed(self, call: Call, failures: int, state: Delayed, now: float) -> None:
-        """Add a job that has only been a row so far. Its id must not be in the table."""
+        """Add a delayed job that was read from SQLite. Its id must not be in the table."""
         call.failures, call.state, call.latest = failures, state, Transition(HOLD, now, state, None)
         self._load(call)
 
     def load_ended(
         self, call: Call, failures: int, state: Ended, result: Result, ended_at: float, now: float
     ) -> None:
-        """Add an ended call that has only been a row so far. Its result needs no further write."""
+        """Add an ended call that was read from SQLite. Its result needs no further write."""
         call.failures, call.state, call.result = failures, state, result
         call.latest = Transition(STORE, now, state, Transition(END, ended_at, state, None))
         self._load(call)

@@ -1,4 +1,4 @@
-"""Tells a deleted DAG from a later one of the same name: see `plans.py`."""
+"""Distinguishes a deleted DAG from a later one of the same name: see `plans.py`."""
 
 from __future__ import annotations
 

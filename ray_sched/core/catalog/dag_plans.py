@@ -69,9 +69,9 @@ class Plan(NamedTuple):
     chain: tuple[str, ...]
     """The functions in an order in which they can run."""
     preceding: tuple[tuple[int, ...], ...]
-    """For each function, the positions of those whose results it gets..."""
+    """For each function, the positions of the functions whose results it gets."""
     following: tuple[tuple[int, ...], ...]
-    """...and of those that get its result."""
+    """For each function, the positions of the functions that get its result."""
     sinks: tuple[int, ...]
     dag: cb.Dag
     raw: bytes

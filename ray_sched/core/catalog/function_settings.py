@@ -4,6 +4,8 @@ The Scheduler stores the settings of functions with a public name. A private fun
 which each call and each stored job carries. So they need no registry, and outlast every restart.
 
 The traits of a public function follow from its stored signature, which only a native client sends.
+
+A *private* function has a name that the client has generated, as for `client.submit`.
 """
 
 from __future__ import annotations

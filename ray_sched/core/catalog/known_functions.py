@@ -1,4 +1,6 @@
-"""What the Ingress knows of the settings of functions, and which kind of executor gets their calls.
+"""The Ingress's copy of the functions' settings, and which kind (pool) of executors gets their calls.
+
+A *release* is one version of some code with dedicated executors. A *nameless* release belongs to no app.
 
 A release is a kind of executor. A deployed function has its app's release. Any other function with `setup`
 has a nameless release, which exists for each kind in the settings (`nameless_releases.py`). Until the
@@ -34,9 +36,9 @@ class KnownFunctions:
         self.traits: dict[str, Traits] = {}
         """The traits of the public functions."""
         self.has_other_kinds = False
-        """True if waiting calls may need another kind of executor since this was reset."""
+        """A flag that the reader clears: waiting calls may need another kind of executor now."""
         self.lacks_release = False
-        """True if a call has had to wait for `NO_RELEASE` since this was reset."""
+        """A flag that the reader clears: a call waits for a release that does not exist yet."""
 
     def learn(
         self,
@@ -67,9 +69,10 @@ class KnownFunctions:
         return _with_kind(versions.serving, function, chosen)
 
     def release_of_call(self, function: str, chosen: str, id: str, configured: Collection[str]) -> str:
-        """Return the kind for one call whose `kind_of` is not among the `configured` kinds.
+        """Return the kind of the release that gets the call with this `id`.
 
-        Raises InvalidArgumentError unless that is a release of the function.
+        Use this if `kind_of` is not among the `configured` kinds. Raises InvalidArgumentError if the function
+        has no release, or if the `chosen` kind is unknown.
         """
         if self.is_deployed(function):
             return self.kinds[function]

@@ -42,7 +42,7 @@ class Roster(NamedTuple):
     is_member: bool = False
     """True if this group has joined another one, or a live one has joined it."""
     succeeds: bool = False
-    """True if this group takes over from dead ones. Of all live groups, the lowest address does."""
+    """True if this group takes over the DAGs of dead groups. The live one with the lowest address does."""
     members: tuple[str, ...] = ()
     """The addresses of the other live members."""
 

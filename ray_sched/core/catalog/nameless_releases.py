@@ -1,4 +1,7 @@
-"""The releases of functions with `setup` outside apps, and which of them gets the calls of each function.
+"""Decides which dedicated executors get the calls of functions that have a `setup` but no app.
+
+Such functions are deployed implicitly, as a *nameless release*: one version of their code, with executors
+that run nothing else. A *private* function has a name that the client has generated.
 
 1. Functions share a release if they come from one run of a program, have the same files and surroundings,
    import the same `setup`, and agree on the values of variables. Every other function has its own release.
@@ -63,7 +66,7 @@ class NamelessRelease(NamedTuple):
     origin: str
     """A hash that is equal for functions which may share a release."""
     variables: dict[str, str]
-    """The hash of each variable that its functions have brought."""
+    """The hash of each module variable that was sent with the release's functions."""
     functions: dict[str, Code]
     """All functions that it has had."""
 
@@ -109,7 +112,7 @@ class NamelessReleases:
         return base == kind and self.releases[release].functions[function] == code
 
     def replicas(self) -> dict[str, dict[str, int]]:
-        """Return the functions of each version that gets calls or starts, with their replicas."""
+        """Return the number of replicas of each function, for each version that serves or starts."""
         found: dict[str, dict[str, int]] = {}
         for name, versions in self.versions.items():
             for kind in filter(None, (versions.serving, versions.starting)):
@@ -153,7 +156,7 @@ class NamelessReleases:
             self.versions[function] = versions._replace(owners=(*versions.owners, owner)[-MAX_OWNERS:])
 
     def keep_public(self, functions: Container[str]) -> None:
-        """Remove the functions that have a name, except for these."""
+        """Remove the public functions that are not in `functions`."""
         self.versions = {
             name: each for name, each in self.versions.items() if is_private(name) or name in functions
         }
@@ -169,7 +172,11 @@ class NamelessReleases:
     def end_unused(
         self, idle_s: Mapping[str, float], ended: Container[str], in_dags: Container[str] = ()
     ) -> None:
-        """Apply rule 4. `idle_s` has the time since each release had calls, and `ended` has programs."""
+        """Remove the private functions that are no longer used (rule 4).
+
+        `idle_s` has the time since each release had calls, `ended` the ids of the programs that have ended,
+        and `in_dags` the functions that DAGs still call.
+        """
         private = [name for name in self.versions if is_private(name) and name not in in_dags]
         latest = {_family(name): name for name in private}
         for name in private:
@@ -179,7 +186,9 @@ class NamelessReleases:
                 del self.versions[name]
 
     def forget_ended(self, running: Collection[str]) -> list[tuple[str, str]]:
-        """Apply rule 5. `running` has the releases that may have executors.
+        """Remove the releases without functions and executors (rule 5).
+
+        `running` has the releases that may still have executors.
 
         Return the release and the name of each function whose copy of the code is now unused.
         """
@@ -202,7 +211,7 @@ def _origin_of(function: str, body: bytes) -> tuple[str, dict[str, str]]:
 
 
 def _family(function: str) -> tuple[str, str]:
-    """Return what the versions of a private function have in common."""
+    """Return a private function's readable name and program, which are equal for all of its versions."""
     return function.partition(GENERATED_MARK)[0], settings_in(function).program
 
 

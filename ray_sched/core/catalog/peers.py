@@ -11,9 +11,11 @@ from ray_sched.wire import internal_pb2
 def status_message(
     dags: Mapping[str, Iterable[str]], locations: Iterable[tuple[str, Address]], threads: int
 ) -> internal_pb2.SchedulerStatus:
-    """`dags` has the functions of each DAG. Cloudburst schedulers know the ports of so many `threads`.
+    """Return the gossip message for other schedulers. `dags` has the functions of each DAG.
 
-    Such a scheduler ends at the call of a DAG with a function that it cannot place. So it does not get these.
+    Cloudburst schedulers reach only executors with a thread id below `threads`, and crash at the call of a
+    DAG that they cannot place. So other executors, and the DAGs that need them, go into fields that they
+    ignore.
     """
     message = internal_pb2.SchedulerStatus()
     for function, (ip, tid) in sorted(locations):
@@ -30,6 +32,6 @@ def dags_in(message: internal_pb2.SchedulerStatus) -> list[str]:
 
 
 def locations_in(message: internal_pb2.SchedulerStatus) -> list[tuple[str, Address]]:
-    """Entries without a name or an address are left out."""
+    """Return the function locations in a gossip message, without those that lack a name or an address."""
     places = [*message.function_locations, *message.more_locations]
     return [(place.name, (place.ip, place.tid)) for place in places if place.name and place.ip]

@@ -63,7 +63,7 @@ class Plans(dict[str, Plan]):
         return self.of(name, generations.get(name, 0))
 
     def check_not_deleted(self, header: Header) -> None:
-        """Raise NoSuchDagError if a new call needs a DAG that only drains."""
+        """Raise NoSuchDagError if a new call needs a DAG that was deleted."""
         for name, _ in header.dags:
             if name not in self and any(name == id.name for id in self.draining):
                 raise NoSuchDagError(f"no DAG {name!r} exists: it was deleted")

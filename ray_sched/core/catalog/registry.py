@@ -49,7 +49,7 @@ def kinds_in(stored: bytes | None) -> dict[str, str]:
 
 
 def is_private(function: str) -> bool:
-    """Return whether a function has no public name, so that its callers have its modules."""
+    """Return whether a function is *private*: its name was generated, and its callers have its modules."""
     return GENERATED_MARK in function
 
 
@@ -245,7 +245,7 @@ class Registry:
         return known
 
     def only_in(self, known: KnownDag) -> set[str]:
-        """Return the functions of a DAG that no other DAG needs pinned."""
+        """Return the functions of this DAG that no other DAG needs pinned."""
         functions = known.functions
         for other in self._in_use():
             if other.id != known.id and (other.replicas or not other.owner):

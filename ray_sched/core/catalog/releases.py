@@ -89,7 +89,7 @@ class ReleaseLoad(NamedTuple):
 
     @property
     def progress(self) -> tuple[ReleasePhase, int]:
-        """What the Policy has to learn at once."""
+        """The phase and the number of loaded functions. The Policy actor is notified when these change."""
         return self.phase, len(self.functions)
 
 
@@ -99,7 +99,7 @@ def table_key(store: str, group: str) -> str:
 
 
 def pieces_prefix(table_key: str) -> str:
-    """Return the prefix of the store keys of a group's pieces. The hash follows, in hex."""
+    """Return the prefix of the store keys of release file chunks. The chunk's hash follows, in hex."""
     return f"{table_key}/pieces/"
 
 
@@ -109,9 +109,10 @@ def kind_of(release: AppRelease) -> str:
 
 
 def least_executors(release: AppRelease) -> int:
-    """Return how many executors a serving release keeps. One replica is the default, so it asks for none.
+    """Return the minimum number of executors of a serving release.
 
-    A release with Django's outbox keeps one, because only its executors send the rows of dead processes.
+    A function's `replicas` count only above the default of 1. A release with Django's outbox keeps one
+    executor, which enqueues the tasks that crashed web workers have left there.
     """
     replicas = [each.replicas for each in release.functions if each.replicas > 1]
     return max([release.settings.min_executors, int(release.django.has_outbox), *replicas])
@@ -204,7 +205,7 @@ class ReleaseTable:
         return max((each.number for each in self.of(app)), default=0) + 1
 
     def expecting_next(self, now: float) -> list[AppRelease]:
-        """Return the recent drafts that are the latest releases of their apps, and have served or failed."""
+        """Return the recent drafts (rule 5) for whose successors a spare process is kept ready."""
         latest = {each.app: each for each in self.all}.values()
         drafts = [each for each in latest if each.settings.is_draft and now < each.created_at + SPARE_S]
         return [each for each in drafts if each.state != STARTING and not each.is_removed]

@@ -1,19 +1,20 @@
 """Decides which calls may go to executors of Cloudburst, and which executor gets them.
 
-Cloudburst executors report neither their load nor the end of a call, and ignore our fields of a message. So:
+Cloudburst executors report neither their load nor the end of a call, and ignore the native fields of a
+message. So:
 
 1. If a kind has both native executors and Cloudburst ones, a call goes to a Cloudburst one only if it gets
    the same answer and the same guarantees there. That holds if a Cloudburst client calls a function of a
-   Cloudburst client. All other calls wait for ours, however busy they are.
+   Cloudburst client. All other calls wait for native executors, however busy they are.
 2. Where a kind has only Cloudburst executors, they get all calls. A call is refused if it asks for something
-   that they cannot keep (`Header.promise`).
+   that they cannot guarantee (`Header.promise`).
 3. A function that keeps state runs only where it is pinned. If that is on Cloudburst executors, its DAG is
    treated as in rule 2. The call then goes at once to the executors that hold the functions. While
    such a function has no pin, its DAG calls do not begin.
 4. A Cloudburst executor restarts after each unpin. The calls of its other DAGs wait until their functions are
    pinned again.
 5. If native executors cannot load a function of a Cloudburst client, its calls are treated as in rule 2. Its
-   pins go to Cloudburst executors, because ours reject them.
+   pins go to Cloudburst executors, because native ones reject them.
 6. A DAG call's colocated functions go to one machine, if one holds them all.
 7. An executor that holds a function only for a deleted DAG gets its calls only if no other one holds it.
 """
@@ -57,7 +58,7 @@ class CloudburstExecutors:
         self._traits = traits
         self._has_settings = has_settings
         self.unloadable: dict[str, tuple[int, ...]] = {}
-        """The functions that native executors cannot load, each with `Route.codes` of that version."""
+        """The functions that native executors cannot load, each with its `ResolvedTarget.codes`."""
 
     @property
     def are_known(self) -> bool:
@@ -91,7 +92,7 @@ class CloudburstExecutors:
         return not (header.is_step or self._needs_native(call) or self._has_settings(header.name))
 
     def may_stand_in(self, call: Call, kind: str) -> bool:
-        """Return whether a Cloudburst executor can run a call whose function ours cannot load."""
+        """Return whether a Cloudburst executor can run a call whose function native ones cannot load."""
         header = call.header
         if header.is_dag or header.is_step or header.is_of_map or self._needs_native(call):
             return False
@@ -108,7 +109,7 @@ class CloudburstExecutors:
         return not was_for_native or self._has_cloudburst_holder(plan)
 
     def without_native_pin(self, plan: Plan) -> str:
-        """Return a function of a DAG that steps cannot reach; "" if there is none.
+        """Return a function of a DAG that native executors must not run; "" if there is none.
 
         That is a function that keeps state, and whose pin is on a Cloudburst executor or may go to one.
         """
@@ -128,10 +129,7 @@ class CloudburstExecutors:
         return ""
 
     def hold(self, function: str) -> bool:
-        """Return whether a Cloudburst executor holds a function.
-
-        One that has not reported yet may be ours.
-        """
+        """Return whether a Cloudburst executor holds a function. Executors without a status do not count."""
         return any(
             each.reported and not each.takes_runs for each in self._table.functions.get(function) or ()
         )
@@ -250,10 +248,10 @@ def _may_end(executor: Executor) -> object:
 
 
 def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) -> None:
-    """Raise an error if the executor would misread the arguments, because it ignores our fields.
+    """Raise an error if the executor would misread the arguments, because it ignores native fields.
 
     After SharedArgumentError the client sends them again, in the message. BadMessageError is final, so it
-    needs the executor's own status: one that is known only from another scheduler may be ours.
+    needs the executor's own status: one that is known only from another scheduler may be native.
     """
     _check_in_message(arguments)
     if executor.takes_runs:

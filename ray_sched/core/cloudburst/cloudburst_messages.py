@@ -29,7 +29,7 @@ MAX_CALL_BYTES = 2**30
 """Limit for all schedules of one call. Each of them contains all arguments."""
 
 _ID: Final = cb.DagSchedule.ID_FIELD_NUMBER
-"""Also the number of a trigger's id."""
+"""The field number of `id`, in both `DagSchedule` and `DagTrigger`."""
 _ARGUMENTS: Final = cb.DagSchedule.ARGUMENTS_FIELD_NUMBER
 _START_TIME: Final = Struct("<Bd").pack
 _START_TIME_TAG: Final = cb.DagSchedule.START_TIME_FIELD_NUMBER << 3 | FIXED_64
@@ -217,7 +217,10 @@ class DagMessages:
 
 @lru_cache(maxsize=256)
 def _schedule_fields(header: Header) -> bytes:
-    """Schedules of Cloudburst always have the field `continuation`."""
+    """Return the serialized `DagSchedule` fields that come from a call's header.
+
+    `continuation` is included even if it is empty, as Cloudburst does.
+    """
     fields = header.fields
     schedule = cb.DagSchedule(
         consistency=fields.consistency,

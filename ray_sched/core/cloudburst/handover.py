@@ -1,6 +1,8 @@
 """Sends calls to Cloudburst executors, in the messages of the Cloudburst protocol.
 
 `cloudburst_executors.py` says which calls go there, and `handed_over_calls.py` follows them.
+
+A *way* is a choice of one executor for each function of a DAG. It is cached with its prepared messages.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from ray_sched.wire.codec import parse
 
 MAX_WAYS: Final = 1024
 MAX_KEPT_FUNCTIONS: Final = 50
-"""The ways of larger DAGs take much memory, and rarely repeat."""
+"""The ways of DAGs with more functions are not cached: they take much memory, and rarely repeat."""
 
 _address_of: Final = attrgetter("address")
 _sizes_of: Final = attrgetter("sizes")
@@ -86,7 +88,7 @@ class Handover:
         """The ways for which the policy had no choice."""
 
     def forget_ways(self) -> None:
-        """Let go of the DAGs, headers and executors of earlier calls. Call this at each heartbeat."""
+        """Clear the cache of ways, to free old DAGs, headers and executors. Call this at each heartbeat."""
         self._ways.clear()
         self._sole_ways.clear()
 

@@ -6,7 +6,7 @@
 | `queue_selector` | which queue a call waits in, and how a DAG call runs |
 | `run_sender` | sends calls to native executors |
 | `shortage` | when calls fail because no executor can run them |
-| `routes` | what holds for all calls of a function or DAG |
+| `targets` | the cached kind, code and plan of a function or DAG |
 | `pacing` | which calls wait because unread results pile up |
 | `blocks` | how a block of a map is cut into smaller blocks and single calls |
 | `dag_runs` | the DAGs whose functions run as separate calls |

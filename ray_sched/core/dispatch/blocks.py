@@ -1,4 +1,4 @@
-"""Splits the blocks of maps (see `wire/blocks.py`).
+"""Splits blocks. A *block* is a chunk of a map's items that is stored as one `Call` (`wire/blocks.py`).
 
 An executor gets each item as a run with a number of its own, so it reports on items. Before anything happens
 to an item, such as an error or a cancel, that item becomes a call of its own. The other parts of the core

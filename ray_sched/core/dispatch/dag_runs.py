@@ -86,9 +86,9 @@ class DagRuns:
         self._add(call, plan_of(parse(cb.Dag, state.dag)), state.serial)
 
     def restore_ended(self, step: Call) -> DagRun:
-        """Return a run for a step that has outlasted its attempt. It only keeps the DAG's lock and slot.
+        """After a restart, return a `DagRun` for a step that still runs although its attempt has ended.
 
-        The table may no longer have the DAG call, so the run has a stand-in for it.
+        Its only purpose is to hold the DAG's lock and limit slot. It has a placeholder for the DAG call.
         """
         if (name := position_of(step).run) in self.by_name:
             return self.by_name[name]

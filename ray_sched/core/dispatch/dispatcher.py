@@ -109,7 +109,7 @@ class Dispatcher:
         self.waiting.add(queue, calls, first)
 
     def _can_skip_queue(self, header: Header, queue: CallQueue) -> object:
-        """Return whether a new call would be next, for native executors, and needs no measuring."""
+        """Return whether a new call may go straight to a native executor, because no other call waits."""
         executors = self._executors
         if self.waiting.count or self._inputs.of or executors.cloudburst or executors.restricted:
             return False
@@ -206,7 +206,11 @@ class Dispatcher:
         return resolved
 
     def _expected_us(self, resolved: ResolvedTarget, executor: Executor, is_producer: bool) -> int:
-        """A producer fills its executor, or a slow round trip would let many pass unchecked."""
+        """Return the run time in microseconds that a call counts for in its executor's load.
+
+        A producer of large results (`pacing.py`) counts for the executor's whole capacity. Otherwise many
+        would be sent before the first result shows a backlog.
+        """
         run_us = self._executors.work_us(resolved.functions)
         return max(run_us, self._executors.capacity_us(executor)) if is_producer else run_us
 

@@ -17,6 +17,8 @@ following cause no backlog:
 
 A running call may also wait for a producer in a way that the group does not see. So a producer starts anyway
 when that call takes unusually long. After a restart, all producers are queued and looked at again.
+
+The producers that wait for the same backlog form a *line*, in the order of their arrival.
 """
 
 from __future__ import annotations
@@ -106,7 +108,7 @@ class Pacing:
         self._places: dict[Call, tuple[ProducerLine, list[Call | Function]]] = {}
         """The line of each producer, and its entries in `_line_before`."""
         self._line_before: dict[Call | Function, tuple[ProducerLine, Call]] = {}
-        """The line in front of each consumer or function, with the last producer that has joined it there."""
+        """For each consumer or function: the line in which its producers wait, and the latest of them."""
         self.early: Final[dict[CallerId, EarlyCalls]] = {}
         self._ready: dict[Function, dict[Call, None]] = {}
         """Calls that have got their large inputs. Some may have started since."""
@@ -188,7 +190,7 @@ class Pacing:
         return True
 
     def _key_of_line_before(self, consumers: list[Call]) -> Call | Function | None:
-        """Return the entry of `_line_before` for the line in front of these consumers, if there is one.
+        """Return the key in `_line_before` of the line in which these consumers' producers wait, if any.
 
         A consumer that came after the line's last producer has no entry. But a call that it waits for has
         one.
@@ -234,9 +236,9 @@ class Pacing:
         return next(filter(self._is_full, backlogs), None)
 
     def _backlogs_in_steps(self, running: list[Call]) -> dict[Call, Unread]:
-        """Follow the graph as far as it gets without a further producer.
+        """Walk from the `running` calls to all dependent calls that need no further producer.
 
-        Return, for each call that this reaches, the largest backlog on a path to it.
+        Returns the largest backlog on a path to each of these calls.
         """
         backlogs: dict[Call, Unread] = {}
         missing: dict[Call, int] = {}

@@ -23,7 +23,10 @@ from ray_sched.wire import blocks
 from ray_sched.wire import calls_pb2 as pb
 
 SLOW_JSON_BYTES: Final = 1 << 20
-"""No call is sent ahead behind a request of this size. While an executor parses JSON, it cannot return it."""
+"""No further call is queued on an executor behind an HTTP call of this size.
+
+The executor cannot return queued calls while it parses JSON.
+"""
 _id_of: Final = attrgetter("id")
 _arguments_of: Final = attrgetter("arguments")
 _failures_of: Final = attrgetter("failures")

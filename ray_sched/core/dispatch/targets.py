@@ -1,4 +1,6 @@
-"""What the Ingress knows of functions and DAGs, and what follows from it for all calls of one target.
+"""Resolves a *target*, the function or DAG of a call, to its kind of executor, its code and its plan.
+
+A DAG runs either *whole* on one executor, or as *steps*: a separate call for each function.
 
 A target is resolved for the first call that needs it. It holds until the Scheduler reports a change.
 
@@ -36,7 +38,7 @@ class ResolvedTarget(NamedTuple):
     """When each of the `functions` was registered: see `Run.codes`."""
     plan: Plan | None
     is_usual: bool
-    """True if the call waits in a usual queue, and one executor runs all of it."""
+    """True if the call waits in the shared queue of its kind, and one executor runs all of it."""
     has_settings: bool
     """True if one of the `functions` has batches or `setup`, or is deployed."""
     has_cloudburst_functions: bool = False

@@ -5,6 +5,8 @@
 - After a step backwards, a row may be *misdated*: its delay or its lifetime ends later than it would if it
   began now. Such a row gets a deadline on the monotonic clock, which is the whole delay or lifetime from now
   on. The row does not change, because the clock may be wrong now, and be corrected later.
+
+A *row* is a job's record in SQLite. A *shelved* job is not due soon, and exists only as a row.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The option `on_failure`: a job that has failed for good makes another job, which gets its record.
+"""Implements the option `on_failure`: a job's final failure enqueues a handler job, with the failed `Job`.
 
-That job begins as a shelved row, in the first commit that has the failure. So it exists if and only if the
-failure is on the disk, whichever process is killed. It has no `on_failure` itself, so there is no chain.
+The handler job is written straight to SQLite, in the transaction that records the failure. So it exists if
+and only if the failure is on the disk, whichever process is killed. It has no `on_failure` itself.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _BYTES, _CALL_AND_STOP = b"B", b"\x85R."
 
 
 def failure_job(failed: Row, handler: pb.FailureHandler) -> Row:
-    """Return the row of the job that follows a failed one. Each failure of an id gives another id."""
+    """Return the SQLite row of the handler job. If a job fails again after a retry, the id differs."""
     header = pb.CallHeader(name=handler.function, options=handler.options)
     for name in _NOT_INHERITED:
         header.options.ClearField(name)

@@ -1,8 +1,9 @@
-"""Finds the inputs of a new call whose names are not their ids: see `InputAlias` in calls.proto.
+"""Resolves the futures among a new call's arguments (its *inputs*) to the ids of calls.
 
-A call that has joined another call by its idempotency key is not in the table, so that other call takes its
-place. This needs equal arguments. If futures hide the arguments, the input stays unknown, and the refusal
-says so.
+A call that was deduplicated by its idempotency key does not exist under its own id. Its future has an
+`InputAlias` (calls.proto), which resolves to the earlier call with that key if both have equal arguments. If
+these arguments contain futures, the Ingress cannot compare them. It refuses the new call, and asks the client
+to compare.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from ray_sched.wire.codec import advised
 
 
 class NamedInputs:
-    """The inputs of one call. Calls that are only rows come back into the table. Raises BadMessageError."""
+    """The resolved inputs of one call. Loads them from SQLite if necessary. Raises BadMessageError."""
 
     def __init__(self, ledger: Ledger, given: pb.InputIds, now: float) -> None:
         self._ledger = ledger
@@ -31,7 +32,7 @@ class NamedInputs:
         return [*dict.fromkeys(self._ids.values())]
 
     def noted_in(self, header: Header) -> Header:
-        """Return the call's header with the names of its inputs, if the executor needs them."""
+        """Return the call's header, with a mapping from input names to call ids if any of them differ."""
         if all(name == id for name, id in self._ids.items()):
             return header
         fields = pb.CallHeader.FromString(header.raw)
@@ -39,7 +40,7 @@ class NamedInputs:
         return header_of(fields.SerializeToString(deterministic=True))
 
     def explained(self, error: RaySchedError) -> RaySchedError:
-        """Return the call's refusal, with the inputs whose arguments its client has to compare."""
+        """Return `error`, extended by the list of inputs whose arguments the client has to compare."""
         if isinstance(error, UnknownInputError) and not error.advice and self._advice.to_compare:
             return advised(str(error), self._advice.SerializeToString())
         return error

@@ -1,4 +1,4 @@
-"""The inputs of a job in its row: the ids of the calls that it needs, and the results that are there.
+"""Persists a job's inputs in its SQLite row: the ids of the calls that it depends on, and their results.
 
 A small result is in the row itself. A large one is copied to the store, which keeps it for the job's program.
 Without `kvs.path` it is copied only if the job fails, so that the job can be run again. An input is held
@@ -52,7 +52,7 @@ class KeptInputs:
         """The jobs with a large input that may still reach the store."""
 
     def note_ends(self) -> None:
-        """Let `grown` look at the jobs whose inputs have ended."""
+        """Add the jobs whose inputs have ended to `due`."""
         ended = self._owner.inputs.ended
         for call in ended:
             self.due.update(self._awaiting.pop(call.id, {}))
@@ -106,7 +106,7 @@ class KeptInputs:
             self.copying.add(job)
 
     def poll(self) -> None:
-        """Let `grown` look at the jobs whose large inputs are on their way to the store."""
+        """Add the jobs whose large inputs are being copied to the store to `due`."""
         self.due.update(self._polled)
 
     def grown(self, now: float, most: int | None = None) -> list[Call]:

@@ -75,7 +75,7 @@ RECALLED_S: Final = 5.0
 NO_DISK_S: Final = 2.0
 """The backoff of a call whose start could not be written."""
 TABLE: Final = "the table of calls"
-"""Takes the place of a program in `use`."""
+"""The pseudo program id under which `Ledger.use` protects the values of calls in memory."""
 INTERRUPTED: Final = "the group stopped while this call was running"
 _KINDS: Final = {states.SUCCEEDED: pb.Outcome.DONE, states.CANCELLED: pb.Outcome.CANCELLED}
 
@@ -113,7 +113,7 @@ class Ledger:
         self._loaded: set[Call] = set()
         """The pending jobs that count against `MAX_LOADED`."""
         self._made_due: dict[Call, float] = {}
-        """When `run_now` has ended the pause of each job, until its row has that time or a later one."""
+        """When `run_now` has ended the delay of each job, until its row has that time or a later one."""
         self._has_more = False
         """True if the disk may have further shelved jobs that are due."""
         self._recalled: deque[tuple[float, Call]] = deque()
@@ -302,7 +302,7 @@ class Ledger:
         return self.unix_s(now) < start.at + self.owner.rules.limits[start.limit].settings.window_s
 
     def take_back(self, now: float) -> None:
-        """Pause the calls whose runs still wait at the `gates`."""
+        """Withdraw the runs that still wait for a commit (`gates`), and delay their calls."""
         self.note_changes(now)
         for call in self._gated:
             self.owner.take_back(call, now + NO_DISK_S, now)
@@ -610,7 +610,10 @@ class Ledger:
             self.changes.removed.add(row.id)
 
     def _has_ended(self, call: Call, row: Row) -> bool:
-        """Return whether a row has its call's end, or has ended since the call came, perhaps elsewhere."""
+        """Return whether an ended row supersedes the call from the journal.
+
+        It does if it records the same end, or an end after the call was accepted.
+        """
         if isinstance(call.state, Ended):
             if call.latest_event != STORE or (call.inputs and self._inputs.can_complete(row.inputs)):
                 return False

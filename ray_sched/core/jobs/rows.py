@@ -50,7 +50,7 @@ class Row(NamedTuple):
     error: str
     answer: bytes
     """The error value of a call that has ended with one. It may also be a result: a job's small one, or one
-    that the store has not taken. Between attempts, this only names the length of the pause.
+    that the store has not taken. Between attempts, this only encodes the backoff.
     """
     inputs: bytes
     """See `kept_inputs.py`."""

@@ -145,7 +145,7 @@ def listed(row: ScheduleRow) -> jobs_pb2.Schedule:
 
 
 def _are_shared_values(message: jobs_pb2.Schedule) -> bool:
-    """Return whether a schedule's large arguments belong neither to its program's files nor to one job."""
+    """Return whether all large arguments of a schedule come from `Client.share`, and so can be reused."""
     given = given_in(header_of(message.header), message.arguments)
     return given is not None and not given.in_program and not given.keys
 

@@ -81,7 +81,7 @@ class Admission:
         self._cancellations = cancellations
         self._gate = gate
         self.pending: Final = table.held.calls, *inputs.pending, depths.needed, pacing.lines, pacing.early
-        """While all of these are empty, nothing is due."""
+        """Collections of waiting calls. While all of them are empty, `release_due` has nothing to do."""
 
     def admit_new(self, calls: list[Call], now: float, *, may_send: bool) -> Refusals:
         """Admit new calls with one header. Those that cannot run leave the table again.
@@ -141,7 +141,7 @@ class Admission:
         self.place(call, now, first=first)
 
     def resume(self, call: Call, now: float) -> None:
-        """Admit a call after a pause. Only a job that is due for the first time goes behind the others."""
+        """Admit a call after a delay. Only a job that is due for the first time goes behind the others."""
         self.admit(call, now, first=bool(call.failures) or not call.header.is_job)
 
     def place(
@@ -246,7 +246,7 @@ class Admission:
         return min(self._delays.due_at, self._rules.due_at, self._pacing.due_at)
 
     def release_due(self, now: float) -> None:
-        """Go on with a slice of the held calls that have what they wait for."""
+        """Admit a bounded number of the held calls whose time, inputs, lock or limit are now available."""
         if self._pacing.lines:
             self._pacing.release_due(now)
         if early := self._pacing.take_early(now):

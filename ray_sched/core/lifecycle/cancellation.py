@@ -62,7 +62,7 @@ class Cancellations:
             self._sessions.cancel(session, call.run, scope)
 
     def stop_steps(self, run: DagRun | None, scope: Cancellation.Scope, now: float) -> None:
-        """Begin no further steps of a DAG, and cancel the open ones. A call without steps has no `run`."""
+        """Start no further functions of a DAG attempt, and cancel the pending ones. `run` may be None."""
         if run is None or run.has_failed:
             return
         run.has_failed = True
@@ -70,7 +70,10 @@ class Cancellations:
             self.cancel(step, scope, now)
 
     def interrupt(self, call: Call, kind: int, error: str, answer: bytes, now: float) -> None:
-        """End a pending call's attempt, or its wait, with an error. A `Queued` call must not be repeated."""
+        """End a pending call's attempt, or its wait, with an error.
+
+        For a `Queued` call, pass a `kind` that allows no retry.
+        """
         run = self._dag_runs.of_call(call)
         self._waiting.remove(call)
         self._sessions.take_back(call)
@@ -85,7 +88,10 @@ class Cancellations:
                 self._attempts.end_as_cancelled(call, now)
 
     def return_to_client(self, call: Call, now: float) -> bool:
-        """End a waiting call, so that its client sends it to another member. False: it has no client."""
+        """End a waiting call, so that its client resends it to another member.
+
+        Return False without a client.
+        """
         if not self._attempts.has_client(call):
             return False
         run = self._dag_runs.of_call(call)

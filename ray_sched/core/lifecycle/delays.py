@@ -1,4 +1,4 @@
-"""The calls that wait for a time."""
+"""Timers for delayed calls: those with a start time, in a retry backoff, or waiting for resent arguments."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Delays:
             heapq.heappush(self.timers, (state.until, next(self._serials), call, state))
 
     def delay(self, call: Call, until: float, now: float) -> None:
-        """Let a call that is in no queue wait for a time. No attempt counts."""
+        """Delay a call that is in no queue until this time. This does not use up a retry."""
         error = call.state.error if isinstance(call.state, Delayed) else None
         self.hold(call, HOLD, Delayed(until, error), now)
 

@@ -11,6 +11,8 @@ A drain has two phases:
 | short | it has finished a call, and none has taken `SHORT_S` | its calls and jobs start |
 | long | a call has taken `SHORT_S`, and the latest calls were not quick | nothing starts |
 | uncertain | otherwise | its calls start; its jobs start only early, because they can wait |
+
+A group *drains* when it shuts down gracefully: running calls get a grace period to finish.
 """
 
 from __future__ import annotations

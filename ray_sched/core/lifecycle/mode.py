@@ -1,4 +1,4 @@
-"""The group's mode: whether it keeps its jobs, is stopping, or waits for the store."""
+"""Flags for the whole group: whether jobs are persisted, it is shutting down, or its store is unavailable."""
 
 from __future__ import annotations
 
@@ -25,9 +25,12 @@ class GroupMode:
     is_draining: bool = False
     """True while the group stops. Then `drain` applies."""
     queue_sweeps: int = 0
-    """How many stops and pauses are taking their calls out of the queue. No call may be sent meanwhile."""
+    """The number of shutdowns and pauses that are removing calls from the queue.
+
+    Nothing is sent meanwhile.
+    """
     is_store_stuck: bool = False
-    """The value of `Backlog.is_stuck` at the last heartbeat."""
+    """True if the store was unavailable at the last heartbeat, and too many results waited for it."""
 
     @property
     def is_serving(self) -> bool:

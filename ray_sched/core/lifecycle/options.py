@@ -1,4 +1,4 @@
-"""The options of calls: which ones the group takes, and which ones a release gives.
+"""Validates the options of calls, and merges in the options that an app's release declares.
 
 A native client checks more strictly, but others may send any message.
 

@@ -74,7 +74,7 @@ class CallOwner:
 
     `nonce` is a random number of 63 bits for each process. `unix_offset_s` is the Unix time minus the
     monotonic time. All other times are monotonic. `shelved_s` is given if a `Ledger` follows the table: it
-    takes over the jobs that pause for longer.
+    takes over the jobs that are delayed for longer.
     """
 
     def __init__(
@@ -171,7 +171,7 @@ class CallOwner:
         """While all of these are empty and no call waits, there is nothing to decide."""
 
     def _pass_on(self, now: float) -> None:
-        """Give each notice to its part. Every method that may cause one ends with this."""
+        """Deliver each notice (`core/calls/notices.py`). Every method that may cause one ends with this."""
         if self.blobs.written:
             self._store_failures.end_writes(now)
         while self._notices:
@@ -201,7 +201,7 @@ class CallOwner:
         return table.calls.get(name) or self.results.keys.latest.get(name) or table.blocks.with_item(name)
 
     def alone(self, call: Call, name: str, now: float) -> Call:
-        """Return the call that `find` gave for `name`. An item of a pending block becomes a separate call."""
+        """Return `call`, or if it is a pending block of a map, split off and return its item `name`."""
         return call if call.count == 1 or call.has_ended else self._splitter.take_item(call, name, now)
 
     def new_id(self) -> str:
@@ -385,7 +385,7 @@ class CallOwner:
         self._pass_on(now)
 
     def take_back(self, call: Call, until: float, now: float) -> None:
-        """Pause a call whose run was never sent. See `Cancellations.take_back`."""
+        """Delay a call whose run was never sent. See `Cancellations.take_back`."""
         self._cancellations.take_back(call, until, now)
         self._pass_on(now)
 
@@ -406,7 +406,7 @@ class CallOwner:
             self._has_more = self.send_waiting(now)
 
     def release_due(self, now: float) -> None:
-        """Go on with a slice of the held calls that have what they wait for."""
+        """Admit some of the held calls that no longer have to wait. See `Admission.release_due`."""
         if any(self._admission.pending) and self._admission.due_at <= now:
             self._admission.release_due(now)
             self._pass_on(now)

@@ -1,4 +1,4 @@
-"""After a restart, the table has the calls of the journal. All other parts rebuild their state from it."""
+"""Rebuilds queues, sessions and indexes after an Ingress restart, from the calls in the replayed journal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What native executors report about their runs, and what it means if one of them is gone."""
+"""What native executors report about their runs, and what it means if one of them is gone.
+
+A *run* is one delivery of a call to an executor. Its *outcome* is its result or error.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +120,7 @@ class RunReports:
             self._set_lingering(session, {*status.stopping_runs}, now)
 
     def _set_lingering(self, session: ExecutorSession, runs: set[int], now: float) -> None:
-        """Let exactly these runs keep their locks and limits after their outcomes."""
+        """Set the runs whose functions still execute after their outcome. They keep their locks and slots."""
         for run in sorted((runs & session.calls.keys()) - session.lingering.keys()):
             session.lingering[run] = self._dag_runs.whole(session.calls[run])
             self._rules.linger(session.lingering[run])
@@ -242,10 +245,10 @@ class RunReports:
 
 
 def _judged(outcome: pb.Outcome, header: Header) -> pb.Outcome.Kind:
-    """Return the kind of a failure.
+    """Return the `Outcome.Kind` of a failure, after applying `retry_on` to an exceeded time limit.
 
-    A function that holds the GIL past its time limit ends with its process. The executor's next process
-    reports that. It does not know `retry_on`, so the option is applied here.
+    A function that holds the GIL past its limit is killed with its process. The executor's next process
+    reports that, but does not know `retry_on`.
     """
     if outcome.kind == pb.Outcome.MAY_RETRY and (retry_on := header.fields.options.retry_on):
         with contextlib.suppress(BadMessageError):

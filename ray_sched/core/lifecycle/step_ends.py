@@ -1,4 +1,8 @@
-"""What follows when a step has ended: further steps, the answer of its DAG, or the end of that attempt."""
+"""Handles the end of a *step*, the call of one function of a DAG.
+
+It starts the next steps, answers the DAG's caller, or ends the attempt. A *sink* is a function without
+successors.
+"""
 
 from __future__ import annotations
 

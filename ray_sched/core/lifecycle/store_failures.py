@@ -3,7 +3,7 @@
 | if | then |
 | --- | --- |
 | a machine is lost before it has stored a large result | the call runs again if it has `retries`, or fails |
-| the store is away, and too many results wait for it | calls with such results delay, or are refused |
+| the store is down, and too many results wait for it | calls with such results are delayed or refused |
 """
 
 from __future__ import annotations

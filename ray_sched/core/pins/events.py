@@ -37,7 +37,7 @@ class SendPin(NamedTuple):
     function: str
     batching: bool
     request: str = ""
-    """Id of the request that creates the DAG, for executors of ours."""
+    """The id of the request that creates the DAG. Only native executors use it."""
 
 
 class SendUnpin(NamedTuple):
@@ -46,7 +46,7 @@ class SendUnpin(NamedTuple):
 
 
 class Forget(NamedTuple):
-    """The executor does not have a function that it was sent."""
+    """Remove a function from an executor's table entry, because the executor does not have it."""
 
     address: Address
     function: str

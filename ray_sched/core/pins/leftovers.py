@@ -1,4 +1,6 @@
-"""Functions that executors have, or may have, though no DAG needs them there: pins that are LEAVING or LOST.
+"""Cleans up pins that no DAG needs, but that executors may still have: those that are LEAVING or LOST.
+
+A *pin* is a function that one executor keeps loaded.
 
 - If an executor reports such a function, a DAG that lacks it keeps it there: after a restart, say, or when an
   executor was only cut off. Otherwise the executor gets an unpin message.
@@ -26,7 +28,7 @@ LOST_KEPT: Final = 100_000
 
 
 class Leftovers:
-    """`settle_s`: time for which a status may be older than an unpin."""
+    """Reuses or unpins leftover pins. For `settle_s` after an unpin, an arriving status may predate it."""
 
     def __init__(
         self, pins: PinTable, executors: ExecutorTable, placement: Placement, settle_s: float

@@ -89,7 +89,7 @@ class Pinning:
         self._recalled: dict[Address, float] = {}
         """Silent executors that had pins before a restart, and until when pins wait for them."""
         self._rejections = 0
-        """The number of nameless answers that reject a pin, and whose pin is not known yet."""
+        """The number of rejections from Cloudburst executors that are not matched to a pin yet."""
         self._creations: dict[str, Creation] = {}
         self._transactions = 0
         self._deleted: dict[str, str] = {}
@@ -364,7 +364,7 @@ class Pinning:
         return self._advance(now)
 
     def on_actor(self, address: Address) -> None:
-        """Note that an executor is a Ray actor, and so one of ours."""
+        """Note that an executor is a Ray actor, and therefore native."""
         self._pins.actors.add(address)
 
     def on_actor_gone(self, address: Address) -> None:

@@ -56,7 +56,7 @@ class Placement:
         self._capacity = capacity
 
     def choose(self, pin: TrackedPin, owed: int) -> Executor | None:
-        """Return an executor for the pin; None unless more than `owed` executors have capacity for it."""
+        """Return an executor for the pin, or None. `owed` executors must stay free for other pins."""
         candidates = [e for e in self._executors.free[pin.request.kind] if self._may_take(pin, e)]
         if len(candidates) <= owed:
             return None
@@ -102,7 +102,7 @@ class Placement:
         )
 
     def _delays(self, leaving: TrackedPin, function: str) -> bool:
-        """Return whether a new pin of the function could overtake the unpin of another one."""
+        """Return whether a new pin of `function` must wait until the executor has unpinned `leaving`."""
         same = leaving.function == function
         return bool(self._capacity) or same or not self._pins.is_native(leaving.address)
 

@@ -1,4 +1,4 @@
-"""Which executors have the state for each value of the call option `affinity`, and what that is worth.
+"""Tracks which executors are warm for each value of the call option `affinity`, and the time that saves.
 
 The scheduler cannot see when a function drops its state. So a value keeps only as many executors as its share
 of the recent calls needs. Otherwise each value would in time prefer all executors, and overflow their caches.
@@ -42,7 +42,10 @@ class Affinities:
         return self._executors.get((kind, value), ())
 
     def on_sent(self, kind: str, value: str, address: Address, executors: int) -> None:
-        """Note a call for one of a kind's `executors`."""
+        """Note that a call with this value was sent to `address`.
+
+        `executors` is the size of the kind's pool.
+        """
         key = kind, value
         self._count_call(key)
         before = self._executors.get(key, ())

@@ -73,7 +73,7 @@ class Availability:
         self.native: set[Address] = set()
         """The executors that take runs."""
         self.cloudburst: set[Address] = set()
-        """All other executors. Some may be ours, but have not said so yet."""
+        """All other executors. Some may be native, but have not reported that yet."""
         self.functions: dict[str, ExecutorPool] = {}
         self.free = defaultdict[str, ExecutorPool](ExecutorPool)
         """Executors that report no load and can take a one-shot call, by kind."""
@@ -179,9 +179,9 @@ class Availability:
         return capacity_us + executor.round_trip_us - executor.left_us
 
     def _plan_ahead(self, executor: Executor, began: float) -> None:
-        """Compute when an executor needs its next run.
+        """Compute `ahead_at`, when a busy executor needs its next run.
 
-        `began` is when its status says, or would say, that its present runs have begun.
+        Its present runs started at `began`.
         """
         executor.is_ahead, executor.ahead_at = False, math.inf
         may_be_full = CAPACITY_US <= executor.left_us < LONG_US
@@ -213,7 +213,7 @@ class Availability:
         self._update_capacity(executor)
 
     def close(self, executor: Executor, below_depth: int) -> None:
-        """Set `Executor.closed_below`."""
+        """Send an executor no calls whose nesting depth is below `below_depth`."""
         executor.closed_below = below_depth
         self._update_capacity(executor)
 
@@ -266,7 +266,7 @@ class Availability:
     # --- executors that report no load ---
 
     def for_one_shots(self, kind: str) -> list[Executor]:
-        """Return our and the Cloudburst executors that can run one-shot calls, however busy they are now."""
+        """Return the native and Cloudburst executors that can run single functions, however busy they are."""
         return [
             executor
             for executor in self.executors.values()

@@ -22,7 +22,7 @@ MAX_KEY_LENGTH: Final = 1000
 NOTE_S: Final = 15.0
 """How long a note counts. A list that is published after the note arrives within this time."""
 UNKNOWN_MISS_S: Final = 1e-6
-"""Enough to choose between free nodes, and too little to wait for."""
+"""The assumed fetch time of an unmeasured input. It breaks ties between nodes, but makes no call wait."""
 
 
 class _Note(NamedTuple):
@@ -82,7 +82,7 @@ class CachedKeys:
                 self._note(ip, key, _Note(now, ""), is_cached=event.is_cached)
 
     def expire(self, now: float) -> None:
-        """Let the lists correct the old notes."""
+        """Drop the notes that are older than `NOTE_S`, so that the published lists apply again."""
         while self._notes and next(iter(self._notes.values())).at <= now - NOTE_S:
             self._drop_oldest_note()
 

@@ -1,7 +1,8 @@
-"""Collects the calls that need a greater depth, because a more deeply nested call waits for them.
+"""Collects the calls that must inherit the nesting depth of a call that waits for them.
 
-Without that depth, such a call would find no executor while all functions wait. `Admission` changes the
-depth, and passes it on to the calls for which this one waits.
+A program's call has depth 0, and a call that a function makes is one deeper than that function's. An executor
+whose function waits takes only deeper calls. So without inheritance, an awaited call might never find an
+executor. `Admission` changes the depth, and passes it on to the call's own dependencies.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ class DisplacedCalls:
         self._sessions = sessions
         self._may_use_reserved = may_use_reserved
         self._blocked_since: dict[tuple[str, SharingKey], float] = {}
-        """By kind of executor and key."""
+        """Since when calls have been blocked (rule 2), by kind of executor and `SharingKey`."""
         self._requests: dict[str, tuple[int, float]] = {}
         """By kind: how many extra executors were last requested, and when."""
         self._missing_since: dict[str, float] = {}
@@ -68,7 +68,7 @@ class DisplacedCalls:
     # --- choosing executors ---
 
     def is_displaced(self, call: Call) -> bool:
-        """Return whether only `executors_for` knows where a call may go."""
+        """Return whether refusals restrict a call's executors, so that `executors_for` has to choose them."""
         key = call.header.sharing_key
         last = self._table.last_executors.get(call.header.name)
         is_on_extra = last is not None and last.is_extra and bool(self._calls_of(last))

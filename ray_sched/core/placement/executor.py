@@ -31,8 +31,7 @@ class Status(NamedTuple):
     running: bool = True
     kind: str = CPU
     process: int = 0
-    """A random number for each process of the executor; 0 for the first one, and always for original
-    Cloudburst executors."""
+    """A random number for each process of the executor; 0 for the first one, and for Cloudburst executors."""
     takes_runs: bool = False
     """True if the executor speaks the native protocol for calls, and not only the Cloudburst one."""
     is_extra: bool = False
@@ -62,7 +61,7 @@ class Executor:
     reported: bool = False
     """True if the executor has sent a status. Others are known only from a pin or from other schedulers."""
     is_native: bool = False
-    """True if the executor has reported its load, or named itself in a pin's answer, as only ours do."""
+    """True if the executor has reported its load, or named itself in a pin's answer. Only native ones do."""
 
     functions: set[str] = field(default_factory=set)
     """The functions that the executor holds."""
@@ -72,17 +71,17 @@ class Executor:
     """When each function was pinned, or reported by another scheduler.
 
     For a while, these functions count even if a status lacks them, because that status may be older. A status
-    of a Cloudburst executor that lists a function confirms it. A status of ours does not: it may be older,
-    too, if the function was pinned there before.
+    of a Cloudburst executor that lists a function confirms it. A native executor's status does not: it may be
+    older, too, if the function was pinned there before.
     """
     peer_reported: set[str] = field(default_factory=set)
     """The unconfirmed functions that are known only from other schedulers."""
     awaiting_status: bool = False
     """True if the next status counts as a change, for instance because the executor was sent an unpin."""
     unpinned: tuple[str, float] | None = None
-    """The function of an unpin, and a time. A Cloudburst executor ends after an unpin.
+    """The function that a Cloudburst executor was told to unpin, and a deadline for the resulting restart.
 
-    Until that time, a status that names the function counts as sent before the executor's end.
+    Until the deadline, a status that lists the function is treated as coming from the old process.
     """
     is_draining: bool = False
     """True from the decision to unpin a function of a Cloudburst executor until the unpin is sent."""
@@ -147,7 +146,7 @@ class Executor:
     # See `displaced_calls.py`.
     is_extra: bool = False
     occupancy: int = 0
-    """As in `ThreadStatus`."""
+    """Changes when the executor withdraws its refusals of calls: see `ThreadStatus.occupancy`."""
     refused: set[SharingKey] = field(default_factory=set)
     """The calls that the executor has refused during this `occupancy`."""
     closed_below: int = 0

@@ -191,14 +191,14 @@ class ExecutorTable(Availability):
         return True
 
     def if_settled(self, address: Address) -> Executor | None:
-        """Return a native executor, unless a status with its present state would change something."""
+        """Return the native executor at an address if an unchanged status needs no processing; else None."""
         executor = self.executors.get(address)
         if executor is None or executor.awaiting_status or executor.suspected or executor.listed is None:
             return None
         return executor if executor.reports else None
 
     def missed_end(self, status: Status) -> Status | None:
-        """Return the last status of the process before the one that sent `status`, if it was lost."""
+        """If `status` reveals an unnoticed restart, return a final status for the old process; else None."""
         executor = self.executors.get(status.address)
         if executor is None or not status.running or status.process in (0, executor.process):
             return None
@@ -214,7 +214,7 @@ class ExecutorTable(Availability):
     # --- functions ---
 
     def pinned(self, address: Address, function: str, now: float, *, named: bool = False) -> None:
-        """Note that an executor has accepted a pin. `named` is true if it gave its own name, as ours do."""
+        """Note that an executor has accepted a pin. `named` is true if its answer had its address."""
         executor = self.executors.get(address) or self._add(address, now)
         executor.is_native |= named
         executor.unconfirmed[function] = now

@@ -20,7 +20,7 @@ from ray_sched.errors import BadMessageError, InvalidArgumentError, NoSuchLimitE
 
 MAX_LIMITS: Final = 100_000
 SHORT_WINDOW_S: Final = 10.0
-"""The longest window that a rate waits for after a restart."""
+"""After a restart, rate limits with a window up to this length start nothing for one window."""
 MAX_NAMES_SHOWN: Final = 20
 ALL_JOBS: Final = "*"
 """The name of the pause that holds every job."""
@@ -130,7 +130,7 @@ class NamedLimits(dict[str, NamedLimit]):
         return limit
 
     def count_start(self, limit: NamedLimit, call: Call, failures: int, now: float) -> None:
-        """Count the attempt that follows so many `failures` against the rate."""
+        """Count the start of an attempt against the rate. `failures` is the number of earlier attempts."""
         if limit.settings.rate:
             limit.starts.append(now)
             self.new_starts.append(Start(limit.name, f"{call.id}/{failures}", now))

@@ -1,4 +1,6 @@
-"""Chooses the partners of a nameless release's executors.
+"""Chooses whose resources the dedicated executors of functions with `setup` share.
+
+Outside apps, these functions run in a *nameless release* (`core/catalog/nameless_releases.py`).
 
 Such an executor asks Ray for nothing. It shares the node, the GPUs and the other resources of a *partner*: an
 ordinary executor of its kind. So it always finds capacity, even if one GPU has several models, or an old and
@@ -27,10 +29,10 @@ def best_partner(release: str, candidates: Iterable[str], taken: Sequence[tuple[
 
 
 def needed_with_releases(own: int, wanted: Mapping[str, int], calls: Needed) -> int:
-    """Return how many executors a kind needs for its `own` calls, and as partners.
+    """Return how many ordinary executors a kind needs, including those that serve as partners.
 
-    `wanted` has the executors of its nameless releases. Idle ones can share a partner, and busy ones need
-    their own.
+    `own` is the number for the kind's own calls. `wanted` has the number of executors of each nameless
+    release, and `calls` how many of them are busy. Idle ones can share a partner, and busy ones cannot.
     """
     busy = sum(min(number, calls.get(release, 0)) for release, number in wanted.items())
     return max([own + busy, *wanted.values()])

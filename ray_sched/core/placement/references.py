@@ -1,7 +1,7 @@
 """Finds the keys that the arguments of a call refer to, without unpickling the arguments.
 
-References only help to choose an executor, which reports what is wrong with a pickle. So any bytes are
-accepted, and the attribute `key` of whatever stands beside a reference counts, too.
+The keys are only hints for choosing an executor. So any bytes are
+accepted, and other objects with an attribute `key` may be mistaken for references.
 """
 
 from __future__ import annotations
@@ -42,8 +42,7 @@ _REFERENCE: Final = re.compile(
 
 
 def may_refer(serialized: bytes) -> bool:
-    """Return False if there is certainly no reference. To examine each value takes as long as to choose an
-    executor."""
+    """Return False if serialized arguments certainly contain no reference. This is a fast pre-check."""
     return serialized.find(_MARKER) >= 0  # `in` takes twice as long
 
 

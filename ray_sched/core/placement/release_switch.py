@@ -14,7 +14,7 @@ from ray_sched.wire.kinds import is_release, parts_of
 
 
 def without_release(waiting: WaitingCalls) -> dict[str, str]:
-    """Return the functions whose calls wait until they have a nameless release, and a kind for each."""
+    """Return the functions with `setup` whose calls wait for a release to be created, each with a kind."""
     return {name: parts_of(kind)[1] for _, name, kind in waiting.number if parts_of(kind)[0] == NO_RELEASE}
 
 

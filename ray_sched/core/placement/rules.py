@@ -67,7 +67,7 @@ class Rules:
         self._paused_calls: dict[Call, str] = {}
         """The `waiting` calls that a pause holds, each with its name."""
         self._woken: deque[Call] = deque()
-        """Paused calls whose pauses may no longer hold them."""
+        """Paused calls that have to be checked again, because a pause has ended or changed."""
         self._depths = depths
         self._is_durable = is_durable
         self._due_locks: dict[str, None] = {}
@@ -118,14 +118,14 @@ class Rules:
         self.paused[pause] += 1
 
     def wake(self, calls: Iterable[Call]) -> None:
-        """Let `take_woken` yield those of these calls that are paused."""
+        """Mark the paused ones among these calls for a new check: see `take_woken`."""
         self._woken += filter(self._paused_calls.__contains__, calls)
 
     def wake_all(self) -> None:
         self._woken = deque(sorted(self._paused_calls, key=attrgetter("came_at")))
 
     def take_woken(self) -> Iterator[Call]:
-        """Yield a slice of the woken calls, which are no longer paused. The caller admits each again."""
+        """Unpause and yield a bounded number of the calls marked by `wake`. The caller admits each again."""
         for _ in range(min(len(self._woken), SLICE)):
             if (call := self._woken.popleft()) in self._paused_calls:
                 self._unpause(call)
@@ -206,7 +206,7 @@ class Rules:
             self._deepen_holders(limit.holders if limit.settings.concurrency else limit.unstarted, depth)
 
     def _deepen_holders(self, holders: Iterable[Call], depth: int) -> None:
-        """Deepen the holders that need an executor. A DAG does so while it lingers, for its steps."""
+        """Raise the nesting depth of those holders of a lock or slot that still need an executor."""
         waiting = [each for each in holders if isinstance(each.state, Queued) or each in self._lingering]
         shallow = [each for each in waiting if each.header.depth < depth]
         for call in sorted(shallow, key=lambda call: (call.came_at, call.id), reverse=True):
@@ -344,9 +344,10 @@ class Rules:
     def restore(
         self, in_table: Iterable[Call], starts: Iterable[Start], due_at: Callable[[Call], float], now: float
     ) -> None:
-        """Give all calls of the table their places, before any is granted.
+        """Rebuild the locks and limits from the table's calls after a restart. Call this before `grant`.
 
-        `starts` are those on the disk, which may lack the latest. `due_at` says when a call has joined.
+        `starts` are the persisted starts of attempts, which may lack the latest. `due_at` returns when a call
+        has joined its lock.
         """
         calls = [call for call in in_table if call.header.is_ruled]
         known = self.limits.restore_starts(calls, starts, now)

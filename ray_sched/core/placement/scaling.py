@@ -123,9 +123,10 @@ class Scaling:
         most: float = math.inf,
         frees_capacity: bool = False,
     ) -> Change:
-        """Return what to do if `needed` executors can be used now, between `least` and `most`.
+        """Return which executors to start or remove, if the present work could use `needed` of them.
 
-        `executors` has all that Ray places, by name. For `frees_capacity` see rule 4.
+        `least` and `most` bound their number. `executors` has all that Ray places, by name. `frees_capacity`
+        is true if idle executors must leave early for another kind (rule 4).
         """
         own = {name: e for name, e in executors.items() if e.kind == self._kind and not e.is_leaving}
         if self._needed_at is None:  # after a restart nobody knows since when they are idle

@@ -53,8 +53,10 @@ Policy = CallPolicy
 
 
 def usable(candidates: ExecutorPool, config: PolicyConfig) -> int:
-    """Return how many candidates may be used if overloaded ones count, too. If all are overloaded,
-    `policy.overload` decides."""
+    """Return the number of candidates, including overloaded ones.
+
+    If all are overloaded, return 0 unless `policy.overload` is "keep-last".
+    """
     return len(candidates) if candidates.available.items or config.overload == "keep-last" else 0
 
 

@@ -130,7 +130,11 @@ class _Executors(Sequence[policy.ExecutorView]):
 
 
 class ReadOnlyCandidates:
-    """`find_nodes` returns all candidates. Without it, there are no others than the `usable` ones."""
+    """The executors that a policy may choose from.
+
+    `usable` can take the call now. `find_nodes` returns all candidates by node, including the busy ones.
+    Without it, only `usable` are candidates.
+    """
 
     __slots__ = ("_find_nodes", "_free", "_nodes", "_usable", "_views")
 

@@ -1,1 +1,4 @@
-"""What one executor decides about its runs. The rest of the core is what schedulers decide."""
+"""An executor's own decisions about its *runs*, the calls that it was sent.
+
+The rest of `core` has the decisions of schedulers.
+"""

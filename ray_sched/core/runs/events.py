@@ -1,4 +1,7 @@
-"""What an executor's queue takes and gives: events, work, and effects.
+"""The events that an executor's queue (`run_queue.py`) handles, and the work and effects that it returns.
+
+In the Cloudburst protocol, a *schedule* announces one function of a DAG call, and a *trigger* brings the
+result of a preceding function. A MULTIEXEC function runs for each trigger until it has a valid result.
 
 Objects that are made for each call are not frozen, because making a frozen object takes three times as long.
 """
@@ -55,7 +58,7 @@ class Finished:
 
 @dataclass(slots=True)
 class KeysExist:
-    """A request can run whose arguments refer to keys that did not exist before."""
+    """The store keys that a request's arguments refer to exist now, so the request can run."""
 
     request: RunRequest
 

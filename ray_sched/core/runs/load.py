@@ -1,4 +1,7 @@
-"""The load that an executor reports to schedulers, and when it reports it."""
+"""The load that an executor reports to schedulers, and when it reports it.
+
+A *run* is a call that the executor was sent. A call's *depth* is how deeply it is nested in other calls.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,12 @@ LATE_S: Final = 0.05
 CHANGE: Final = 1.5
 """A run time is reported again when it has changed by this factor."""
 KEPT: Final = 0.8
-"""The weight that a usual run time keeps after one further run."""
+"""The weight of the old value in the moving average of a function's run time."""
 OVERHEAD_US: Final = 1.0
 """An amount that is added to each run time, so that none is 0."""
 FUNCTIONS: Final = 10_000
 FOR_READER: Final = -1
-"""The entry in `waits` for a generator that has long waited for its reader. Every call is deeper."""
+"""The pseudo depth in `waits` of a generator that is blocked by a slow reader. It lets any call run."""
 MAX_CACHE_EVENTS: Final = 256
 """A status has only this many of the latest events. The periodic list of cached keys corrects the rest."""
 MAX_KEY_LENGTH: Final = 1024
@@ -38,7 +41,7 @@ class Utilization:
     def __init__(self, now: float) -> None:
         self._since = now
         self._ended_s = self._taken_s = 0.0
-        """The time of all work that has ended, and the time that `take` has counted."""
+        """The total busy time of finished work, and the busy time that `take` has already reported."""
         self._began: float | None = None
 
     def begin(self, now: float) -> None:
@@ -113,10 +116,10 @@ class ExecutorLoad:
         self.waits: list[int] = []
         """The depths of the calls whose functions wait for other calls, or `FOR_READER`."""
         self.required_depth = 0
-        """Calls below this depth have no capacity for another reason: see `require_depth`."""
+        """The least depth of new calls that `require_depth` has set."""
         self._required: dict[object, int] = {}
         self.occupancy = 0
-        """As in `ThreadStatus`."""
+        """Changes when the executor withdraws its refusals of calls: see `ThreadStatus.occupancy`."""
         self.is_late = False
         """True if a function takes much longer than usual."""
         self.cache = cache or CacheLog()
@@ -135,7 +138,7 @@ class ExecutorLoad:
         return max(max(self.waits) + 1, self.required_depth) if self.waits else self.required_depth
 
     def require_depth(self, part: object, depth: int) -> None:
-        """Leave no capacity for calls below a depth, until the same part of the executor requires another."""
+        """Take no calls below `depth`, until the component named `part` sets another depth."""
         self._required[part] = depth
         self.required_depth = max(self._required.values())
 

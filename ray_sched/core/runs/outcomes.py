@@ -4,6 +4,8 @@ Each run gets one outcome. It is kept until the Ingress has confirmed it (see `c
 saved in a journal, together with the start of each run. So if the process dies, the next one reports the
 results that were not confirmed, and an error for each run that had started. It also reports that no other run
 has started.
+
+A *run* is one delivery of a call to this executor. Its *outcome* is its result or error.
 """
 
 from __future__ import annotations
@@ -48,7 +50,10 @@ class IngressSession:
         """
         self.received_at = self.heard_at = self.sent_at = now
         self.open: dict[int, RunRequest] = {}
-        """`RunBlock.take` adds to it in another thread, so loops need a copy."""
+        """The runs without an outcome.
+
+        `RunBlock.take` adds some in another thread, so iterate over a copy.
+        """
         self.blocks: set[RunBlock] = set()
         """The blocks with items that are not in `open` yet."""
         self.reports = Outgoing[tuple[bytes, Sequence[int]]](last_report)
@@ -95,7 +100,7 @@ class Outcomes:
         """True if `on_run` may return a `RunBlock` in the place of each item of a map."""
         self._save = save
         self._status = internal.ThreadStatus()
-        """Serializes the fields of a session. A new message would take longer."""
+        """A reused message for serializing a session's fields. Creating a new one would take longer."""
 
     def recover(self, records: Iterable[Record], died: pb.Outcome) -> int:
         """Continue the sessions of the previous process. Return how many runs get the outcome `died`."""
@@ -402,7 +407,7 @@ def _add_details(requests: list[RunRequest], run: pb.Run, numbers: range) -> Non
 
 
 def _small_parts(session: int, report: pb.Report) -> Iterator[Record]:
-    """Yield records for a report. A run whose outcome is too large only counts as started."""
+    """Yield the journal records for a report. A run with a large outcome is recorded only as started."""
     for each in report.progress:
         if each.ByteSize() <= MAX_SAVED_BYTES:
             yield REPORTED, session, 0, pb.Report(progress=[each]).SerializeToString()

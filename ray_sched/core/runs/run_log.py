@@ -58,7 +58,7 @@ class RunLog:
         self._number += count
 
     def restore(self, runs: Sequence[FinishedRun]) -> None:
-        """Add the runs of the previous process. The last one, which nobody has seen yet, counts as new."""
+        """Add the runs of the previous process. The last one was never reported, so it gets a new number."""
         for number, run in enumerate(runs, 2 - len(runs)):
             self._runs.append(run._replace(number=number))
         self._number = min(1, len(runs))

@@ -8,6 +8,8 @@ The schedulers take turns:
   run, the others go on seeing a late executor. Otherwise the nearest scheduler would win each time.
 
 A status also names the executor's store, because a scheduler with another store must not use the executor.
+
+A function, and its executor, are *late* while the function runs much longer than usual.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ TURN_S: Final = 0.05
 
 
 class SchedulerTurns:
-    """Not thread-safe. `foreign_runs` returns how many open runs do not belong to a session."""
+    """Lets schedulers take turns at one executor. Not thread-safe.
+
+    `foreign_runs` returns how many unfinished runs do not belong to a given session.
+    """
 
     def __init__(self, store: internal.StoreName, foreign_runs: Callable[[IngressSession], int]) -> None:
         self.store = store
@@ -31,7 +36,7 @@ class SchedulerTurns:
         self._turns: list[IngressSession] = []
         """The sessions whose calls were returned because of another one's function, the earliest first."""
         self._turn_ends_at: float | None = None
-        """None while the executor is late, and so cannot take the run of the first turn."""
+        """When the first of `_turns` expires; None while the executor is late, and so takes no run."""
 
     def on_returned(self, sessions: Iterable[IngressSession]) -> None:
         for session in dict.fromkeys(sessions):

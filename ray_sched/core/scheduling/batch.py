@@ -1,8 +1,8 @@
 """Step 4: how many calls go in this message?
 
-A call takes along the next calls of its line that the policy could not tell from it: they have the same
-header, and the same inputs if the policy has read these. Their number depends on the run time and on
-`chunksize`, whatever the policy.
+A call is sent together with its client's next calls of that function, if they look the same to the policy:
+they have the same header, and the same inputs if the policy has read these. Their number depends on the run
+time and on `chunksize`, whatever the policy.
 
 A function with `batch_size` gets the calls of all clients. The policy is asked for each call that differs.
 """

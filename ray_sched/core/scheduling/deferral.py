@@ -37,7 +37,7 @@ REVIEW_S: Final = 0.25
 """The policy is asked again after this time, because data and executors come and go."""
 UNPLACED_S: Final = 0.05
 UNPLACED_CALL_S: Final = 0.001
-"""The period of rule 4, and what each call adds to it."""
+"""The period of rule 4 is `UNPLACED_S`, plus this time for each waiting call."""
 MAX_RECALLED: Final = 2048
 """`recall` searches this many calls of each queue."""
 TIMER_S: Final = 0.001
@@ -59,7 +59,7 @@ class _Key(NamedTuple):
     """Equal for waits within a factor of four."""
     depth: int
     calls: Hashable = None
-    """Separates calls whose wait has no end, because the policy may change its answer for only some."""
+    """Gives calls with an unlimited wait separate queues, since the policy may later place only some."""
 
 
 class Deferrals:
@@ -95,7 +95,10 @@ class Deferrals:
         return busy_s < wait_s and now < queue.since[call] + _patience_s(wait_s)
 
     def _least_wait_s(self, queue: CallQueue, call: Call) -> float:
-        """Return what a wait has to save. Deferred calls of a function with batches make these smaller."""
+        """Return the shortest `wait_s` that is worth a deferral.
+
+        Deferring makes a function's batches smaller.
+        """
         if self._functions.batch_size(queue) <= 1:
             return 0.0
         settings = self._functions.known.settings_of(call.header.name)
@@ -213,7 +216,10 @@ class Deferrals:
                 waiting.add(queue.home, [call], first=True)
 
     def due_of(self, home: CallQueue) -> list[DeferredQueue]:
-        """Return some of the due queues whose calls came from `home`, and others next time."""
+        """Return some due queues whose calls were deferred from `home`.
+
+        Successive calls rotate through all.
+        """
         return _rotate(home.due)
 
     def at_free_executors(self, kind: str) -> Iterator[tuple[DeferredQueue, Call, Executor]]:

@@ -152,7 +152,10 @@ class Filters:
         return self._functions.holders(queue.home)
 
     def _needs_cloudburst(self, queue: CallQueue) -> bool:
-        """Without Cloudburst executors, native ones give such calls the error that says why they fail."""
+        """Return whether native executors cannot load a queue's function, and Cloudburst executors exist.
+
+        If none exist, the calls go to a native executor, which reports the load error.
+        """
         home = queue.home
         is_unloadable = type(home) is FunctionQueue and home.key.is_for_cloudburst
         return is_unloadable and bool(self._table.cloudburst_for_one_shots(queue.kind))

@@ -2,6 +2,8 @@
 
 An executor runs its calls in order, and reports how many are unfinished. So the time between two such reports
 belongs to the calls that have ended. A function that waits for another call does not count as unfinished.
+
+An *account* is the executor time of a client or a function, for fair sharing (`core/calls/shares.py`).
 """
 
 from __future__ import annotations
@@ -74,7 +76,10 @@ class Meter:
             unfinished.runs += charge.runs
 
     def on_returned(self, executor: Executor, runs: int, oldest: Call | None) -> None:
-        """Refund the last runs of an executor, which it has not started. It still has the `oldest` call."""
+        """Refund the last `runs` runs, which an executor has returned unstarted.
+
+        `oldest` is the call that it is still running, if any.
+        """
         unfinished = self.executors.get(executor)
         while unfinished is not None and runs and unfinished.charges:
             part = unfinished.charges[-1].take(min(runs, unfinished.charges[-1].runs))
@@ -87,7 +92,7 @@ class Meter:
             self._adopt(executor, oldest)
 
     def _adopt(self, executor: Executor, slow: Call) -> None:
-        """Charge a call that has skipped the queue after all, because it has held up others."""
+        """Start charging for a slow call that was free because it skipped the queue. It now delays others."""
         self.on_sent(executor, [], executor.sent_at)
         first = self.executors[executor].charges[0]
         if first.account is _NOBODY:

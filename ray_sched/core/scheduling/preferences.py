@@ -68,7 +68,7 @@ class Preferences:
         return () if last is None else (last,)
 
     def are_alike(self, one: Call, compares_inputs: bool, other: Call) -> bool:
-        """Return whether a policy would give the same answer for two calls with equal options."""
+        """Return whether a policy would choose the same executors for two calls with equal options."""
         if one.header.retries and self.failures_of(one) != self.failures_of(other):
             return False
         if not compares_inputs:

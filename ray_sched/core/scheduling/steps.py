@@ -82,7 +82,10 @@ class Steps:
         return partial(table.affinities.on_measured, function, is_new)
 
     def on_sent_alone(self, call: Call, function: str, executor: Executor, now: float) -> None:
-        """Note a call that has skipped the queue. It is free of charge, because no other call has waited."""
+        """Note a call that has skipped the queue.
+
+        Its client's fair share is not charged, since none waited.
+        """
         self._preferences.note_inputs([call], function, executor, now)
         if executor in self.meter.executors:
             self.meter.on_sent(executor, [], now)

@@ -1,7 +1,7 @@
 """Counts calls of functions and DAGs for the statistics that the management node expects.
 
-By the wire contract, a DAG's call count is the number of its reported gaps plus one. All counts start again
-after each report.
+By the wire contract, a DAG's call count is the number of its reported *gaps* (times between successive calls)
+plus one. All counts start again after each report.
 """
 
 from __future__ import annotations
@@ -74,7 +74,10 @@ class Arrivals:
 
 
 class PeriodStatistics:
-    """Without `one_shots`, only calls of DAGs count: the management node pins functions by these numbers."""
+    """The call counts of one reporting period.
+
+    Without `one_shots`, only DAG calls count, because the management node pins functions by these numbers.
+    """
 
     def __init__(self, *, one_shots: bool = True) -> None:
         self._one_shots = one_shots

@@ -100,11 +100,11 @@ def _ends_in(ended: list[Logged]) -> dict[tuple[type, int], int]:
 
 
 MAX_FUNCTIONS: Final = 1000
-"""The function that was counted first makes space for a further one."""
+"""The most functions that are counted. A further one evicts the oldest."""
 
 
 class CallCounts:
-    """All versions of a function without a public name count together."""
+    """Counts the calls of each function. All versions of a function with a generated name count together."""
 
     def __init__(self) -> None:
         self._ended = BoundedDict[str, tuple[int, int]](MAX_FUNCTIONS)

@@ -1,6 +1,6 @@
 """The latest events, for `ray-sched why`.
 
-- Recording costs one append of a tuple. Texts are made for an answer.
+- Recording costs one append of a tuple. The text is formatted only when somebody asks for it.
 - Each history keeps a fixed number of entries, and says how far back it goes.
 - It has ids, names and addresses, never arguments and results.
 """
@@ -17,7 +17,7 @@ TraceLine = tuple[float, str]
 """When something happened (in the clock of the entries), and what."""
 
 MAX_FOUND = 50
-"""Entries in one answer. These are the latest."""
+"""The most entries that one query returns. It returns the latest."""
 
 REQUEST: Final[ContextVar[str]] = ContextVar("request", default="")
 
@@ -52,7 +52,7 @@ class Ring:
         self._entries: deque[tuple[Any, ...]] = deque(maxlen=limit)
         """The fields of each `Entry`. Making the object would take longer than keeping it."""
         self.add: Callable[[tuple[Any, ...]], None] = self._entries.append
-        """Adds the fields of an `Entry`. The way of a call uses this instead of `note`."""
+        """Appends the fields of an `Entry`. The hot path uses this, because it is faster than `note`."""
 
     def report_to(self, on_entry: Callable[[Entry], None] | None) -> None:
         """Also pass each further entry to `on_entry`, if there is one."""

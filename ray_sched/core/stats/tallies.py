@@ -51,7 +51,10 @@ class MinuteRow(NamedTuple):
 
 
 class Tallies:
-    """All versions of a function count together. The steps of a DAG add their waiting times to the DAG."""
+    """The counts of the present period, by function.
+
+    All versions of a function count together. The waiting times of a DAG's functions count for the DAG.
+    """
 
     def __init__(self) -> None:
         self._by_title: dict[str, Tally] = {}

@@ -12,8 +12,8 @@ lost result again.
 | the call has no use for them, and its row is final | are freed, in the program and in the store |
 
 A call with an idempotency key outlives its program. If it has `link_files`, the Ingress *links* the program's
-files before it accepts the call, which copies nothing. The values still travel as above. But the Ingress does
-not depend on the program: it also moves them itself, from its links.
+files before it accepts the call, which copies nothing. The values are still sent as above. But the Ingress
+does not depend on the program: it also moves them itself, from its links.
 
 This state follows from the arguments in the table of calls, so it needs no records in the journal. A job that
 is only a row holds its values through `uses`: the store does not remove them while the row needs them.
@@ -67,9 +67,9 @@ def given_in(header: Header, arguments: bytes) -> Given | None:
 
 
 def _may_keep_files(header: Header, before: Given | None) -> bool:
-    """Return whether a program may keep files beyond the end of their call.
+    """Return whether a program may keep argument files after their call, to recompute a lost result.
 
-    Without `before`, the call comes from the journal or its row, and an earlier answer may be lost.
+    `before` is what was known of the arguments. It is None for a call that was restored from disk.
     """
     if not (header.retries and header.fields.keeps_files and header.caller):  # a retried job has no caller
         return False
@@ -124,7 +124,7 @@ class GivenValues:
                 self._effects.unlinks.append(name)
 
     def free_unless_held(self, header: Header, arguments: bytes, call: Call | None, now: float) -> None:
-        """Free the values that a program has given for a `call` which has not taken them."""
+        """Remove the stored values in `arguments`, except those that `call` uses."""
         self.follow_table(now)
         if (offered := given_in(header, arguments)) is not None:
             self._effects.removals.extend(sorted(offered.keys - self.keys_of(call)))
@@ -175,7 +175,7 @@ class GivenValues:
             self._effects.moves.append(call)
 
     def ask_again(self, call: Call, now: float) -> None:
-        """Repeat the request to a call's program, if any. A refusal does not count during a move."""
+        """Ask a call's program again to move its arguments to the store, if it was asked before."""
         if call in self._asked_at:
             self.ask_to_move(call, now, into_message=False)
 

@@ -1,4 +1,6 @@
-"""The states of a blob, and the events that lead from one to the next. Only `Blobs` performs transitions.
+"""The state machine of a *blob*: a large result that stays on the machine that has made it.
+
+Only `Blobs` (`blobs.py`) performs transitions.
 
 A state says how far the blob is on its way to the store. In any state, machines may get or lose the blob.
 A blob is *lost* while neither a machine nor the store has it. It comes back if its machine does.
@@ -66,7 +68,7 @@ class Writing:
 
 @dataclass(frozen=True, slots=True)
 class Cached:
-    """The call's answer names the result's store key. The blob only saves readers the way there."""
+    """The result is in the store. The blob remains only as a cache for readers."""
 
     key: str
     may_be_in_store: bool

@@ -10,7 +10,7 @@ made again.
 
 A result that is kept has a second blob, its *copy*, in the form that all programs read from the store. The
 copy's only holder is a `Write`, which its machine carries out. From then on the store is the result's place,
-and the blob only saves readers the way there.
+and the blob is only a cache.
 
 Only the first machine and the store are in the journal. Executors list their machines' blobs now and then,
 which repairs lost messages and shows a restarted Ingress where the copies are.
@@ -122,7 +122,10 @@ def _was_just_refused(blob: Blob, now: float) -> bool:
 
 
 def _executor_for_order(sessions: Collection[ExecutorSession]) -> ExecutorSession:
-    """Return the least busy executor that stays, or else the last to report: the others may have left."""
+    """Choose the executor that uploads a blob: the least busy one that is not leaving.
+
+    If all are leaving, choose the one that has reported last.
+    """
     if staying := [each for each in sessions if not each.is_departing]:
         return min(staying, key=lambda each: len(each.calls))
     return max(sessions, key=lambda each: each.reported_at)

@@ -1,4 +1,7 @@
-"""Tracks which clients still have the futures of large results."""
+"""Tracks which clients still have the futures of large results.
+
+Such a result (a *blob*, see `blobs.py`) is freed when no future and no pending call needs it.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,10 @@ class HeldFutures:
             self._unclaimed[caller] = min(until, now + CLAIM_S), ids
 
     def release(self, release: pb.Release) -> list[Call]:
-        """Return the calls that must lose the holder `FUTURE`. `depart` and `expire` return the same."""
+        """Forget the futures that a client has dropped.
+
+        Return the calls that must lose the holder `FUTURE`.
+        """
         caller = release.caller
         calls = self._calls.get(caller, {})
         ids = calls.keys() - {*release.ids} if release.all_others else release.ids

@@ -1,4 +1,4 @@
-"""Removes a call from the table when it is over and has no holder left (see `Holder`)."""
+"""Reference counting for calls: removes an ended call from the table when its last `Holder` is released."""
 
 from __future__ import annotations
 

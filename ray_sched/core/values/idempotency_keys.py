@@ -187,7 +187,7 @@ def has_failed_with_input(call: Call) -> bool:
 
 
 def names_input(error: cb.RemoteError, call_id: str) -> bool:
-    """Return whether a call's error is that of an input. A DAG that has lost a step's result has run."""
+    """Return whether a call has failed because one of its inputs has. A DAG's own steps do not count."""
     return bool(error.input_id) and not error.input_id.startswith(f"{call_id}/")
 
 

@@ -8,6 +8,8 @@ gets their answers with each run. It fails with the first input that fails, with
 | cannot be fetched | waits until its machine has copied it to the store |
 | is lost, and its call has `retries` left | waits until that call has run again |
 | is lost otherwise | fails |
+
+A large result is a *blob* (`blobs.py`). A *step* is the call of one function of a DAG.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The machines that have blobs, and when such a machine counts as gone.
+"""Tracks the machines that have *blobs* (large results), and decides when such a machine has failed.
 
 Blobs outlive the executors of their machine. A restart can take long on a busy machine, so time alone does
 not tell it from a failure. The Ingress therefore probes the port of an executor that may come back. A machine
@@ -21,14 +21,17 @@ RESTART_S: Final = 60.0
 
 
 class Machine:
-    """`timeout_s` is the time that its executors have for their first report."""
+    """A machine with blobs. `timeout_s` is the time that its executors have for their first report."""
 
     def __init__(self, ip: str, timeout_s: float, now: float) -> None:
         self.blobs: dict[Blob, None] = {}
         self.sessions: dict[ExecutorSession, bool] = {}
         """The machine's executors. The value is False for an executor that is leaving."""
         self.expected: set[Address] = {(ip, 0)}
-        """The executors that may restart, even while they leave. Until one reports, any port will do."""
+        """The executors that may restart, and whose ports are probed.
+
+        Thread 0 stands in until one reports.
+        """
         self.gone_at = now + timeout_s
         """When the machine counts as gone, if it has no executors then."""
         self._probes_end_at = now + RESTART_S

@@ -104,14 +104,16 @@ class Results:
         self._effects = effects
         self._keeps_copies = config.kvs.host == "embedded"  # an Anna would keep them for ever
         self._rows_keep_results = config.has_own_store and config.kvs.result_ttl_s > 0
-        """An Anna cannot read rows. Results that never expire cannot stay in rows, because all rows expire.
+        """Whether small results of jobs stay in their SQLite rows.
+
+        Not with Anna, which cannot read rows, and not if results never expire, because all rows do.
         """
         self.callers = Callers(effects, holds, config.scheduler.max_waiting_bytes, first_stream)
         self.keys = CallKeys(holds)
         self.futures = HeldFutures()
         self.backlog = Backlog(config.scheduler)
         self.watching: set[tuple[Recipient, str]] = set()
-        """The entries of `_watchers`, whatever their calls."""
+        """The entries of `_watchers` for all calls, as one set."""
         self._watchers: dict[Call, dict[tuple[Recipient, str], None]] = {}
         """Further clients that wait for a call, each with its own name for it.
 
