@@ -35,7 +35,10 @@ _WRAPPED: Final = ("", ".__wrapped__", ".function", ".function.__wrapped__")
 """Where a decorated function is, below its own name."""
 
 SCRIPT_MARK: Final = f"{cloudpickle_internals.MAKE_SKELETON}of_script "
-"""It begins as the names of cloudpickle's functions for classes do, so that one fast search finds all."""
+"""The name prefix that marks a function of the main script in a pickle.
+
+It starts like the names of cloudpickle's class constructors, so that one fast search finds both.
+"""
 from_script: Final[WeakSet[FunctionType]] = WeakSet()
 """On an executor: the functions that were unpickled with `SCRIPT_MARK`, and their copies."""
 
@@ -241,7 +244,7 @@ class _WithCode(Pickler):
         return {name: self._stand_in(value) for name, value in variables.items()}
 
     def _stand_in(self, value: Any) -> Any:
-        """Return what to pickle for the value of a variable."""
+        """Return a reference by name if the value is a variable of an installed package; else the value."""
         return installed_variable(value) or value
 
 
@@ -297,7 +300,9 @@ class _ByName(_WithCode):
 
 
 def _named_in_script(function: FunctionType, reduced: Any) -> Any:
-    """Mark a function that cloudpickle has taken apart if the script has it under its name.
+    """Mark a function of the main script, so that unpickling there returns the script's own function.
+
+    `reduced` is cloudpickle's reduce tuple for the function.
 
     The mark takes the place of the name with which the function is created. Its state has the real name.
     """

@@ -205,7 +205,11 @@ class TestGroup:
         return []
 
     def end_test(self) -> None:
-        """Internal: settle. Unless the test holds its jobs, drop them, and let those of finalizers run."""
+        """Internal: wait for the running calls at the end of a test, as `settle` does.
+
+        Unless the test has called `hold_jobs`, also cancel the waiting jobs, and resume jobs for the
+        fixtures' teardown.
+        """
         was_held = ALL_JOBS in self.client.pauses()
         self._settle_by = deadline = time.monotonic() + SETTLE_S
         self.settle()

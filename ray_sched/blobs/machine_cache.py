@@ -6,8 +6,8 @@ the large arguments of programs on other machines. A reader that finds no file f
 The least recently used file is removed first. That happens when the cache is over its size, and when a result
 needs the memory. Results are never removed for space, because they may have no other copy.
 
-A constant stays while a process has mapped it. Removing it would free nothing, and the next call would fetch
-a second copy.
+A *constant* is a file that is named after the hash of its content. It stays while a process has mapped it.
+Removing it would free nothing, and the next call would fetch a second copy.
 """
 
 from __future__ import annotations
@@ -71,7 +71,10 @@ class MachineCache:
         return sorted(unquote(file.name) for file in files if not file.name.startswith("."))
 
     def add(self, name: str, obj: Any, note: int) -> bool:
-        """Write an object with a note (`shared_files.HEAD`). Return False if it is small or does not fit."""
+        """Cache an object. Return False if it is too small to cache, or does not fit.
+
+        `note` is a number that is stored in the file's header (`shared_files.HEAD`).
+        """
         path = self.path_of(name)
         if (
             not path
@@ -94,9 +97,9 @@ class MachineCache:
 
         If the file is missing, one executor of this machine calls `write` with a descriptor.
 
-        `name` is the beginning of the name, and `ending` waits for the rest. If no file's name has this
-        beginning, the file is written during that wait. It may reuse a file whose name begins with one of
-        `unused`, because writing to used memory is faster.
+        The file's name is `name + ending()`, and `ending` may block. If no cached file's name starts with
+        `name`, the file is written before `ending` is called. It may overwrite a file whose name begins with
+        one of `unused`, because writing to used memory is faster.
         """
         beginning = self.path_of(CONSTANTS + name)
         if not beginning or not self._create_folder():

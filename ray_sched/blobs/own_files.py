@@ -43,7 +43,7 @@ HINT_BYTES: Final = 2_000_000_000
 expects_reuse: Final = ContextVar("expects_reuse", default=False)
 """True if later calls will probably name the parts of a new file."""
 sources: Final[dict[str, weakref.ref[Any]]] = {}
-"""For the names of the files with an array: what owns the array's memory."""
+"""By file name: a weak reference to the owner of the array that the file was written from."""
 _by_name: Final[weakref.WeakValueDictionary[str, OwnFile]] = weakref.WeakValueDictionary()
 _by_sample: Final[weakref.WeakValueDictionary[tuple[Any, ...], _Candidates]] = weakref.WeakValueDictionary()
 if hasattr(os, "register_at_fork"):  # the parent may remove its files at any time
@@ -76,7 +76,7 @@ class OwnFile:
 
     @classmethod
     def write(cls, parts: Sequence[memoryview]) -> OwnFile:
-        """Raises OSError if shared memory is full."""
+        """Write the parts to a new file. Raises OSError if shared memory is full."""
         file = cls(shared_files.write_new(parts), shared_files.size_of(parts))
         weakref.finalize(file, _remove_in, os.getpid(), file.name)
         return file
@@ -101,7 +101,7 @@ class OwnFile:
 
 
 class _InMemory(OwnFile):
-    """Stands for a file, with parts in the memory of this process."""
+    """A substitute for an `OwnFile` that keeps its parts in the memory of this process."""
 
     def __init__(self, parts: list[memoryview], is_for_store: bool) -> None:
         super().__init__(shared_files.new_name(), shared_files.size_of(parts))
@@ -225,7 +225,7 @@ def write(obj: Any, sharing: Sharing, *, by_name: bool) -> WrittenValue | None:
 
 
 def of_body(body: memoryview, *, for_store: bool) -> OwnFile:
-    """Return a file for the body of a value that is no pickle. The bytes of `body` must never change."""
+    """Return a file with raw bytes, such as an HTTP body. The bytes of `body` must never change."""
     if not for_store:
         with contextlib.suppress(OSError):  # shared memory is full
             return OwnFile.write([body])
@@ -290,7 +290,7 @@ def _write_with_earlier(parts: Sequence[memoryview], sharing: Sharing) -> Writte
 def _minor_parts(parts: Sequence[memoryview], places: dict[int, _Place]) -> list[int]:
     """Return the parts that fill less than half of their files. They get a file of their own.
 
-    Otherwise the rest of such a file would stay in memory for them, and would travel with them.
+    Otherwise the rest of such a file would stay in memory for them, and would be sent with them.
     """
     used = Counter[OwnFile]()
     for place, size in {place: len(parts[index]) for index, place in places.items()}.items():
@@ -302,7 +302,10 @@ def _minor_parts(parts: Sequence[memoryview], places: dict[int, _Place]) -> list
 
 
 def assembled(value: cb.Value, content_of: Callable[[cb.Part], Content]) -> Content:
-    """Return the content of a value with `parts`. `content_of` maps the file of a part, anew each time."""
+    """Assemble the content of a value from its `parts`, which may be in several files.
+
+    `content_of` must return a new mapping of a part's file each time.
+    """
     contents: dict[str, Content] = {}
     mappings: dict[arrays.File, memoryview] = {}
     taken: set[tuple[str, int]] = set()

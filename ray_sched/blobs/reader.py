@@ -31,11 +31,11 @@ class Kind(enum.Enum):
     RESULT = enum.auto()
     ARGUMENT = enum.auto()
     VARIABLE = enum.auto()
-    """The store has its bare bytes, and not a file of `shared_files`."""
+    """A large variable of a function. The store has its raw bytes, without a `shared_files` header."""
 
 
 class Ref(NamedTuple):
-    """A value, and its places."""
+    """The name of a large value, and where to fetch it: from servers (`origins`), or at a store key."""
 
     kind: Kind
     name: str
@@ -70,7 +70,7 @@ class Reader:
 
     Args:
         folders: Returns this machine's folders of results.
-        make_copy: Returns a value after it has let `write` fill a file of this machine, or None if such a
+        make_copy: Creates a local file, calls `write` to fill it, and returns its content; None if such a
             value gets no file. It raises OSError if there is no space.
         avoid_s: Time for which a server that could not be reached is not asked again.
     """

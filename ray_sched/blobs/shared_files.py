@@ -99,7 +99,10 @@ def folder() -> Path | None:
 
 
 def remove_abandoned(other_folder: str = "") -> None:
-    """Remove the files of dead processes; in another folder, those that they have begun with `new_file`."""
+    """Remove the files that dead processes have left in shared memory.
+
+    With `other_folder`, remove their unfinished files (see `new_file`) from that folder instead.
+    """
     if (path := folder()) is not None:
         _remove_abandoned(path, Path(other_folder).glob(".*-*-*") if other_folder else path.glob("*"))
 
@@ -195,9 +198,10 @@ def parts_of(obj: Any, *, by_name: bool) -> list[memoryview]:
 
 @contextlib.contextmanager
 def new_file(path: str = "", *, reuses: Iterable[str] = ()) -> Iterator[tuple[int, str]]:
-    """Yield a descriptor to write to, and a name. At the end the file gets that name, or `path`.
+    """Create a file atomically. Yield its descriptor for writing, and a new unique name.
 
-    It takes the place of the first file in `reuses` that nobody reads.
+    When the block ends, the file appears under that name, or at `path` if that is given. To reuse memory, the
+    first file in `reuses` that no process reads is overwritten.
     """
     name = new_name()
     path = path or _path(name)
@@ -396,7 +400,7 @@ class Content:
 
     @classmethod
     def of_parts(cls, parts: list[memoryview]) -> Content:
-        """Return a content without a copy of its parts. Its `whole` only has a length, slices and bytes."""
+        """Wrap parts without copying them. The result's `whole` supports only `len`, slices and `bytes`."""
         content = cls.__new__(cls)
         content.note, content.parts, content.whole = 0, parts, _Joined(parts)
         return content
@@ -450,7 +454,10 @@ def is_read(path: str) -> bool:
 
 
 def offer(key: str, content: bytes) -> None:
-    """Leave bytes for a process of this machine that asks for their hash. They expire as spare files do."""
+    """Write bytes to a file that another local process can claim with `take_offer(key)`.
+
+    An unclaimed file expires like a spare file.
+    """
     with (
         contextlib.suppress(OSError),
         new_file(_path(f"{new_name()}-{key}{OFFER}")) as (file, _),
@@ -499,7 +506,7 @@ def make_spare(path: str) -> None:
 
 
 def _rename_to_spare(path: str, name: str) -> None:
-    """Remove a name of a file. Only the last name leaves a spare file, which anybody may overwrite."""
+    """Turn a file into a spare file. If it has other hard links, only remove this link."""
     hidden = _path(f"{name}-")
     os.rename(path, hidden)  # first, so that no `link` succeeds after the count
     status = os.stat(hidden)
@@ -531,7 +538,7 @@ def remove_spare() -> None:
 
 @atexit.register
 def remove_own() -> None:
-    """Remove this process's files at its end. This was registered first, so it runs after all `OwnFile`s."""
+    """Remove this process's remaining files at exit, after the finalizers of all `OwnFile` objects."""
     mark, _ = _own_mark
     if not mark.startswith(f"{os.getpid()}-"):
         return

@@ -122,7 +122,10 @@ def _copy_beside(source: str, target: str) -> Iterator[str]:
 
 
 def _copy(reader: sqlite3.Connection, draft: str) -> Exception | None:
-    """Copy a store. A write error is returned, because `snapshot` would blame the source for it."""
+    """Copy a store to the path `draft`. Return the write error, or None.
+
+    The error is not raised, because `snapshot` would report it as an error of the source.
+    """
     size: int = reader.execute(
         "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
     ).fetchone()[0]

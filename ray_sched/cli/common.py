@@ -37,7 +37,10 @@ OWN_NAME_IP: Final = "127.0.1.1"
 
 
 def _host_or_head(ctx: click.Context, _: click.Parameter, host: str | None) -> str | None:
-    """Return the value of `--host`. On a head node, no host and the machine's own name mean its group."""
+    """Return the value of `--host`.
+
+    On a head node, a missing host or the machine's own hostname is replaced by the address of its group.
+    """
     named = host or os.environ.get("RAY_SCHED_HOST")
     has_address = ctx.params.get("address") or os.environ.get("RAY_SCHED_RAY_ADDRESS")
     may_guess = not has_address and ctx.command.name != "down"  # a script's clean-up must not stop a cluster

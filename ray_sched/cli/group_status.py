@@ -100,7 +100,7 @@ def _programs(ingress: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def as_tables(state: dict[str, Any]) -> str:
-    """Return the same as text. Tables without rows are left out."""
+    """Format the state from `of_group` as text. Tables without rows are left out."""
     queue, counts = state["queue"], state["counts"]
     sizes = ", ".join(_amount(counts[name], item) for name, item in _SIZES.items())
     waiting = f"{_amount(queue['calls'], 'call')} waiting"

@@ -58,7 +58,7 @@ def _count(jobs: int) -> str:
 
 
 def _for_each(ids: Sequence[str], act: Callable[[str], str]) -> None:
-    """Print what became of each id. If one is refused, go on, and exit with 1."""
+    """Call `act` for each id, and print its result or refusal. Exit with 1 if any id was refused."""
     exit_code = 0
     for id in ids:
         try:

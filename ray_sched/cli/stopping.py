@@ -23,7 +23,7 @@ _CLEAN_UP_S: Final = 1.0
 _ACTORS_S: Final = 60.0
 """Time for the actors to stop, after the wait for running calls."""
 _MIN_ACTORS_S: Final = 10.0
-"""The same if the whole stop has a time limit; but at most half of that."""
+"""The minimum time for the actors to stop if the stop has a timeout; at most half of that timeout."""
 
 
 def stop(config: Config, timeout_s: float | None = None, *, now: bool = False) -> bool:
@@ -88,7 +88,10 @@ def _stop_supervisor(entry: RunningGroup, drain_s: float, timeout_s: float) -> N
 def _stop_actors(
     name: str, ray_address: str, drain_s: float, timeout_s: float, may_be_gone: bool = False
 ) -> bool:
-    """Return false if the group is gone; raise NotRunningError instead unless it `may_be_gone`."""
+    """Drain and stop a group's actors, and return True.
+
+    If there is no such group, return False with `may_be_gone`, and otherwise raise NotRunningError.
+    """
     with ray_cluster.connected(ray_address):
         from ray_sched.cluster.group import Group
 

@@ -7,7 +7,7 @@ from typing import Any
 
 
 def gather(name: str, accounts: dict[str, Any]) -> dict[str, Any]:
-    """Return the report from the actors' accounts, by role. Times are in Unix seconds."""
+    """Merge the actors' traces (`accounts`, by role) into one report. Times are in Unix seconds."""
     silent = [role for role, account in accounts.items() if isinstance(account, dict)]
     answers = {role: account for role, account in accounts.items() if role not in silent}
     events = [
@@ -29,7 +29,7 @@ def is_found(report: dict[str, Any]) -> bool:
 
 
 def as_text(report: dict[str, Any]) -> str:
-    """Return the same as text."""
+    """Format a report from `gather` as text."""
     width = max(map(len, report["since"]), default=0)
     lines = [f"{_clock(e['at'])}  {e['actor']:<{width}}  {e['what']}" for e in report["events"]]
     lines += [f"now: {line}" for line in report["now"]]

@@ -1,4 +1,6 @@
-"""Finds the tests in a DAG's function that a placeholder cannot see: `y is None`, `isinstance`, `type`.
+"""Detects conditions on placeholders while a DAG's function is traced (see `tracing.py`).
+
+A *test* is one of the conditions that a placeholder cannot intercept: `y is None`, `isinstance`, `type`.
 
 Python calls no method of an object for these. So this module follows the bytecode while the function runs, as
 a debugger does, and keeps a copy of the top of Python's stack. It knows the values of variables, attributes,

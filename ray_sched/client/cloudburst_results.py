@@ -16,7 +16,7 @@ from ray_sched.wire.readiness import Socket
 from ray_sched.wire.sockets import bind_pull, bound_address, new_context
 
 WAIT_S: Final = 1.0
-"""How long our store holds the request for a result that does not exist yet."""
+"""How long the embedded store holds the request for a result that does not exist yet."""
 POLL_S: Final = 0.001
 """The polling interval. An external Anna answers each request immediately."""
 

@@ -64,7 +64,7 @@ def _links_between(calls: list[tracing.TracedCall], function_of: dict[int, str])
 
 
 def _with_setup(function: Any) -> Served | None:
-    """Return the function with `setup` that a Python function is, or that a stored function contains."""
+    """Return the `Served` object that `function` is or wraps, if it has a `setup`; else None."""
     served = function if isinstance(function, Served) else getattr(function, "function", None)
     return served if isinstance(served, Served) and served.setup is not None else None
 
@@ -130,7 +130,11 @@ class _Registration:
                 renewals.by_name.pop(self.name, None)  # `register_dag` has added it
 
     def _replace_functions(self, calls: list[tracing.TracedCall]) -> dict[str, str]:
-        """Give each call the function that the DAG contains for it. Return `Dag.callees` with their kinds."""
+        """Replace the function of each traced call by the form that is stored in the DAG.
+
+        That is a copy, or a nested call for a function with `setup`. Returns the executor kind of each
+        private function that gets such nested calls (`Dag.callees`), by name.
+        """
         client, names, kinds = self._client, dict[Served, str](), dict[str, str]()
         for call in calls:
             if (remote := call.function) is None:

@@ -62,7 +62,10 @@ def plain(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def unless_deployed(name_and_copy: tuple[str, Callable[..., Any]]) -> Callable[..., Any]:
-    """Return what a DAG contains of a declared function: a copy that runs until the function is deployed."""
+    """Return a DAG's wrapper for a function of `@ray_sched.function`.
+
+    The wrapper calls the deployed function of that name if there is one, and otherwise the given copy.
+    """
     name, function = name_and_copy
 
     def ray_sched_copy(library: Any, /, *args: Any, **keywords: Any) -> Any:
@@ -73,7 +76,10 @@ def unless_deployed(name_and_copy: tuple[str, Callable[..., Any]]) -> Callable[.
 
 
 def nested_call(remote: RemoteFunction[..., Any]) -> Callable[..., Any]:
-    """Return what a DAG contains of a function with `setup`: a call of it, which its release runs."""
+    """Return a DAG's wrapper for a function with `setup`.
+
+    The wrapper makes a nested call, so the function runs on the executors that keep it loaded.
+    """
 
     def ray_sched_nested(library: object, /, *args: Any, **keywords: Any) -> Any:
         caller, call = nesting.current(), remote

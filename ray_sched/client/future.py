@@ -262,7 +262,7 @@ class Future(CompactFuture[R], Generic[R]):
         return received if isinstance(received, bytes) else payload_of(received)
 
     def _read_again(self, large: LargeResult) -> Content | bytes:
-        """Read a large result as it was made, because the program may have changed its object.
+        """Read a large result again from its source, because the program may have modified the object.
 
         A closed client has released what was read. Then the object is pickled instead.
         """

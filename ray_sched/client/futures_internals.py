@@ -132,7 +132,7 @@ class CompactFuture(concurrent.futures.Future[R]):
                 self._wake_if_failed()
 
     def _wake_if_failed(self) -> None:
-        """End each `concurrent.futures.wait` for the first exception."""
+        """If this future has failed, wake the callers of `wait(..., return_when=FIRST_EXCEPTION)`."""
         if self.exception() is not None:
             for waiter in [*self._waiting]:
                 if getattr(waiter, "stop_on_exception", False):

@@ -41,7 +41,7 @@ NAME: Final = "ray_sched"
 UNKNOWN_EXECUTORS: Final = 100
 """The number of executors that is assumed for a group without a known limit."""
 LEAST_JOBS: Final = 2
-"""With one job, joblib would run the tasks in the program."""
+"""The minimum for a negative `n_jobs`. With one job, joblib would run the tasks in the program."""
 MOST_BYTES: Final = 1 << 28
 """While the arguments in flight exceed this size, no batch is sent ahead of the executors."""
 ABORT_S: Final = 1.0
@@ -121,7 +121,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return out.result()
 
     def retrieval_context(self) -> AbstractContextManager[None]:
-        """Let the executor run the batches if the loop is in a function."""
+        """Return the context in which joblib waits. In a remote function, it frees the executor meanwhile."""
         return nesting.waiting()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
@@ -221,7 +221,10 @@ class _Loop:
         return 0
 
     def _has_capacity(self, executors: int) -> bool:
-        """One batch may always wait for an executor, so that the group starts further ones."""
+        """Return whether another batch may be sent, given the limits on batches and bytes in flight.
+
+        The byte limit always allows one batch more than there are executors, so that the group scales up.
+        """
         count = len(self._in_flight)
         return count < self._most and (self._bytes < MOST_BYTES or count <= executors)
 

@@ -190,7 +190,7 @@ class Mapping:
         self._end(error or concurrent.futures.CancelledError())
 
     def state(self) -> pb.MapState | None:
-        """Return how far the map is; None while it is new, and when it is over."""
+        """Return the map's progress; None before its first count, and after it has finished."""
         now, made = time.monotonic(), self._made.count
         if now >= self._count_at:
             parts = self._made.parts.copy()
@@ -310,7 +310,7 @@ class Mapping:
                 self._is_sending = False
 
     def _send_round(self) -> Future[Any] | None:
-        """Make the calls of one round. Return the last future; None if no round follows."""
+        """Submit the next portion of the items. Return its last future; None if no items remain."""
         if self.is_sent:
             return None
         if self._is_dropped:

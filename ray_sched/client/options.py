@@ -274,7 +274,7 @@ class Options:
 
     @property
     def values(self) -> Options:
-        """These options without the record of who has chosen them."""
+        """These options without `declared` and `cleared`, which only record where options were set."""
         return replace(self, declared=(), cleared=())
 
     def header(self, name: str) -> pb.CallHeader:
@@ -299,7 +299,10 @@ class Options:
 
     @classmethod
     def of_function(cls, stored: bytes | None) -> Options:
-        """Return what callers by name take from the value at `OF_FUNCTIONS`. Raises BadMessageError."""
+        """Parse a function's stored default options, for callers that know only its name.
+
+        `stored` is the function's value under the prefix `OF_FUNCTIONS`. Raises BadMessageError.
+        """
         message = parse(pb.CallOptions, stored or b"")
         present = {each.name: value for each, value in message.ListFields()}
         given: dict[str, Any] = {}
@@ -339,7 +342,7 @@ def _is_default(name: str, value: object) -> bool:
 
 
 def by_name(stored: bytes) -> bytes:
-    """Return serialized `CallOptions` with only those that callers by name get."""
+    """Reduce serialized `CallOptions` to the options that apply when a function is called by name."""
     message = parse(pb.CallOptions, stored)
     for option in DECLARED.values():
         if Where.BY_NAME not in option.places:

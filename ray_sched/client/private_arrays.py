@@ -63,7 +63,7 @@ class _Finder(Pickler):
 
 
 class _Copier(Pickler):
-    """Leaves objects out of a pickle. `objects` has what stands for them in the copy."""
+    """A pickler for copying a task. It omits large arrays and `kept` objects, and records substitutes."""
 
     def __init__(self, file: io.BytesIO, kept: set[int]) -> None:
         super().__init__(file, 5)

@@ -66,7 +66,7 @@ RENEW_S: Final = 3600.0
 CREATE_RETRY_S: Final = 0.5
 """The retry delay for creating a DAG when there is no capacity."""
 RESTART_S: Final = 1.0
-"""No group stops and starts again in less time."""
+"""`check_function` skips its check for this time after a success: no group restarts faster."""
 _Names = list[str]  # inside the class, `list` is a method
 
 
@@ -358,7 +358,7 @@ class Session:
             register()
 
     def warn_unless_durable(self, stacklevel: int) -> None:
-        """Warn once if jobs end with the group. Raises BadMessageError if it has none."""
+        """Warn once if the group does not persist jobs. Raises BadMessageError if it cannot run jobs."""
         self.peer.require(Feature.JOBS)
         if self._has_warned or nesting.home is not None or self._host in nesting.local_hosts:
             return

@@ -65,7 +65,7 @@ class State:
     """The counters of one client or executor. Thread-safe."""
 
     def __init__(self, kvs: KvsClient, client: Callable[[], Any]) -> None:
-        """`client` returns a client whose state this is, for pickles."""
+        """`client` returns the client that pickles of counters, sets and dictionaries refer to."""
         self._kvs: Callable[[], KvsClient] = lambda: kvs
         self._client = client
         self._lock = threading.Lock()

@@ -24,7 +24,7 @@ from ray_sched.wire.message_types import CANCELLATION, CREDIT
 
 T = TypeVar("T")
 REPORT_S: Final = 2.0
-"""The executor gets a credit at least this often."""
+"""The longest time between two credits: flow control messages that let the generator continue."""
 
 
 class Items:

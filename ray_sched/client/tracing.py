@@ -20,9 +20,9 @@ from ray_sched.errors import InvalidDagError
 from ray_sched.pickling import by_value
 
 MOST_ALONE: Final = 20
-"""Calls of a DAG in which each has a function of its own."""
+"""In a DAG with at most this many calls, each call becomes a separate function."""
 MOST_PARALLEL: Final = 100
-"""Functions that run at the same time."""
+"""The maximum number of parallel functions in a DAG. Further parallel calls share these functions."""
 _ADVICE: Final = "move this condition into a remote function"
 
 Template = tuple[str, Any]
@@ -71,7 +71,10 @@ _PLACEHOLDERS: Final = (Step, _Input)
 
 
 class Assumption(NamedTuple):
-    """A test that was false for a placeholder. The DAG has only that branch."""
+    """A condition, such as `x is None`, that was false for a placeholder during tracing.
+
+    The DAG contains only that branch, so executors check that it is false for the real value, too.
+    """
 
     test: str
     """What was compared: "is" an object, "isinstance" of classes, or "type" by its name."""
@@ -193,7 +196,10 @@ def _are_classes(classes: Any) -> bool:
 
 
 def _template(argument: Any, call: TracedCall, seen: dict[int, int]) -> Template:
-    """`seen` numbers the lists and dictionaries in the call's arguments, by their ids."""
+    """Return a template from which executors rebuild an argument. Add its placeholders to `call`.
+
+    `seen` numbers the lists and dictionaries in the call's arguments, by their ids.
+    """
     if isinstance(argument, Step):
         if argument.number not in call.steps:
             call.steps.append(argument.number)
@@ -369,7 +375,10 @@ def _made_step(content: tuple[Any, ...]) -> Any:
 
 
 def _keys_of(args: Sequence[Template], used_again: Collection[Template]) -> tuple[Any, ...]:
-    """Return the keys of a call's arguments among the results; none if an argument has to be made."""
+    """Return the keys under which `step_function` can look up a call's arguments directly.
+
+    Returns () if any argument has to be built from its template, or is `used_again`.
+    """
     if any(kind not in ("step", "input") or (kind, number) in used_again for kind, number in args):
         return ()
     return tuple(number if kind == "step" else f"argument {number}" for kind, number in args)

@@ -28,7 +28,7 @@ from ray_sched.wire.codec import check_name, parse
 log = logging.getLogger(__name__)
 
 CONNECT_S: Final = 60.0
-"""A program may start before its scheduler."""
+"""The connection timeout. It is long, because a program may start before its scheduler."""
 SILENCE_S: Final = 120.0
 """A request raises TimedOutError after this time without a sign of the scheduler."""
 

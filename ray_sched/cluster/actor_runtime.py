@@ -76,7 +76,7 @@ def load_class(cls: str) -> Any:
 
 @cache
 def ray_class(cls: Any) -> Any:
-    """Return Ray's actor class for one of ours."""
+    """Return Ray's actor class for one of ray_sched's classes."""
     groups = dict(getattr(cls, "CONCURRENCY_GROUPS", {}))
     default = groups.pop(ray_internals.DEFAULT_GROUP, None)
     return ray.remote(max_concurrency=default, concurrency_groups=groups or None)(cls)

@@ -28,7 +28,10 @@ _OTHER_PYTHON: Final = ("conda", "container", "image_uri", "py_executable")
 _PIP_OPTIONS: Final = ("--disable-pip-version-check",)
 """Ray's default also disables pip's cache. Each restart of a node would download and build everything."""
 _MIN_TIMEOUT_S: Final = 3600
-"""Ray's own timeout leaves a half-built environment. So pip continues after a deployment's timeout."""
+"""The minimum for Ray's timeout of an installation.
+
+Ray's own timeout leaves a half-built environment. So pip continues after a deployment's timeout.
+"""
 _MAX_TIMEOUT_S: Final = 2**31 - 1
 _ERROR_LINES: Final = 25
 

@@ -25,8 +25,10 @@ class ActorTrace:
 def actor_trace(
     events: Iterable[TraceLine], current: Iterable[str], since: Iterable[float | None]
 ) -> ActorTrace:
-    """Convert times from this node's monotonic clock. `since` has one value for each history that was
-    read."""
+    """Build an `ActorTrace`, converting this node's monotonic times to Unix time.
+
+    `since` has the time from which each of the actor's event histories is complete, or None.
+    """
     offset = time.time() - time.monotonic()
     oldest = [at for at in since if at is not None]
     return ActorTrace(

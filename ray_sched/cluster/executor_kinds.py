@@ -1,4 +1,8 @@
-"""How many executors of a kind may run, and how its latest start went. `executors.py` starts them."""
+"""How many executors of a kind may run, and how its latest start went. `executors.py` starts them.
+
+Each release counts as a kind, too. That includes a *nameless release*, which runs functions with `setup`
+outside apps (`core/catalog/nameless_releases.py`).
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ CRASH_BACKOFF_S: Final = 5.0
 """How long the calls of a nameless release fail after `MAX_CRASHES`. The next call tries again."""
 LONGEST_BACKOFF_S: Final = 30.0
 EXTRA: Final = "extra"
-"""Takes the place of the kind when extra executors are scaled."""
+"""The name for the `Scaling` of extra executors (see `core/placement/displaced_calls.py`)."""
 EXTRA_IDLE_S: Final = 30.0
 FIRST_RETRY_S: Final = 0.2
 """The first backoff before a retry. It doubles with each try.
@@ -74,7 +78,10 @@ class KindState:
         self.backoff_s = min(2 * self.backoff_s, LONGEST_BACKOFF_S)
 
     def on_crashed(self, now: float) -> None:
-        """Note that the failed executor of a nameless release has no error to show to its callers."""
+        """Count an executor that crashed or timed out in a function's `setup`.
+
+        After `MAX_CRASHES` in a row, the kind is marked as broken, so that its waiting calls fail.
+        """
         self.crashes += 1
         if self.crashes >= MAX_CRASHES:
             self.is_broken, self.start_at = True, now + CRASH_BACKOFF_S
@@ -84,7 +91,10 @@ class KindState:
             )
 
     def bounds_while_loading(self) -> tuple[int, float]:
-        """Return `least` and `most` for a nameless release that has no ready executor."""
+        """Return the minimum and maximum number of executors until one has finished a function's `setup`.
+
+        After `MAX_CRASHES`, the minimum is 0, so only a call starts another executor.
+        """
         return 0 if self.crashes >= MAX_CRASHES else self.least, max(1, self.least)
 
 

@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 OnReady = Callable[[str, dict[str, Any], float], None]
 """Called for each actor that is ready: its role, the result of `ready()`, seconds since the group's start."""
 LATE: Final = "is_late"
-"""The fact that is reported for an actor that calls do not need, if it is not ready in time."""
+"""The key in the dictionary for `OnReady` that marks a nonessential actor as not ready in time."""
 
 
 _EXECUTORS: Final = "executors"

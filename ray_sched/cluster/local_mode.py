@@ -55,7 +55,7 @@ class ThreadRuntime(ActorRuntime):
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        """Be the group's runtime within the block. Raises AlreadyRunningError."""
+        """Register this object as the group's runtime within the block. Raises AlreadyRunningError."""
         if actor_runtime.local.setdefault(self._group, self) is not self:
             raise AlreadyRunningError(
                 f"a scheduler group {self._group!r} is already running in this process; stop it with "

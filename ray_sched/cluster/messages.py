@@ -50,7 +50,7 @@ class ExecutorBusy(NamedTuple):
 
 
 class CallsWaiting(NamedTuple):
-    """How many executors all calls can use now."""
+    """The current demand: how many executors the pending calls could keep busy."""
 
     needed: Needed
 
@@ -119,7 +119,7 @@ class WantedRelease(NamedTuple):
     timeout_s: float
     """Time that each has to load the release."""
     functions: tuple[str, ...] = ()
-    """The functions of a nameless release."""
+    """For a release of functions with `setup` outside apps: the functions to load."""
     is_spare: bool = False
     """The release does not exist yet. Its executor starts a process, and loads nothing until it does."""
     requirements: tuple[str, ...] = ()
@@ -176,7 +176,7 @@ class HandedOverResults(NamedTuple):
 
 
 class Partner(NamedTuple):
-    """The executor whose node and resources an extra executor, or one of a nameless release, shares."""
+    """An executor whose node and reserved resources another one shares (`core/placement/partners.py`)."""
 
     actor: str
     node: str

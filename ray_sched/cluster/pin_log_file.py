@@ -1,4 +1,4 @@
-"""A file with the functions that executors were sent and may have.
+"""A file that records which functions the Policy has asked each executor to pin.
 
 Without it, a restarted Policy could not distinguish its own pins from those that another scheduler made on
 the same executors, and would never unpin those that no DAG needs any more.
@@ -20,10 +20,10 @@ class _SentPin(NamedTuple):
 
 
 class PinLog:
-    """Not thread-safe."""
+    """The persisted set of (executor, function) pairs that may be pinned. Not thread-safe."""
 
     def __init__(self, path: Path) -> None:
-        """Begin with what a killed process has left. Raises OSError."""
+        """Open the file, and load the records of the previous Policy process. Raises OSError."""
         self._file = PendingRecords(path, _SentPin)
         self._numbers = {pin: number for number, pin in self._file.all().items()}
         self._last = max(self._numbers.values(), default=0)

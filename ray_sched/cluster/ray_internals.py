@@ -121,7 +121,10 @@ def postpone_optional_serializers() -> None:
 
 
 class _OptionalReducers(dict[type, Any]):
-    """The last table of Ray's pickler. The first class of an optional package fills the other tables."""
+    """A fallback dispatch table for Ray's pickler, which registers Ray's optional serializers lazily.
+
+    That happens when the first class of one of `_OPTIONAL_PACKAGES` is looked up.
+    """
 
     _is_used = False
 

@@ -80,7 +80,7 @@ class Reservations:
         self._thread.start()
 
     def set_node(self, address: Address, node: str) -> None:
-        """An executor has started on a node; without one, it is gone."""
+        """Record the node on which an executor runs. An empty `node` means that the executor has exited."""
         if node:
             self._nodes[address] = node
         else:
@@ -91,7 +91,7 @@ class Reservations:
         self._changed.set()
 
     def on_dags_known(self) -> None:
-        """`pins` has all pins of the group, so that others may be removed."""
+        """Note that `pins` is now complete, so the placement groups of other pins may be removed."""
         self._knows_dags = True
 
     def status(self) -> dict[str, Any]:
@@ -104,7 +104,7 @@ class Reservations:
         }
 
     def stop(self, timeout_s: float) -> None:
-        """Leave the placement groups to `Group.stop`."""
+        """Stop the thread. The placement groups stay until `Group.stop` removes them."""
         self._stopping.set()
         self._changed.set()
         self._thread.join(timeout_s)

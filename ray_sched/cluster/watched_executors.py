@@ -1,4 +1,9 @@
-"""What the Policy knows of the executors' actors. `executors.py` starts and watches them."""
+"""What the Policy knows of the executors' actors. `executors.py` starts and watches them.
+
+Two sorts of executors reserve no resources, and share those of a partner. Those of a *nameless release* run
+functions with `setup` outside apps. *Extra executors* take calls that cannot share a process with running
+ones.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,7 @@ class Watched:
 
     @property
     def is_scaled(self) -> bool:
-        """Whether the executor is one of those that the load of its kind has started."""
+        """Whether the executor counts for the autoscaling of its kind: Ray places it, and it is no extra."""
         return self.is_placed and not self.is_extra
 
     @property

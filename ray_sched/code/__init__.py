@@ -1,1 +1,1 @@
-"""A function as it travels from a client to executors: its code, its variables, and its program's files."""
+"""A function as it is sent from a client to executors: its code, its variables, and its program's files."""

@@ -1,7 +1,8 @@
 """A function's parameters and their types, as its callers see them.
 
-Callers give no library, and one item for each list of a batch function. Annotations may be strings, but a
-function of a script travels without the variables that only its annotations name. `names_in` finds these.
+Callers do not pass the `library` parameter, and they pass single items where a batch function takes lists.
+Annotations may be strings, but a function of a script is sent without the variables that only its annotations
+name. `names_in` finds these.
 """
 
 from __future__ import annotations

@@ -159,7 +159,7 @@ class Captured:
                 log.warning(SLOW_CHECKS, what)
 
     def _follow(self, look_up: Callable[[], Any]) -> None:
-        """Let `is_same` notice if this function returns another object than now."""
+        """Watch a lookup: `is_same` becomes False when `look_up()` returns a different object than now."""
         self._look_ups.append(look_up)
         self._watched.append(look_up())
 
@@ -459,7 +459,10 @@ def is_defined_at(place: Place, value: Any) -> bool:
 
 
 def is_setting(cls: type, name: str, member: Any) -> bool:
-    """Return False for what Python or a framework's metaclass keeps in a class, such as a model's table."""
+    """Return whether a class attribute is the program's own data.
+
+    Attributes that Python or a framework's metaclass maintains are not, such as the table of an ORM model.
+    """
     if is_special(name):
         return False
     is_builtin = type(member) in CONSTANTS or type(member) in CONTAINERS

@@ -111,7 +111,7 @@ def _functions_in(parent: ast.AST, prefix: str) -> Iterator[tuple[str, Any]]:
 
 
 def with_changed_code(found: Captured) -> Captured:
-    """Return a copy that has the variables and the checksums of both rules."""
+    """Return `found` with the changed functions (rule 1 above) and the checksums (rule 2) added to a copy."""
     if not found.definitions:
         return found
     files = sources.current()
@@ -191,7 +191,7 @@ def _edited_since_import(first: str, files: sources.Sources) -> list[str]:
 
 
 def _is_opaque(cls: Any) -> bool:
-    """Return whether an installed package keeps a part of a class where its checksum does not reach."""
+    """Return whether a framework, such as an ORM, keeps state of a class that its checksum cannot cover."""
     if not issubclass(type(cls), type):
         return False
     members = {name: each for name, each in members_of(cls).items() if not is_special(name)}

@@ -80,7 +80,7 @@ def _unless_any(schema: Any) -> Any:
 
 
 def _usable(annotation: Any, names: Mapping[str, Any]) -> Any:
-    """Return an annotation in which each part that pydantic refuses only names its class."""
+    """Simplify an annotation until pydantic accepts it. Unsupported parts become plain class checks."""
     with contextlib.suppress(Exception):
         _schema_of(annotation, names)
         return annotation
@@ -126,7 +126,10 @@ def _kind(schema: Any) -> str:
 
 
 def _replaced(schema: dict[str, Any], other: Any, described: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return another schema for the place of an unknown class. `described` is its JSON schema."""
+    """Return `other` as the replacement for the `schema` of a class that pydantic does not know.
+
+    It keeps the reference, serializer and metadata of `schema`. `described` is its JSON schema.
+    """
     kept = {key: schema[key] for key in ("ref", "serialization", "metadata") if key in schema}
     if described and not kept.get("metadata"):
         kept["metadata"] = {"pydantic_js_updates": dict(described)}
@@ -146,14 +149,14 @@ def _with_usual_collections(schema: Any) -> Any:
 
 
 class _Place(NamedTuple):
-    """Where a part of a schema is."""
+    """The context of a nested schema: its array item type, and the class that encloses it."""
 
     item_type: Any
     """The type of the items of arrays, as in `NDArray[np.float32]`; None if there is none."""
     cls: Any = None
     """The class whose fields these are."""
     is_in_model: bool = False
-    """Within a model, its own configuration holds."""
+    """Whether this is inside a pydantic model, whose own configuration then applies."""
 
 
 def _for_argument(schema: Any, place: _Place) -> Any:
@@ -276,7 +279,7 @@ def _for_result(schema: Any) -> Any:
 
 
 def _with_own_fields(annotated: type, value: Any, serialize: Callable[[Any], Any]) -> Any:
-    """Let the object of a dataclass's subclass keep its further fields."""
+    """Serialize a dataclass. An instance of a subclass of `annotated` keeps its additional fields."""
     is_of_subclass = isinstance(value, annotated) and type(value) is not annotated
     return json.loads(json_of(value)) if is_of_subclass else serialize(value)
 

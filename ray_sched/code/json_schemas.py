@@ -33,7 +33,7 @@ class _Schemas(GenerateJsonSchema):
         return self.mode == "serialization"
 
     def float_schema(self, schema: Any) -> dict[str, Any]:
-        """NaN and infinity are sent as null."""
+        """Allow null in a float result, because NaN and infinity are sent as null."""
         found = super().float_schema(schema)
         is_bounded = all(
             math.isfinite(schema.get(closed, schema.get(opened, math.inf)))
@@ -44,7 +44,7 @@ class _Schemas(GenerateJsonSchema):
         return found
 
     def decimal_schema(self, schema: Any) -> dict[str, Any]:
-        """pydantic's pattern has no exponent, as in `1E+3`."""
+        """Allow any string as a decimal result, because pydantic's pattern rejects exponents (`1E+3`)."""
         return {"type": "string"} if self._is_result else super().decimal_schema(schema)
 
     def datetime_schema(self, schema: Any) -> dict[str, Any]:
@@ -60,7 +60,7 @@ class _Schemas(GenerateJsonSchema):
         return {"anyOf": [found, {"type": "string", "pattern": pattern}]}
 
     def timedelta_schema(self, schema: Any) -> dict[str, Any]:
-        """The format `duration` has neither a sign nor fractions of seconds."""
+        """Use a pattern for a timedelta result: the format `duration` allows no sign and no fractions."""
         found = super().timedelta_schema(schema)
         return {"type": "string", "pattern": "^-?P"} if self._is_result and "format" in found else found
 
@@ -71,11 +71,11 @@ class _Schemas(GenerateJsonSchema):
         return self._of_set(super().frozenset_schema(schema))
 
     def _of_set(self, found: dict[str, Any]) -> dict[str, Any]:
-        """Different items may have the same JSON, as NaN and infinity do."""
+        """Drop `uniqueItems` for a set in a result: NaN and infinity, for example, have the same JSON."""
         return {key: each for key, each in found.items() if not self._is_result or key != "uniqueItems"}
 
     def default_schema(self, schema: Any) -> dict[str, Any]:
-        """A field such as `limit: int = None` is sent as null, because defaults are not checked."""
+        """Allow null for a result's field such as `limit: int = None`, because defaults are not checked."""
         found = super().default_schema(schema)
         if not self._is_result or schema.get("default", ...) is not None or _NULL in found.get("anyOf", ()):
             return found

@@ -51,10 +51,13 @@ def _step(place: int | str) -> str:
 
 
 class _JsonType:
-    """`schema` is the core schema of a tuple with one item of the type. All methods raise WrongTypeError."""
+    """Validates and converts values of one type.
+
+    `schema` is the core schema of a tuple with one item of the type. All methods raise WrongTypeError.
+    """
 
     Error = WrongTypeError
-    """For modules that import this one late."""
+    """Lets modules that import this one lazily catch the error through an instance."""
 
     def __init__(self, schema: Any) -> None:
         self._validator = SchemaValidator(schema)
@@ -186,7 +189,7 @@ class ResultType(_JsonType):
 
 
 def _has_own_form(schema: dict[str, Any]) -> bool:
-    """Return whether the type, and not only the value, decides on the JSON."""
+    """Return whether a schema affects how values are serialized: it has fields, or a custom serializer."""
     return schema.get("type") in _WITH_FIELDS or "serialization" in schema
 
 

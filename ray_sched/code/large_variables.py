@@ -1,4 +1,4 @@
-"""Large variables of functions travel once, however many functions refer to them.
+"""Large variables of functions are sent once, however many functions refer to them.
 
 Pickle writes the content of each large array, text or bytes object as a piece of its own. Such a piece is
 stored like a function without a public name, under its hash. The function's pickle only names it.
@@ -33,7 +33,7 @@ _latest: deque[Piece] = deque()
 
 
 class Pieces:
-    """A file for a pickle. The large pieces are added to `large`."""
+    """A file-like target for a pickler. It moves the large pieces of the pickle to the list `large`."""
 
     def __init__(self, large: list[Piece]) -> None:
         self._large = large

@@ -42,7 +42,10 @@ def _parts_of(containers: list[Any]) -> list[Collection[Any]]:
 
 
 class PlainData:
-    """The items that some containers have now. *Plain* data has only constants and built-in containers."""
+    """A snapshot of containers, to detect changes.
+
+    *Plain* data has only constants and built-in containers.
+    """
 
     def __init__(self) -> None:
         self._collections: list[Collection[Any]] = []

@@ -29,7 +29,7 @@ _sent: Final = _Sent()
 
 
 def watch() -> None:
-    """Take notice of such objects when they are pickled, in the modules that are loaded by now."""
+    """Start detecting random generators and Ray references in pickles, for the modules loaded so far."""
     _sent.generator = ""
     reducers = Pickler.dispatch_table
     for (module, name), reduce in _REDUCERS.items():

@@ -4,11 +4,11 @@ Frameworks find code through strings and `sys.path`, so a guess from imports wou
 
 1. The project is its folder, less what git would ignore. It has every file that git tracks, also in
    submodules.
-2. Ignored code travels if it lies beside other code: a module, or the modules of a package.
-3. A link stays a link. If its target is outside of the folder, the target travels, too. Ignored data in
-   the folder does not, because it may be private. `Project.broken_links` names its links.
-4. So do the user's own modules in other folders that the project imports.
-5. Our own secret keys and tokens never do, unless they are written into code (`secret_files.py`).
+2. Ignored code is sent if it lies beside other code: a module, or the modules of a package.
+3. A link stays a link. If its target is outside of the folder, the target is sent, too. Ignored data in
+   the folder is not, because it may be private. `Project.broken_links` names its links.
+4. So are the user's own modules in other folders that the project imports.
+5. Secret keys and tokens of ray_sched never are, unless they are written into code (`secret_files.py`).
 6. Whatever is left out has a reason in `Project.left_out`.
 """
 
@@ -60,7 +60,7 @@ class Project:
     """The target of each link."""
     folders: set[str] = field(default_factory=set)
     ignored_code: set[str] = field(default_factory=set)
-    """The files that travel although git ignores them. Each checkout may have its own."""
+    """The files that are sent although git ignores them. Each checkout may have its own."""
     path: list[str] = field(default_factory=list)
     """The folders from which the project's modules are imported."""
     left_out: dict[str, str] = field(default_factory=dict)
@@ -170,8 +170,8 @@ def project_of(
     Args:
         settings: The release's settings. They may name modules and a `PYTHONPATH`.
         folder: The project's folder.
-        include: Patterns of files that travel although git ignores them, or paths outside of the folder.
-        exclude: Patterns of files that do not travel.
+        include: Patterns of files that are sent although git ignores them, or paths outside of the folder.
+        exclude: Patterns of files that are not sent.
     """
     if isinstance(include, str) or isinstance(exclude, str):
         raise InvalidArgumentError("include and exclude must be lists of patterns, got a string")
@@ -382,14 +382,14 @@ class _Walk:
         return _Entry(path, alias, rules, ignored_by, is_included)
 
     def _match(self, patterns: list[PathPattern], alias: str, is_folder: bool) -> str:
-        """Return the option that names an entry; "" if there is none."""
+        """Return the `--include` or `--exclude` option whose pattern matches an entry; "" if none does."""
         relative = self._project.relative(alias) if patterns else ""
         matching = [each for each in patterns if each.matches(relative, is_folder)]
         self.used_patterns.update(matching)
         return matching[-1].description if matching and not matching[-1].is_negated else ""
 
     def _why_not(self, entry: _Entry) -> str:
-        """Return why an entry is left out; "" if it travels, or if it is a folder from which files may."""
+        """Return why an entry is left out; "" if it is sent, or if it is a folder from which files may be."""
         path, is_folder = entry.path, os.path.isdir(entry.path)
         if reason := _NEVER.get(os.path.basename(path)):
             return reason

@@ -1,7 +1,7 @@
-"""A function with batches or with `setup`, as the program and the executors have it.
+"""The wrapper for a function that has `batch_size` or `setup`.
 
-Everybody else sees a function for one item: DAGs, signatures, and schedulers that form no batches. So a call
-has the same result in whichever way it comes.
+Only the program and the executors know about batches. To DAGs, signatures and schedulers that form no
+batches, the wrapper is a function of one item. So a call has the same result with and without batching.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ class _SetupRun:
 
 
 _started: Final[weakref.WeakKeyDictionary[_SetupRun, threading.RLock]] = weakref.WeakKeyDictionary()
-"""The locks are no attributes, because `functools.wraps` copies those to functions that are pickled."""
+"""The lock of each `setup` that has started.
+
+The locks are not attributes, because `functools.wraps` copies those to functions that are pickled.
+"""
 
 
 def forget_setups() -> None:
@@ -53,7 +56,7 @@ def forget_setups() -> None:
 
 
 class Served:
-    """Stored pickles refer to this class by its name."""
+    """A function with its `setup` and batch settings. Stored pickles refer to this class by its name."""
 
     def __init__(
         self, function: Callable[..., Any], setup: Callable[[], object] | None, settings: FunctionSettings

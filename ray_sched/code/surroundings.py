@@ -1,4 +1,4 @@
-"""What a function's process has from its program besides the files: `sys.argv`, and chosen variables.
+"""The *surroundings* that a program sends with a function: `sys.argv`, and chosen environment variables.
 
 No environment variable is sent unasked: executors may need their own values, and variables hold secrets.
 Instead, an executor reports which variables a function reads, with salted hashes of its own values
@@ -36,7 +36,7 @@ class ProcessSurroundings(NamedTuple):
 
     @classmethod
     def parse(cls, serialized: bytes) -> ProcessSurroundings:
-        """Raises BadMessageError."""
+        """Parse a serialized `SentSurroundings` message. Raises BadMessageError."""
         message = parse(cb.SentSurroundings, serialized)
         entries = [os.fsdecode(entry).partition("=") for entry in message.env]
         env = tuple((name, value if is_set else None) for name, is_set, value in entries)

@@ -1,7 +1,7 @@
 """Sends the values that the program's modules, classes and functions have now.
 
 Executors import the program's modules from their source files. So what the program has set since, as in
-`settings.debug = True`, travels with the function or the argument that uses it. Each variable is a name (see
+`settings.debug = True`, is sent with the function or the argument that uses it. Each variable is a name (see
 `Place`) and a pickle, or one of the marks below. `executor/code/module_variables.py` sets them.
 """
 
@@ -30,17 +30,20 @@ DEFINED: Final = b"."
 SAME_AS: Final = b"="
 """The value is the same object as that of the variable whose name follows."""
 MEMBERS: Final = b"#"
-"""The names follow of all variables that are sent for a class or function. The others are as imported."""
+"""Precedes the names of the sent attributes of a class or function. Others keep their imported values."""
 NOT_SENT: Final = b"!"
 """The value cannot be sent. The name of its type follows, and its hash if it is only too large."""
 CHECKSUM: Final = "?"
-"""Ends the path of a definition whose checksums follow `MEMBERS`. Executors up to 0.5 ignore that form."""
+"""A suffix of `Place.owner`: the entry has the definition's checksums, after a `MEMBERS` mark.
+
+Executors up to version 0.5 ignore such entries.
+"""
 
 MAX_BYTES: Final = 100_000_000
 MAX_PIECE_BYTES: Final = 2_000_000_000
 """The limit for the large arrays of a variable. Above it, executors rely on their own import."""
 MAX_ARGUMENT_BYTES: Final = 1 << 16
-"""The limit for a variable that travels with an argument, and therefore with each call."""
+"""The limit for a variable that is sent with an argument, and therefore with each call."""
 
 set_on_executor: Callable[[Mapping[str, bytes]], None] | None = None
 """Sets the variables that come with an argument. It is None unless this process is an executor."""
@@ -66,7 +69,7 @@ def is_too_large(sent: bytes) -> bool:
 
 
 def _homes(captured: Captured) -> dict[int, Place]:
-    """Return one variable for each object whose identity matters, by the object's id."""
+    """Map the id of each mutable object to one variable that holds it, so that aliases stay one object."""
     places = sorted(captured.variables, key=lambda place: (bool(place.owner), place), reverse=True)
     return {
         id(value): place

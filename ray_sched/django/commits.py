@@ -77,7 +77,7 @@ class _Batch:
         self.tasks: dict[str, tuple[TaskJob, Any]] = {}
         """The job and the `TaskResult` of each task that was not sent yet."""
         self.savepoints = _savepoints_of(opened)
-        """By the alias of each database that has not committed yet."""
+        """The savepoints of each database that has not committed yet, by its alias."""
         self._has_outbox = has_outbox()
         self._rows: list[str] = []
         self._unwritten: list[TaskJob] = []

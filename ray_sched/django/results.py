@@ -1,4 +1,4 @@
-"""Django's `TaskResult` for a job. The job's note has what the job itself does not know."""
+"""Builds Django's `TaskResult` for a job. A `Note`, stored with the job, has the Django-specific data."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Note(NamedTuple):
 
     @classmethod
     def of_task(cls, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], at: datetime | None) -> Note:
-        """Raises TypeError if the arguments are not JSON."""
+        """Return the note for a task that is enqueued. Raises TypeError if the arguments are not JSON."""
         using = {name: getattr(task, name) for name in ("priority", "queue_name", "backend", "run_after")}
         return cls(using, normalize_json(args), normalize_json(kwargs), at)
 

@@ -91,7 +91,10 @@ class OutboxSender:
         return True
 
     def after_commit(self, *, waits: bool) -> None:
-        """Do what is due in the thread that has committed. It must not be in a transaction."""
+        """Flush the unsent rows, or delete the sent ones, if that is due. With `waits`, always flush.
+
+        Call this in the thread that has committed, outside of any transaction.
+        """
         if waits or not self._flushes_at_exit or len(self._unsent) >= MAX_UNSENT:
             self._flush()
         elif time.monotonic() >= self._sent_at + DELETE_S:

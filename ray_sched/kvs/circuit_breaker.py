@@ -27,7 +27,7 @@ CONNECT_S: Final = 1.5
 
 
 class CircuitBreaker:
-    """Only the thread of one `KvsClient` may use it."""
+    """Probes a silent store, to fail requests early. Only the thread of one `KvsClient` may use it."""
 
     def __init__(self, ports: Sequence[tuple[str, int]], silence_s: float, title: str) -> None:
         self._ports = ports

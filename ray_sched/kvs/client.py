@@ -183,8 +183,8 @@ class KvsClient:
     def get_many(self, keys: Iterable[str], known: Mapping[str, int] | None = None) -> Results:
         """Return the lattices of all keys.
 
-        `known` has the timestamps of last-writer-wins values that the caller has. Our store leaves out a
-        value that is still the same.
+        `known` has the timestamps of last-writer-wins values that the caller has. The embedded store leaves
+        out a value that is still the same.
         """
         return self._wait(self.get_many_future(keys, known))
 
@@ -194,7 +194,7 @@ class KvsClient:
         return self._wait(self._submit(self._read_deleted(Operation.get(keys))))
 
     def existing(self, keys: Iterable[str]) -> list[str]:
-        """Return the keys that exist. Our store neither reads nor sends their values."""
+        """Return the keys that exist. The embedded store neither reads nor sends their values."""
         return self._wait(self._submit(self._find(Operation.find(keys))))
 
     def put(self, key: str, lattice: Lattice) -> None:
@@ -231,20 +231,20 @@ class KvsClient:
     def put_bytes(self, key: str, value: bytes) -> None:
         """Write a last-writer-wins key.
 
-        Our store always takes the new value. In Anna, a value that another client wrote shortly
+        The embedded store always takes the new value. In Anna, a value that another client wrote shortly
         before may win.
         """
         self._wait(self.put_bytes_future(key, value))
 
     def put_expiring(self, key: str, value: bytes, ttl_s: int) -> None:
-        """Write a last-writer-wins key, which our store removes after `ttl_s` seconds."""
+        """Write a last-writer-wins key, which the embedded store removes after `ttl_s` seconds."""
         self._wait(self.put_future(key, self.last_write(key, value), ttl_s, replaces=True))
 
     def get_future(self, key: str, wait_s: float = 0.0) -> Future[Lattice | None]:
         """Return a future of the key's lattice.
 
-        If the key does not exist, our store answers as soon as it does, or after `wait_s` seconds. That wait
-        is at most half the time-out.
+        If the key does not exist, the embedded store answers as soon as it does, or after `wait_s` seconds.
+        That wait is at most half the time-out.
         """
         wait_ms = int(min(wait_s, self._timeout_s / 2) * 1000)
         return self._submit(self._read_one(key, wait_ms))
@@ -257,9 +257,9 @@ class KvsClient:
     ) -> Future[None]:
         """Merge a lattice into the key's value, and return a future of the write.
 
-        With `ttl_s`, our store removes the key after that many seconds. With `replaces`, a last-writer-wins
-        lattice replaces our store's value whatever its timestamp. Our store writes nothing if it has the key
-        `unless`.
+        With `ttl_s`, the embedded store removes the key after that many seconds. With `replaces`, a
+        last-writer-wins lattice replaces the embedded store's value whatever its timestamp. The embedded
+        store writes nothing if it has the key `unless`.
         """
         if _is_large(lattice):
             return self._submit(
@@ -283,7 +283,7 @@ class KvsClient:
         return LWW(self._timestamps.next(key), value)
 
     def take_silence(self, seconds: float) -> bool:
-        """Return whether the store has answered nothing for this time since a request. That counts once."""
+        """Return whether the store has been silent for `seconds` since a request. If so, reset the timer."""
         is_silent = time.monotonic() >= self._silent_since + seconds
         if is_silent:
             self._silent_since = math.inf

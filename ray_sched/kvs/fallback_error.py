@@ -18,7 +18,10 @@ BELOW_RESULTS: Final = LOWEST + 1
 
 
 def fallback_errors(to: Destination, value: bytes) -> dict[str, Lattice]:
-    """Return the lattices with an error value, by key: also the call's id, where a client of 0.2 looks."""
+    """Return the lattices to write for an error value, by store key.
+
+    The keys are the result key and, for a direct response, the call's id, which clients of version 0.2 read.
+    """
     errors: dict[str, Lattice] = {to.call_id: LWW(LOWEST, value)} if to.reply_to else {}
     errors[to.key] = MultiCausal({}, {}, frozenset([value])) if to.causal else LWW(LOWEST, value)
     return errors

@@ -177,7 +177,7 @@ class KvsServer:
             context.destroy(0)
 
     def _turn(self, readiness: Readiness, storage: zmq.Socket[bytes]) -> None:
-        """Wait for requests or for the next due time, and do what there is to do."""
+        """Run one iteration of the server's loop: wait, serve requests, and handle due timers."""
         due = min(self._waiting.next_end(), self._clean_up_at)
         ready, _ = readiness.wait(max(0.0, due - time.monotonic()))
         self._changes.renew()
@@ -329,7 +329,7 @@ class KvsServer:
         return size > self._small_budget_bytes or (isinstance(lattice, LargeLWW) and size > PART_BYTES)
 
     def _offer(self, answer: anna.KeyTuple, lattice: Lattice, payload: bytes) -> None:
-        """Let the client read a value in parts. An LWW lattice needs no `payload`."""
+        """Start a download in parts, and announce it in `answer`. An LWW lattice needs no `payload`."""
         if isinstance(lattice, LargeLWW):
             answer.transfer, answer.parts = self._downloads.add_stored(lattice.stored), lattice.stored.parts
         elif isinstance(lattice, LWW):

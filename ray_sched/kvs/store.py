@@ -42,7 +42,7 @@ MAX_RESULTS: Final = 1 / 16
 MAX_FUNCTIONS: Final = 1 / 4
 """The share for large functions that expire: clients register them again if they are missing."""
 MAX_WITH_GIVEN: Final = 1 / 2
-"""A large argument is refused if it would fill the store beyond this share. It can travel in a message."""
+"""A large argument is refused if it would fill the store beyond this share. It can be sent in a message."""
 MIN_RECHECK_S: Final = 10.0
 MAX_RECHECK_S: Final = 3600.0
 """The limits of the delay before an expired key that a job needs is checked again.
@@ -56,7 +56,7 @@ class StoreFullError(KvsError):
 
 
 class _Share:
-    """The sizes of values that may take only a part of the store, by key; the oldest first."""
+    """A quota for one category of values, such as results. It tracks their sizes by key, oldest first."""
 
     def __init__(self, max_bytes: float) -> None:
         self._max_bytes = max_bytes
@@ -402,7 +402,7 @@ class Store:
         self.bytes += added
 
     def _limit(self, key: str) -> None:
-        """Count the key if it belongs to a share."""
+        """Update the size of a key in its quota (`_Share`), if it has one."""
         if share := self._share_of(key):
             before = share.set(key, self._limited_bytes(key))
             self.on_failure(partial(share.set, key, before))
@@ -413,9 +413,7 @@ class Store:
         return self._results if key.startswith(RESULTS) else None
 
     def _limited_bytes(self, key: str) -> int:
-        """Return the bytes that count against a key's share: 0 if it is gone, or a lasting or small
-        function.
-        """
+        """Return a key's size for its quota. Of functions, only large ones that expire count."""
         value = self._values.get(key)
         if value is None:
             return 0

@@ -389,7 +389,7 @@ class StoreFile:
                 raise DiskFullError(f"the disk of {self.path} is full")
 
     def _keep_reserve(self) -> None:
-        """Allocate the space for deleting, as far as there is any."""
+        """Reserve disk space, if possible, so that keys can still be deleted when the disk is full."""
         with suppress(OSError):
             _allocate(f"{self.path}-wal", 0)
         try:

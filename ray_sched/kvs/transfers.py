@@ -44,7 +44,7 @@ class Uploads:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._uploads: OrderedDict[str, _Upload] = OrderedDict()
-        """The one that was used last is at the end."""
+        """By transfer id, the most recently used last."""
         self._finished = BoundedDict[str, None](MAX_FINISHED)
         self._bytes = 0
 
@@ -137,7 +137,7 @@ class Downloads:
     def __init__(self, large: LargeValues) -> None:
         self._large = large
         self._downloads: OrderedDict[str, _Download] = OrderedDict()
-        """The one that was used last is at the end."""
+        """By transfer id, the most recently used last."""
         self._bytes = 0
 
     def add(self, parts: Sequence[bytes], own_bytes: int = 0) -> str:

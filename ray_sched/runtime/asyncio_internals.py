@@ -32,7 +32,10 @@ class MovableLoop(asyncio.SelectorEventLoop):
         self._thread_id = None
 
     def on_former_thread_ended(self) -> None:
-        """Undo the end of `run_forever` in a former thread, and run the callbacks that it has added."""
+        """Mark the loop as running again, after `run_forever` has returned in a thread that left it.
+
+        This also wakes the loop, so that it runs the callbacks which that thread has added.
+        """
         with contextlib.suppress(RuntimeError):  # the loop is closed
             self.call_soon_threadsafe(lambda: setattr(self, "_thread_id", threading.get_ident()))
 

@@ -73,7 +73,7 @@ def _class_of(error: BaseException) -> type[BaseException]:
 
 
 def _taken_apart(error: BaseException) -> tuple[Any, tuple[Any, ...], Any, Factory | None]:
-    """Return the arguments of which `_with_type` makes an equal error."""
+    """Return an error's class, arguments, state and factory, from which `_with_type` rebuilds it."""
     kind = _class_of(error)
     try:
         reduce = copyreg.dispatch_table.get(kind)

@@ -60,7 +60,7 @@ on_warning: Callable[[str], None] | None = None
 
 @dataclass(eq=False)
 class Caller:
-    """A function that runs here."""
+    """The context of a function that is running on this executor, and may make nested calls."""
 
     depth: int
     """The depth of its own call."""
@@ -144,9 +144,9 @@ def run(function: Caller, work: Callable[[], T]) -> T:
 
 @contextmanager
 def lending(function: Caller) -> Iterator[None]:
-    """Let the threads that a function starts make nested calls, while it runs beside others of its kind.
+    """Let threads that a function starts make nested calls, while several calls run concurrently.
 
-    Nobody knows which of these has started a thread. So the thread gets no call's id, output or locks.
+    It is unknown which call has started such a thread. So the thread gets no call's id, output or locks.
     """
     anonymous = replace(function, requests=())
     _running.insert(0, anonymous)
@@ -157,7 +157,7 @@ def lending(function: Caller) -> Iterator[None]:
 
 
 def disregard(requests: Sequence[Any]) -> None:
-    """Let threads that functions start prefer all other functions to the one that runs these calls."""
+    """Make the function that runs these calls the last choice of `current` for user-started threads."""
     for function in _running.copy():
         if function.requests is requests:
             _running.remove(function)
@@ -165,7 +165,7 @@ def disregard(requests: Sequence[Any]) -> None:
 
 
 def work_for_no_function() -> None:
-    """Let the present context call and print as a program does, whichever function runs in this process."""
+    """Detach the current context from any running function: its calls and prints count as a program's."""
     caller.set(Caller(-1, nullcontext))
 
 
@@ -320,7 +320,10 @@ _awaiting: set[ExitStack] = set()
 
 
 class Awaited(Generic[T]):
-    """Awaits something that a call delivers. A function with its own event loop lends capacity meanwhile."""
+    """Wraps an awaitable that depends on a call.
+
+    If a synchronous function awaits it in its own event loop, the executor may run deeper calls meanwhile.
+    """
 
     def __init__(self, work: Awaitable[T]) -> None:
         self._work = work

@@ -25,7 +25,7 @@ def using(variable: ContextVar[T], value: T) -> Iterator[None]:
 
 
 class Placeholder:
-    """What a client gets if it reads its own arguments to pickle them anew."""
+    """Represents a future when a client unpickles its own arguments, in order to pickle them again."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -35,5 +35,8 @@ class Placeholder:
 
 
 def result_of(name: str) -> Any:
-    """Stored jobs name this function."""
+    """Unpickle a future: return its result, or a `Placeholder` if `reading` is not set.
+
+    The pickles of stored jobs refer to this function by name.
+    """
     return (reading.get() or Placeholder)(name)

@@ -35,8 +35,10 @@ def are_on() -> bool:
 
 
 def of_call(what: str, future: Future[Any]) -> str:
-    """Begin the span of a call, which ends with its future. Return what the call carries; "" without traces,
-    as with OTEL_SDK_DISABLED."""
+    """Start the span of a call, which ends with its future. Return the trace context to send with it.
+
+    Returns "" if tracing is off, as with OTEL_SDK_DISABLED.
+    """
     span = trace.get_tracer(_NAME).start_span(f"call {what}", kind=trace.SpanKind.CLIENT)
     future.add_done_callback(lambda _: span.end())
     carrier: dict[str, str] = {}
@@ -45,14 +47,15 @@ def of_call(what: str, future: Future[Any]) -> str:
 
 
 def carried(traceparent: str) -> str:
-    """Return what a call carries whose caller has this context."""
+    """Return the trace context to send with a call: `traceparent` and the current time."""
     return f"{traceparent} {time.time_ns()}"
 
 
 def of_run(function: str, context: str, is_first: bool) -> AbstractContextManager[OnError | None]:
-    """Return the span of a run, in which the function is called; before the first one, also that of its wait.
+    """Return a context manager for the span in which an executor runs a function.
 
-    The span takes an error that the function raised. There is none for a call without a context.
+    With `is_first`, a span for the call's waiting time is recorded, too. The manager yields a callback that
+    records the function's error. Without a trace context, there is no span, and it yields None.
     """
     return _run(function, context, is_first) if context and are_on() else nullcontext()
 

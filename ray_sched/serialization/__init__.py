@@ -1,1 +1,1 @@
-"""How objects become bytes, and which modules travel with them."""
+"""How objects become bytes, and which modules are sent with them."""

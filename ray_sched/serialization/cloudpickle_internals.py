@@ -69,9 +69,11 @@ def use_in_executor() -> None:
 
 
 def switch_class(cls: type, is_wanted: Callable[[type], bool]) -> None:
-    """Let further pickles of a class load as the wanted one of its earlier copies, or as a new copy.
+    """Choose the class object that later pickles of `cls` load as.
 
-    cloudpickle loads all pickles of a class as one class. Fallback: it still does.
+    cloudpickle loads all pickles of a class as the same object. After this call, it uses an earlier copy for
+    which `is_wanted` is true, or else creates a new copy. If cloudpickle does not track `cls`, nothing
+    changes.
     """
     with suppress(KeyError), _namespace["_DYNAMIC_CLASS_TRACKER_LOCK"]:
         ids = _namespace["_DYNAMIC_CLASS_TRACKER_BY_CLASS"]

@@ -46,7 +46,7 @@ def are_small(texts: Sequence[bytes]) -> bool:
 
 
 def places_in(body: bytes, is_for_dag: bool) -> list[Place]:
-    """Return the arguments in a UTF-8 body. Raises BodyError.
+    """Return the *place* of each argument in a UTF-8 body: its name and byte range. Raises BodyError.
 
     The body of a function is an array of arguments, or an object with their names. That of a DAG is an array,
     or an object with an array for each function. There, an empty place stands before each function's ones.
@@ -77,7 +77,7 @@ class _Reader:
         self._at = 0
         self._places: list[Place] = []
         self._values: list[Any] = []
-        """They stay in memory together, as on the executor."""
+        """The parsed arguments. They are held to use as much memory as they will on the executor."""
         self._counted = self._counted_bytes = 0
 
     def places(self, is_for_dag: bool) -> list[Place]:

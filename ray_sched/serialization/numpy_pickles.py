@@ -37,9 +37,10 @@ def for_numpy_1(body: bytes) -> bytes:
 
 
 def _strings_at(body: bytes, candidates: set[int]) -> list[tuple[int, int]]:
-    """Return the candidates at which the name of a module begins, each with the place of its frame, or 0.
+    """Return those `candidates` (offsets in a pickle) at which a module name starts, as opposed to data.
 
-    The others are within data. Reading ends after the last candidate, which usually is near the start.
+    Each comes with the offset of its pickle frame, or 0. Reading ends after the last candidate, which usually
+    is near the start.
     """
     places, frame, frame_end, last = [], 0, 0, max(candidates)
     pending: tuple[int, int] | None = None

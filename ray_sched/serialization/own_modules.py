@@ -1,6 +1,6 @@
 """Which modules belong to the program, and which ones are installed?
 
-Executors import installed modules. The program's own ones travel to them as source files (see
+Executors import installed modules. The program's own ones are sent to them as source files (see
 `code/sources.py`). A module is installed if it lies where Python or a package manager puts packages, or if
 it is compiled, since then there is no source to send. All others are the program's own: modules beside the
 script, packages in the working directory or on `PYTHONPATH`, and projects that are installed as editable.
@@ -33,7 +33,7 @@ _own: tuple[list[str], list[ModuleType], list[Any]] = [], [], []
 """The program's loaded modules: their names, the modules, and the specs from which they were loaded."""
 _spec_of: Final = attrgetter("__spec__")
 _count = -1
-"""How many modules there were."""
+"""The size of `sys.modules` at the latest `find`."""
 _version = 0
 _tops: set[str] = set()
 """The program's top-level modules, besides those that it has registered with cloudpickle."""

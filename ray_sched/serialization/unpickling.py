@@ -5,7 +5,7 @@ attributes into the program's class. So an object that a program stored the day 
 of another class, and `isinstance` and `except` would fail. Here the program's own class is used, as it is.
 So is a function of the program's script, if it has the same code.
 
-Byte code of another version of Python would end this process. So functions with such code raise an error when
+Bytecode of another version of Python would end this process. So functions with such code raise an error when
 they are called.
 """
 
@@ -60,7 +60,7 @@ _names_of: Final[WeakKeyDictionary[type, list[str]]] = WeakKeyDictionary()
 
 @dataclass
 class SentCode:
-    """What some pickles have brought with its code."""
+    """The classes and functions that were unpickled by value, as collected by `recording`."""
 
     classes: SentClasses = field(default_factory=list)
     of_script: dict[str, Any] = field(default_factory=dict)
@@ -76,7 +76,7 @@ _thread: Final = _Thread()
 
 @contextlib.contextmanager
 def recording() -> Iterator[SentCode]:
-    """Collect what this thread unpickles with its code."""
+    """Collect the classes and functions that this thread unpickles by value within the block."""
     before = _thread.recorded
     _thread.recorded = recorded = SentCode()
     try:
@@ -122,7 +122,10 @@ def module_of(name: str) -> ModuleType | None:
 
 
 def _refusing(*code: Any) -> CodeType:
-    """Return what stands for bytecode of the executors' Python. The arguments are those of `CodeType`."""
+    """Return code that raises an error, to replace bytecode of another Python version.
+
+    The arguments are those of `CodeType`.
+    """
     name, free_variables = code[11], code[-2]
     return _refuse.__code__.replace(co_name=name, co_freevars=free_variables)
 
@@ -152,7 +155,10 @@ def _on_made(path: str, obj: Any) -> None:
 
 
 def _has_parents(cls: type, parents: tuple[Any, ...]) -> bool:
-    """Return False if an earlier pickle has made a class with another version of the program's modules."""
+    """Return whether a class has the same base classes and metaclass as in its pickle (`parents`).
+
+    They differ if an earlier pickle has created the class with another version of the program's modules.
+    """
     sent = {(each.__module__, each.__qualname__): each for each in resolve_bases(parents)}
     return all(
         sent.get((each.__module__, each.__qualname__), each) is each for each in (type(cls), *cls.__bases__)

@@ -338,7 +338,7 @@ def is_same(obj: Any, raw: bytes) -> bool:
 
 
 def forms_of(obj: Any) -> list[bytes]:
-    """Return an object as the different versions of our and the Cloudburst programs serialize it.
+    """Return an object as the different versions of ray_sched and Cloudburst serialize it.
 
     Cloudburst executors compare these bytes. Raises what pickling the object raises.
     """

@@ -36,7 +36,10 @@ def is_failing(release: AppRelease) -> bool:
 
 
 class AppHealth:
-    """`releases` asks the Scheduler for all releases, and may raise RaySchedError."""
+    """Tells whether an app's live release is failing.
+
+    `releases` asks the Scheduler for all releases, and may raise RaySchedError.
+    """
 
     def __init__(self, releases: Callable[[], Sequence[AppRelease]]) -> None:
         self._releases = SharedAnswer(

@@ -20,7 +20,10 @@ QUIET_S: Final = 15.0
 
 
 class PieceResponse(StreamingResponse):
-    """Sends `filler` whenever `content` is quiet. `stop` is called at the end, also if the client leaves."""
+    """A streaming response that sends `filler` as a keep-alive while `content` yields nothing.
+
+    `stop` is called at the end, also if the client disconnects.
+    """
 
     def __init__(
         self, content: AsyncIterator[bytes], media_type: str, filler: bytes, stop: Callable[[], None]

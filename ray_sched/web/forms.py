@@ -28,7 +28,7 @@ _PIECE_BYTES: Final = 1 << 14
 _CHARSET: Final = re.compile(
     rb"utf-?(8|16|32)(-?[bl]e)?|(iso|windows|cp|latin|euc|gb|big5|koi8|shift)[\w-]*", re.IGNORECASE
 )
-"""Python has further codecs that are no character sets. Some of them take quadratic time."""
+"""The allowed character sets. Python has other codecs, too, and some take quadratic time."""
 _DEFAULT_LABEL: Final = b"iso-8859-1"
 """HTTP libraries give this label to parts whose character set they do not know."""
 _ENCODED_FORM: Final = re.compile(rb"[\w%+*.~=&-]+")

@@ -84,7 +84,7 @@ class GroupView:
         return report._replace(progress=progress and Progress(**progress))
 
     def runs_after(self, numbers: Mapping[str, int], most: int) -> dict[str, list[FinishedRun]]:
-        """Return the latest runs of executors by role, after the run of a number."""
+        """Return each executor's latest runs, by role: those after its serial number in `numbers`."""
         return self._ask("runs_after", {role: (number, most) for role, number in numbers.items()})
 
     def why(self, name: str) -> dict[str, ActorTrace]:

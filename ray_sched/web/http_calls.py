@@ -329,7 +329,7 @@ class _Watch:
             each.cancel()
 
     def explained(self, problem: ProblemError) -> ProblemError:
-        """Return the problem of the app if the call was cancelled for it; else this one."""
+        """Return the app's failure if that is why the call was cancelled; otherwise return `problem`."""
         return self._problem if self._problem and problem.is_cancelled else problem
 
     def _begin(self) -> None:

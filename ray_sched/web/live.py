@@ -72,7 +72,10 @@ class Live:
         return self._described(status, now)
 
     def _move_start(self, now: float) -> None:
-        """Let the rates begin at a report, because each report counts the calls since the one before."""
+        """Advance the start of the time window for rates.
+
+        It is aligned with an earlier report, because each report counts the calls since the previous one.
+        """
         self._reported_at.append(now)
         self._since = max(self._since, min(now - RATE_S, self._reported_at[0]))
         while len(self._reported_at) > 1 and self._reported_at[1] <= now - RATE_S:

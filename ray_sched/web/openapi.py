@@ -285,7 +285,7 @@ def _function(name: str, signature: Signature) -> dict[str, Any]:
 
 
 def own_parameters(signature: Signature) -> tuple[str, ...]:
-    """Return the names in a query that are no arguments of this function."""
+    """Return the query parameters that the HTTP API reads itself, and does not pass to this function."""
     for each in signature.get("parameters", ()):
         if each["kind"] == "VAR_KEYWORD" or (each["kind"] in NAMED and each["name"] == AFFINITY):
             return tuple(name for name in OWN_PARAMETERS if name != AFFINITY)
@@ -355,7 +355,7 @@ def _by_name(signature: Signature) -> dict[str, Any]:
 
 
 def _in_query(signature: Signature) -> list[dict[str, Any]]:
-    """Return the parameters that one of the `_bodies` cannot have. The query may have any other, too."""
+    """Describe the arguments that need a query parameter, because some body format cannot hold them."""
     needed = _required(signature, "KEYWORD_ONLY") if _required(signature, "POSITIONAL_ONLY") else []
     beside_bytes = signature["parameters"][1:] if first_takes_bytes(signature) else []
     found = {

@@ -23,7 +23,7 @@ _WITH_SCHEMA: Final = (
 _WITH_LIST: Final = ("allOf", "anyOf", "oneOf", "prefixItems")
 _WITH_NAMES: Final = ("dependentSchemas", "patternProperties", "properties")
 _LEFT_OUT: Final = ("definitions", "dependencies", "externalDocs", "xml")
-"""Like the keywords with a dollar sign, these have rules of their own."""
+"""Keywords that are dropped from schemas, like those with a `$`, because special rules apply to them."""
 
 
 @functools.cache
@@ -54,7 +54,7 @@ def changed(schema: Any, change: Callable[[dict[str, Any]], dict[str, Any]]) -> 
 
 
 def with_references(schema: Any, start: str) -> Any:
-    """Return a clean schema whose references have another start than `OWN`."""
+    """Return a copy of a cleaned schema in which each `$ref` has the prefix `start` instead of `OWN`."""
 
     def change(part: dict[str, Any]) -> dict[str, Any]:
         if "$ref" in part:

@@ -8,7 +8,7 @@ from typing import Final
 RATE_S: Final = 5.0
 """Rates are averages over about this time, so that they follow the load."""
 WINDOW_S: Final = 60
-"""Percentiles need more calls."""
+"""The time window for percentiles, which need more calls than rates do."""
 _SHORTEST_S: Final = 0.01
 
 

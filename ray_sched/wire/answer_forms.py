@@ -43,7 +43,7 @@ def running(progress: cb.Progress) -> bytes:
 
 
 def stored_key(answer: bytes) -> str:
-    """Return the store key that `stored_at` got; "" for other answers. Raises BadMessageError."""
+    """Return the store key in an answer from `stored_at`; "" for other answers. Raises BadMessageError."""
     return parse_text("key", answer[len(STORED) :]) if answer.startswith(STORED) else ""
 
 

@@ -131,7 +131,7 @@ class Authenticator:
     # --- the thread ---
 
     def _run(self) -> None:
-        """If this fails, no further request gets a reply, so nobody else is admitted."""
+        """Answer authentication requests until `close`. If this thread fails, no new peer is admitted."""
         busy: set[_Monitor] = set()
         try:
             while not self._is_closed:
@@ -157,7 +157,7 @@ class Authenticator:
                 yield monitor
 
     def _advance(self, monitor: _Monitor) -> bool:
-        """Do what can be done for the requests of a socket. Return whether some are left."""
+        """Check a socket's new connections, and reply to its requests. Return whether some still wait."""
         monitor.read_events()
         if monitor.is_stopped:
             del self._monitors[monitor.domain], self._watched[monitor.events]

@@ -1,4 +1,4 @@
-"""A block: consecutive items of a map, which travel and wait as one record.
+"""A block: consecutive items of a map, which are sent and queued as one record.
 
 A client sends a block under an id of its own, the *root*. Item 7 is the call `ROOT+7`. The Ingress splits
 blocks as it needs, and each part has the id of its first item. A part with one item is an ordinary call.

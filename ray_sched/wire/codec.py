@@ -2,9 +2,9 @@
 
 A refused request gets a `GenericResponse` with one of the Cloudburst error codes. The reason in words would
 change the bytes that Cloudburst clients expect, so it is a second part of the reply, for clients that ask for
-it: ours add `WANTS_REASON` to their requests as a second part. A Cloudburst scheduler fails at such a part.
-So a native client first sends a connect request with `WANTS_REASON` as its only part. Only a native scheduler
-adds a second part to the reply.
+it: native clients add `WANTS_REASON` to their requests as a second part. A Cloudburst scheduler fails at such
+a part. So a native client first sends a connect request with `WANTS_REASON` as its only part. Only a native
+scheduler adds a second part to the reply.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ GOODBYE: Final = b"ray_sched:goodbye "
 BATCH_CALLS: Final = 500
 """The most calls in one request."""
 BATCH_BYTES: Final = 30_000
-"""A message with this many bytes is full. A larger call travels alone."""
+"""A message with this many bytes is full. A larger call is sent alone."""
 MAX_UNREAD_ITEMS: Final = 256
 """A generator blocks while this many of its items are unread."""
 MAX_UNREAD_BYTES: Final = 1 << 22
@@ -217,7 +217,7 @@ def refusal(error: Exception) -> Reply:
 
 
 def advised(reason: str, advice: bytes) -> errors.UnknownInputError:
-    """Return the refusal of a call with a serialized `Advice`."""
+    """Return an error that refuses a call. Its serialized `Advice` tells the client how to resend it."""
     error = errors.UnknownInputError(reason)
     error.advice = advice
     return error

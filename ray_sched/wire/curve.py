@@ -185,7 +185,10 @@ class AdmittedKeys:
 
 
 def _is_readable_by_others(file: Path) -> bool:
-    """Root may give a file to another group. Kubernetes does that with secrets."""
+    """Return whether a key file's permissions are too open.
+
+    A file that root owns may be readable by another Unix group, because Kubernetes mounts secrets that way.
+    """
     found = file.stat()
     is_from_root = found.st_uid == 0 and found.st_gid != 0
     return bool(found.st_mode & (0o037 if is_from_root else 0o077))

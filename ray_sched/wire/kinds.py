@@ -1,8 +1,10 @@
-"""The kinds of executors in messages.
+"""The names of executor kinds, as they appear in messages.
 
-Cloudburst programs know two. The settings may add others, and each release is one. The kind of an app's
-release has its name and number, as in `shop@3`. That of a nameless release has its id and a kind of the
-settings, as in `predict~5d41402abc4b@gpu`.
+Cloudburst knows only `cpu` and `gpu`. The settings may add kinds, and each release is a kind, too. That of an
+app's release has the app's name and the release's number, as in `shop@3`.
+
+A *nameless release* runs functions with `setup` outside apps. Its kind consists of its id and a configured
+kind, as in `predict~5d41402abc4b@gpu`.
 """
 
 from __future__ import annotations
@@ -44,18 +46,22 @@ def is_nameless(kind: str) -> bool:
 
 
 def parts_of(nameless: str) -> tuple[str, str]:
-    """Return the arguments from which `of_nameless` has made a kind."""
+    """Split the kind of a nameless release into the release's id and the configured kind."""
     release, _, kind = nameless.partition(_RELEASE_MARK)
     return release, kind
 
 
 def without_nameless(kind: str) -> str:
-    """Return the kind in the settings for that of a nameless release, and other kinds as they are."""
+    """Return the configured kind on which a nameless release runs. Return any other kind unchanged."""
     return parts_of(kind)[1] if is_nameless(kind) else kind
 
 
 def of_extra(kind: str) -> str:
-    """Return the name under which the extra executors of a kind are counted. It is no kind itself."""
+    """Return the name under which the extra executors of a kind are counted. It is no kind itself.
+
+    Extra executors take calls that cannot share a process with running ones
+    (`core/placement/displaced_calls.py`).
+    """
     return f"extra {kind}"
 
 

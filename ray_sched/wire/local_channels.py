@@ -70,7 +70,7 @@ class LocalChannel:
         self._lock = threading.RLock()  # a destructor may send while this thread does
         """Guards `_unsent` against the writer thread."""
         self._unsent: deque[bytes | memoryview] = deque()
-        """What is not in the socket yet. The thread that has added the first entry sees to all of them."""
+        """The frames that wait for the socket. The thread that adds the first one gets all of them sent."""
         self._writer: threading.Thread | None = None
         """The thread that sends what did not fit into the socket."""
 
@@ -138,7 +138,7 @@ class LocalChannel:
                     socket.sendall(frames[0] if len(frames) == 1 else b"".join(frames), _NO_SIGNAL)
 
     def _take_turn(self, sent: int) -> list[bytes | memoryview]:
-        """Remove the frames that the writer has sent, and return the next ones. With none, it has to end."""
+        """Drop the `sent` frames, and return the unsent ones. If there are none, the writer thread exits."""
         with self._lock:
             for _ in range(min(sent, len(self._unsent))):
                 self._unsent.popleft()

@@ -7,7 +7,10 @@ from typing import NamedTuple
 
 
 class Membership(NamedTuple):
-    """Addresses are `HOST`, or `HOST:PORT` on high ports. Groups up to version 0.4 leave all fields empty."""
+    """A group's address, its primary and the live members.
+
+    Addresses are `HOST`, or `HOST:PORT` on high ports. Groups up to version 0.4 leave all fields empty.
+    """
 
     address: str = ""
     """The group's own address. A client may have reached it at another one, through a load balancer."""

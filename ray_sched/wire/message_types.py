@@ -1,7 +1,7 @@
-"""The types of our own messages (`calls.proto`, `jobs.proto`).
+"""The types of the native messages (`calls.proto`, `jobs.proto`).
 
-A message of the Cloudburst protocol has one part, and its port says what it is. One of ours has its type as a
-second part. Only `ANSWERS` is the first part, in the place of a call's id (see `answer_forms.py`).
+A message of the Cloudburst protocol has one part, and its port says what it is. A native one has its type as
+a second part. Only `ANSWERS` is the first part, in the place of a call's id (see `answer_forms.py`).
 """
 
 from __future__ import annotations

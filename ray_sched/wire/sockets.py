@@ -69,7 +69,7 @@ def destroy_after(error: BaseException, context: zmq.Context[Socket]) -> None:
 
 
 def keep_alive(connection: sockets.socket) -> None:
-    """Do the same for a TCP socket outside of ZeroMQ. A listener's connections inherit it."""
+    """Turn on TCP keep-alive for a socket outside of ZeroMQ. A listener's connections inherit it."""
     connection.setsockopt(sockets.SOL_SOCKET, sockets.SO_KEEPALIVE, 1)
     for name, value in KEEP_ALIVE.items():
         if (option := getattr(sockets, f"TCP_{name}", None)) is not None:  # macOS lacks the first

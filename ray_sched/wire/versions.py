@@ -19,12 +19,15 @@ class Versions(NamedTuple):
 
     @classmethod
     def here(cls) -> Versions:
-        """Raises PackageNotFoundError if the package is only on the path, as it may be for programs."""
+        """Return this process's versions of Python and ray_sched.
+
+        Raises PackageNotFoundError if ray_sched is on the path without being installed.
+        """
         return cls(PYTHON, ray_sched.__version__)
 
     @classmethod
     def parse(cls, text: str) -> Versions | None:
-        """Return None for a group that does not name its versions."""
+        """Parse the versions in a connect reply. Return None if the group does not name them."""
         parts = text.split(" ")
         return cls(*parts[:2]) if len(parts) > 1 else None  # later versions may add more
 

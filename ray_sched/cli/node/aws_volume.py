@@ -121,7 +121,7 @@ class StoreVolume:
         return {**volume, "Tags": tags}
 
     def _is_available(self, volume_id: str) -> bool:
-        """Raises VolumeError if a machine has the volume, and is not about to release it."""
+        """Return whether a volume can be attached. Raises VolumeError if another machine keeps it."""
         # A filter finds nothing, where an id would be an error, while AWS does not list a new volume yet.
         volumes = self._ec2.describe_volumes(Filters=_filters({"volume-id": [volume_id]}))["Volumes"]
         holders = [holder for volume in volumes for holder in _holders(volume)]

@@ -72,7 +72,10 @@ def _program() -> list[str]:
 
 
 def _runs_already(node: Node, saved: Path) -> bool:
-    """Return whether a restart would change nothing. After each start of the head, Ray asks for one."""
+    """Return whether the node already runs with this definition and Python environment.
+
+    A restart is then skipped. Ray asks for one after each start of the head node.
+    """
     try:
         python = os.fsdecode(Path(f"/proc/{running_pid()}/cmdline").read_bytes()).partition("\0")[0]
         has_same_packages = os.path.dirname(python) == os.path.dirname(sys.executable)

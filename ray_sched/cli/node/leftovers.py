@@ -1,4 +1,6 @@
-"""Stops a Ray node that has our ports but no `node run`: that has crashed, or version 0.4 started the node.
+"""Stops a leftover Ray node: one that holds ray_sched's ports without a `ray-sched node run` process.
+
+That happens if the process has crashed, or if version 0.4 started the node.
 
 `ray stop` would end every Ray process of the machine, also those of other clusters.
 """

@@ -71,7 +71,7 @@ def running_pid() -> int:
 
 
 def has_crashed() -> bool:
-    """Return whether the latest `run` was killed. Otherwise it has emptied its lock file."""
+    """Return whether the latest `run` was killed. A clean exit would have emptied its lock file."""
     return not running_pid() and bool(node_file(_LOCK).read_text())
 
 
@@ -133,7 +133,7 @@ def _run_head(ray: RayCommand, config: Config) -> int:
 
 
 def _first_value(file: Path, value: str) -> str:
-    """Return what the first start has written to a file beside the store. Raises ConfigError."""
+    """Return the text of a file, after creating it with `value` if it is missing. Raises ConfigError."""
     try:
         if not file.exists():
             write_once(file, value)

@@ -1,4 +1,4 @@
-"""Takes the scheduler's answers, and ends the futures with them."""
+"""Handles the scheduler's answers (results, errors and progress of calls), and completes the futures."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class AnswerReader:
             raise
 
     def _go_on(self, progress: deque[pb.CallProgress], results: deque[tuple[str, bytes]]) -> None:
-        """Handle the rest of an interrupted message."""
+        """Handle the remaining answers of a message, after an exception such as Ctrl-C."""
         try:
             self._on_answers(progress, results)
         except BaseException:
@@ -156,7 +156,10 @@ class AnswerReader:
             self.wait_for_key(call, place.key)
 
     def _on_order(self, id: str, call: PendingCall | None, order: bytes) -> None:
-        """Move or free the large arguments of a call, which may have ended here."""
+        """Carry out the scheduler's request to move or free a call's large arguments.
+
+        `call` is None if the call is no longer pending in this client.
+        """
         arguments = self._large_arguments
         if order == answer_forms.FREE:
             arguments.free(id, call)

@@ -118,7 +118,10 @@ class AnswerStream:
             self._plan()
 
     def confirm(self, wait_s: float = 0.0) -> None:
-        """Confirm what has come. The reply comes after those to all earlier calls; `wait_s` waits for it."""
+        """Acknowledge the received answers. Wait up to `wait_s` for the scheduler's reply.
+
+        That reply arrives after the replies to all calls that were sent earlier.
+        """
         incoming, self._unconfirmed_bytes = self._streams[self.id], 0
         if self.is_muted:
             return
@@ -165,7 +168,10 @@ class AnswerStream:
         return incoming
 
     def _plan(self) -> None:
-        """Start the timer. If two threads start one each, only one of them is renewed."""
+        """Start the timer for the next confirmation, unless it runs.
+
+        If two threads start one each, only one of them is renewed.
+        """
         if self._is_planned:
             return
         try:
@@ -185,7 +191,7 @@ class AnswerStream:
                 self.check_scheduler(time.monotonic())
 
     def check_scheduler(self, now: float) -> None:
-        """Check that the scheduler replies, and report this program. This happens once in `CHECK_S`."""
+        """Send a heartbeat, which also checks that the scheduler replies. At most once per `CHECK_S`."""
         if now < self._next_check or self.is_muted:
             return
         self._next_check = now + CHECK_S

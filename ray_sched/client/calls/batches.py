@@ -224,7 +224,7 @@ class Batches:
 
 
 _Verdicts = tuple[Mapping[str, "list[bytes] | RaySchedError"], Mapping[str, str]]
-"""The reply for each refused call by its id, or for all calls by ""; and the call that each has joined."""
+"""The refusals by call id ("" for all calls), and for each deduplicated call the earlier call's id."""
 _NO_VERDICTS: Final[_Verdicts] = {}, {}
 
 

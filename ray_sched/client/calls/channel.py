@@ -133,9 +133,12 @@ class Channel:
         self._ask(pb.Lookup(names=names), on_reply)
 
     def deepen(self, name: str, depth: int) -> None:
-        """Say that a function may wait for a call that it has not made.
+        """Ask the scheduler to raise a call's nesting depth (see `runtime/nesting.py`).
 
-        This is repeated until the scheduler has it. Otherwise the call might never find an executor.
+        This is needed when a function may wait for a call that it has not submitted.
+
+        The request is repeated until the scheduler accepts it. Otherwise the call might never find an
+        executor.
         """
 
         def on_reply(reply: list[bytes] | RaySchedError) -> None:
@@ -166,7 +169,7 @@ class Channel:
             self._connection.send_request(ports.FUNCTION_CALL, parts, "set a limit", REPLY_S, lambda _: None)
 
     def keep_in_touch(self) -> None:
-        """Report this program now, although it may have no calls."""
+        """Send this program's heartbeat if one is due, even if it has no pending calls."""
         self.answers.check_scheduler(time.monotonic())
 
     def say_goodbye(self) -> None:

@@ -34,7 +34,7 @@ FRESH_S: Final = 1.0
 
 
 class WhenMade(NamedTuple):
-    """A time of the monotonic clock, and `AnswerStream.changes` at that time."""
+    """When a job was submitted: the monotonic time, and the value of `AnswerStream.changes` then."""
 
     at: float
     changes: int
@@ -109,7 +109,7 @@ class Finder:
         return None
 
     def _kept(self, name: str, call: PendingCall) -> Lattice:
-        """Return the result of a call that the scheduler does not know."""
+        """Read the retained result of a call that the scheduler no longer tracks. Raise if there is none."""
         if (result := self._stored.kept(call.future.key or name)) is not None:
             return result
         if not call.is_own:
@@ -162,7 +162,10 @@ class Finder:
         return future
 
     def _is_answer_ahead(self, made: WhenMade | None) -> bool:
-        """Return whether the answer to a job's caller is still to come, because no answer has come since."""
+        """Return whether a job's answer will still arrive without a request.
+
+        That is so if the job was submitted within `FRESH_S`, and no answer has arrived since.
+        """
         now = self.now()
         return made is not None and now.changes == made.changes and now.at < made.at + FRESH_S
 
@@ -188,7 +191,7 @@ class Finder:
             self._channel.answers.on_sent(time.monotonic())
 
     def _pass_on(self, call: PendingCall, ended: Future[Any]) -> None:
-        """End a second future of the same job."""
+        """Copy the outcome of `ended` to the future of `call`, which waits for the same job."""
         future = call.future
         if future.has_ended():
             return

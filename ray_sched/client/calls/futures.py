@@ -23,7 +23,10 @@ CANCEL_S: Final = 2.0
 """How long `cancel_all` waits."""
 POLL_S: Final = 0.05
 ENDING_S: Final = 2.0
-"""A call with a lock that ends within this time has not waited for the calls that it has made."""
+"""How long deadlock detection waits for a call with a lock to finish.
+
+A call that finishes in this time was not waiting for its nested calls.
+"""
 
 
 class Futures:
@@ -34,7 +37,7 @@ class Futures:
     ) -> None:
         operations = Operations(self._receive_until, self._cancel, self._is_running, self._progress_of)
         self.links = connection.host, operations
-        """The last arguments of `Future`."""
+        """The `host` and `operations` arguments for the constructor of `Future`."""
         self._connection = connection
         self._table = table
         self._channel = channel

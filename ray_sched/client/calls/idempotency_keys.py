@@ -151,7 +151,10 @@ class KeyedCalls:
     # --- after a refusal ---
 
     def offer_to_compare(self, call: PendingCall, holder: pb.KeyHolder) -> None:
-        """Send a call again, with an offer to compare its arguments with those of the holder."""
+        """Resend a refused call, and declare that this client will compare the arguments itself.
+
+        `holder` describes the earlier call that has the same idempotency key.
+        """
         self._compare_later(call, holder.hashes)
         self._sender.send_again(call)
 

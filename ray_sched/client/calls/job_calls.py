@@ -1,4 +1,4 @@
-"""What a client does for jobs besides sending them: it names what they need, and forgets them.
+"""The client's support for jobs: declaring the store keys that they need, and lazy futures.
 
 A client keeps nothing of a job from `enqueue`. The job's future asks for the result when it is first used.
 """

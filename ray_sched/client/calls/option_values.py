@@ -133,7 +133,7 @@ class Errors(Values):
         return [f"{error.__module__}:{error.__qualname__}" for error in value] or [_NO_ERRORS]
 
     def from_wire(self, value: Any) -> Any:
-        """Return stand-ins: only the names are sent, and their modules must not be imported here."""
+        """Return dummy exception classes with the sent names. The real modules must not be imported here."""
         names = (name.partition(":") for name in value if name != _NO_ERRORS)
         return tuple(type(name, (Exception,), {"__module__": module}) for module, _, name in names)
 

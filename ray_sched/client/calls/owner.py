@@ -116,7 +116,7 @@ class Calls:
         self._may_move: bool = beside._may_move if beside else bool(routing and contact.follower)
         self._is_ending = False
         self._has_requests_of_member = beside is None
-        """Whether requests may wait here that the next member can take."""
+        """Whether this session may have pending requests that another member can take after a failover."""
         self._is_near = contact.peer.reads_local_files and connection.is_near
         self.table = PendingCalls()
         self.renewals: Renewals = beside.renewals if beside else Renewals(renewals)
@@ -240,7 +240,7 @@ class Calls:
         )
 
     def _on_new_stream(self) -> None:
-        """The scheduler may have restarted, so answers and replies may be lost."""
+        """Resynchronize pending calls with the scheduler, which may have restarted and lost messages."""
         self.finder.resume_all()
         self.large_arguments.check_held()
         self.sender.offer_again()
@@ -254,7 +254,7 @@ class Calls:
     # --- failover ---
 
     def succeed(self, old: Calls, group_address: GroupAddress) -> None:
-        """Prepare to get the plain calls in place of another session. Raises RaySchedError."""
+        """Take over from the session `old` as the one that sends plain calls. Raises RaySchedError."""
         assert self.contact.follower is not None and old.contact.follower is not None
         self.contact.follower.succeed(old.contact.follower, group_address)
         self.sender.is_left = False
@@ -277,7 +277,10 @@ class Calls:
         self.channel.answers.is_muted = True
 
     def abandon(self, is_lost: Callable[[PendingCall], bool]) -> None:
-        """Give up some calls of a lost scheduler. Those that have never left the program are passed on."""
+        """Fail the calls for which `is_lost` is true, because their scheduler is lost.
+
+        Calls that have never left this program move to another session instead.
+        """
 
         def lost() -> list[PendingCall]:
             return [call for call in [*self.table.sent.values()] if is_lost(call)]
@@ -294,7 +297,7 @@ class Calls:
             self.connection.call_later(0.0, fail_accepted)
 
     def end(self, successor: Calls) -> None:
-        """Give up all calls of a lost scheduler, and close the session without a word to it."""
+        """Abandon all calls of a lost scheduler, and close the session without notifying the scheduler."""
 
         def close() -> None:
             self.abandon(lambda call: True)

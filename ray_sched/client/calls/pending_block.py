@@ -81,7 +81,10 @@ class PendingBlock(PendingCall):
                 signal.set_result(b"")
 
     def take(self, first: int, answer: bytes) -> list[Answer]:
-        """Record the answers for the items from `first` on. Return those of items that are calls now."""
+        """Record the answers for the items from position `first` on.
+
+        Returns the answers of the items that have become separate calls. The caller has to deliver these.
+        """
         self.apply("accept")
         answers, others = blocks.items_in(answer), []
         stop = first + len(answers)

@@ -26,7 +26,7 @@ class PrintedLines:
         self._next = 0
 
     def add(self, progress: cb.Progress) -> None:
-        """Write the lines, or pass their record to the program's handlers. Repeated ones count once."""
+        """Write the lines, or pass their log record to the program's handlers. Skip redelivered lines."""
         text = "".join(f"{line}\n" for line in progress.lines[max(0, self._next - progress.number) :])
         self._next = max(self._next, progress.number + len(progress.lines))
         if not text or (progress.HasField("record") and self._context.copy().run(_log, progress.record)):

@@ -25,7 +25,7 @@ class RegisteredCode:
     """
 
     def __init__(self, parent: RegisteredCode | None = None) -> None:
-        """After a fork, this continues from `parent`."""
+        """Start empty, or after a fork with the code of the `parent` process."""
         self.dags: dict[str, Sequence[str]] = parent.dags if parent else BoundedDict(MAX_DAGS)
         """The functions of each DAG."""
         self._bodies: dict[str, bytes] = parent._bodies if parent else {}

@@ -193,7 +193,7 @@ class Router:
         return unless_down(contact.connection.host, contact.follower.hosts if contact.follower else ())
 
     def unless_primary_down(self) -> contextlib.AbstractContextManager[None]:
-        """Return such a context for the primary. Behind a relay, it cannot be probed."""
+        """Like `unless_down`, for the primary. Behind a relay it cannot be probed, so nothing is checked."""
         contact = self.member.contact
         if not contact.joined:
             return self.unless_down()
@@ -206,7 +206,7 @@ class Router:
         self._changes = object()
 
     def on_apps_changed(self) -> None:
-        """Let the member learn what this client has changed at the primary. It does so soon in any case."""
+        """Make the client's member fetch changed apps from the primary now, instead of a little later."""
         if not self.member.takes_all:
             with contextlib.suppress(RaySchedError):
                 catch_up(self.member.connection, REQUEST_S)

@@ -176,7 +176,7 @@ def _awaits_acceptance(call: PendingCall) -> bool:
 
 @functools.cache
 def _of_process(pid: int) -> weakref.WeakSet[ClientShutdown]:
-    """Return the objects of a process. At its exit, those without calls leave after all others."""
+    """Return the set of a process's `ClientShutdown` objects. An exit handler sets `has_left` on all."""
     found = weakref.WeakSet[ClientShutdown]()
 
     def leave_all() -> None:

@@ -3,6 +3,8 @@
 - Calls are made in Dask's order, which finishes one branch before it starts the next.
 - A future is dropped when the last call that needs it is made. Then the scheduler can free its result.
 - A call holds its lock from start to end. So a task with a lock is split from those fused with it.
+
+The *source* of a node provides its value: the future of a call, or a node with literal data.
 """
 
 from __future__ import annotations
@@ -92,7 +94,7 @@ def _value(key: Key, source: Any) -> Any:
 
 
 def _kept(key: Key, source: Any) -> Any:
-    """Return what a persisted collection has for a part. A small result has come to the program already."""
+    """Return the graph entry for a partition after `persist`: a `KeptTask` if large, else the value."""
     from ray_sched.client.graphs.kept_task import KeptTask
 
     if isinstance(source, Future) and source.large is not None:
@@ -105,7 +107,7 @@ def _nested(keys: Any, values: Mapping[Key, Any]) -> Any:
 
 
 def _needs_call(value: Any, is_shared: bool) -> bool:
-    """Return False for data that travels with the tasks that use it."""
+    """Return False for data that is sent with the tasks that use it."""
     from dask.sizeof import sizeof
 
     return isinstance(value, Future) or (is_shared and bool(sizeof(value) >= LARGE_BYTES))
@@ -139,7 +141,7 @@ class _GraphCalls:
         self._ended = queue.SimpleQueue[Future[Any]]()
 
     def run(self, graph: Graph, wanted: Iterable[Key]) -> dict[Key, Any]:
-        """Return the sources of some keys, when all calls have ended."""
+        """Run a graph until all its calls have finished. Return the source of each `wanted` key."""
         own_modules.find()
         sources = self._sources
         uses = Counter(itertools.chain(wanted, *[node.dependencies for node in graph.values()]))
@@ -159,7 +161,7 @@ class _GraphCalls:
         self._client.calls.futures.cancel_all(futures)
 
     def _add(self, key: Key, node: Any, is_shared: bool) -> None:
-        """Give a node its source."""
+        """Record the source of a node. For a task, this adds a call."""
         sources = self._sources
         if not sources.keys() >= node.dependencies:
             self._send_batch()
@@ -175,7 +177,7 @@ class _GraphCalls:
         self._count_with(key, sources[key])
 
     def _count_with(self, key: Key, source: Any) -> None:
-        """Let a node without a call of its own end together with its source."""
+        """Count a node that needs no call as finished, for the progress bar, once its source is done."""
         if isinstance(source, Future) and source in self._open:
             self._aliases.setdefault(source, []).append(key)
         else:

@@ -1,4 +1,7 @@
-"""The node for a large part of a persisted collection. Import this module only when Dask is in use."""
+"""The Dask node for a large partition that `persist` has left on the executors.
+
+Import this module only when Dask is in use.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,10 @@ class KeptTask(Task):
 
     @property
     def block_fusion(self) -> bool:
-        """Dask's `clone` gives a task another key in the graph, but not in the task. Fusing it would fail."""
+        """Tell Dask not to fuse this task with others.
+
+        Fusion would fail after Dask's `clone`, which changes a task's key in the graph, but not in the task.
+        """
         return True
 
     def result(self) -> Any:

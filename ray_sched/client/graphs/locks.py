@@ -94,14 +94,20 @@ def _leaves(arguments: Iterable[Any]) -> Iterator[Any]:
 
 
 class JoinedLocks:
-    """A call has one lock. So if a task has several, they count as one for the rest of its graph."""
+    """Merges locks, because a call can hold only one.
+
+    If a task needs several locks, they are treated as one lock for the rest of its graph.
+    """
 
     def __init__(self) -> None:
         self._names: dict[str, str] = {}
         """For each lock so far: the one that calls take in its place."""
 
     def name_for(self, locks: set[str], wait_for_earlier: Callable[[], None]) -> str:
-        """Return the lock for the call of a task. Calls that have taken another one must end first."""
+        """Return the name of the one lock that replaces a task's `locks`.
+
+        If that merges locks which earlier calls use separately, `wait_for_earlier` is called first.
+        """
         in_use = {self._names[each] for each in locks if each in self._names}
         name = min(in_use or locks)
         if len(in_use) > 1:

@@ -81,7 +81,7 @@ class GraphProgress:
                 callback.posttask(key, None, self._graph, self._state, None)
 
     def state(self) -> pb.MapState | None:
-        """Return how far the graph is; None while it is new."""
+        """Return the graph's progress; None during its first `COUNT_S`."""
         age_s = time.monotonic() - self._began
         if age_s < COUNT_S:
             return None

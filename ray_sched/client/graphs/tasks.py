@@ -1,7 +1,8 @@
-"""How a task travels: the program pickles it, and an executor runs it.
+"""Serialization of Dask tasks: the program pickles a task, and an executor runs it.
 
-- A task travels as a pickle. The program's code in it travels with the call's function instead, so only once.
-- A result travels in a list, so that nothing takes it for a reference, an error or a stream.
+The program's own code is left out of a task's pickle. It is sent only once, with the call's function.
+
+A result is wrapped in a list, so that it is not mistaken for a reference, an error or a stream.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ def _run(code: Sequence[Any], task: bytes, inputs: Sequence[Any]) -> list[Any]:
 
 
 def _runner(name_and_code: tuple[str, Sequence[Any]]) -> Callable[..., Any]:
-    """Return the function for some tasks. The scheduler learns run times by function."""
+    """Return a function that runs pickled tasks.
+
+    Each task name gets its own function, because the scheduler learns run times by function.
+    """
     name, code = name_and_code
 
     def run(task: bytes, *inputs: Any) -> list[Any]:

@@ -1,4 +1,4 @@
-"""What `connect` has opened and found out."""
+"""`Contact`: a client's connections to a scheduler and its store, and that scheduler's capabilities."""
 
 from __future__ import annotations
 

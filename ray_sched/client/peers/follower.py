@@ -8,6 +8,8 @@
 
 A client also greets its scheduler again after each move and once in `GREET_PERIOD_S`. So it learns of new
 members and of a new address of the store, and an idle client moves before its next call.
+
+To *greet* a scheduler is to send it a connect request. Its reply is a `Greeting`.
 """
 
 from __future__ import annotations
@@ -116,7 +118,9 @@ class Follower:
         self._note_members()
 
     def succeed(self, other: Follower, group_address: GroupAddress) -> None:
-        """Take over the store's client from the last member.
+        """Take over the store's client from `other`, the follower of the client's previous member.
+
+        This follower's scheduler has just replied at `group_address`.
 
         The scheduler has just greeted at `group_address`.
 
@@ -257,7 +261,7 @@ class Follower:
                     )
 
     def _ask_member_of_relay(self, group_address: GroupAddress) -> None:
-        """The primary cannot be probed behind a member's relay, but that member knows whether it is live."""
+        """Ask the member that relays this connection whether the primary is alive. If not, mark it lost."""
         with self._trial(group_address, to_primary=False) as trial:
             if self.greeting.membership.address not in greet(trial, GREET_S).membership.members:
                 self._lose()
@@ -322,7 +326,7 @@ class Follower:
         return [(address, address in given) for address in sorted(found, key=lambda each: each not in likely)]
 
     def _reachable(self, address: str) -> GroupAddress | None:
-        """Return an address of the connection's kind; None if nothing greets there."""
+        """Probe an address. Return it in this connection's form (direct or relayed); None if that fails."""
         if not (found := greeting_address(address)):
             return None
         group_address = GroupAddress.parse(found)

@@ -23,7 +23,7 @@ class Greeting(NamedTuple):
 
     @classmethod
     def parse(cls, reply: list[bytes]) -> Greeting:
-        """Raises BadMessageError."""
+        """Parse the reply to a connect request. Raises BadMessageError."""
         address = parse_text("address of the key-value store", reply[0])
         return cls(address, parse_text("description of the group", b"".join(reply[1:])))
 
@@ -57,7 +57,10 @@ def catch_up(connection: Connection, timeout_s: float) -> None:
 
 
 def greet(connection: Connection, timeout_s: float) -> Greeting:
-    """Raises AccessDeniedError, TimedOutError, NotRunningError, BadMessageError."""
+    """Send a connect request, and return the scheduler's reply.
+
+    Raises AccessDeniedError, TimedOutError, NotRunningError, BadMessageError.
+    """
     # A Cloudburst scheduler accepts any string here, and replies with one part. Ours adds a second part to
     # the reply to this string. Only then may later requests ask for reasons: they would crash a Cloudburst
     # one.

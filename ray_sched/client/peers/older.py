@@ -171,7 +171,7 @@ class CloudburstChannel(Channel):
 
 
 class CloudburstPeer(Peer):
-    """A scheduler that speaks only the Cloudburst protocol: Cloudburst's, or ours of version 0.2."""
+    """A scheduler that speaks only the Cloudburst protocol: Cloudburst's, or ray_sched 0.2."""
 
     channel_type = CloudburstChannel
     takes_blocks = splits_code = tracks_programs = False

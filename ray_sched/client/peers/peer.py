@@ -80,7 +80,7 @@ class Peer:
         self._options = options
 
     def update(self, other: Peer) -> None:
-        """Take over what a new greeting says about the options and the jobs."""
+        """Copy the capabilities of `other`, which comes from a newer connect reply of the scheduler."""
         self.is_durable = other.is_durable
         self._options = other._options
         self.has_pauses = other.has_pauses

@@ -61,7 +61,10 @@ OnReply = Callable[["list[bytes] | RaySchedError"], None]
 _Callback = tuple[Callable[..., None], tuple[Any, ...]]
 """A function, and its arguments."""
 _NO_WAIT: Final = (False,)
-"""For `taken += map(lock.acquire, _NO_WAIT)`. Ctrl-C can end a plain call after it has taken the lock."""
+"""The argument in `taken += map(lock.acquire, _NO_WAIT)`, which takes a lock and records that in one step.
+
+With an ordinary `lock.acquire(False)`, Ctrl-C could arrive before the result is stored.
+"""
 _on_reply_of: Final = attrgetter("on_reply")
 
 
@@ -184,7 +187,7 @@ class Connection:
 
     @property
     def to_primary(self) -> bool:
-        """Whether it leads to the primary of several members. Any member's relay passes its requests on."""
+        """Whether this connection leads to the primary, directly or through the relay of any member."""
         return self._sockets.to_primary
 
     @to_primary.setter
@@ -523,7 +526,10 @@ class Connection:
                     self._delivering.release()
 
     def _replies_in(self, message: list[bytes], now: float) -> Iterable[_Callback]:
-        """Take out the callbacks of the requests that a message answers, as the result is iterated."""
+        """Return an iterator over the callbacks of the requests that a message answers, with their replies.
+
+        Each request is removed from the pending ones only when the iterator reaches it.
+        """
         if message[0] == WORKING:
             self._deadlines.on_heard(0, now)
             return ()

@@ -1,5 +1,7 @@
-"""The one connection of a client that accepts none: it leads to the group's relay (see
-`wire/relay_protocol.py`)."""
+"""A client's connection to the group's relay, for clients that cannot accept incoming connections.
+
+`wire/relay_protocol.py` has the protocol.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ OPTIONS: Final = {
 
 
 class Link:
-    """Not thread-safe."""
+    """A connection to a relay that resends unconfirmed messages after a reconnect. Not thread-safe."""
 
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], host: str, port: int, keys: Keys | None

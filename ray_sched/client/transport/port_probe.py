@@ -1,6 +1,8 @@
 """Finds the ports of a scheduler: the classic ones, those of the layout `high`, or only that of its relay.
 
 The same probe shows whether a scheduler that was down is back.
+
+A port *greets* if it answers a new TCP connection with ZeroMQ's handshake.
 """
 
 from __future__ import annotations
@@ -86,7 +88,9 @@ def liveness_of(group_address: GroupAddress) -> Liveness:
 
 @contextmanager
 def unless_down(host: str, others: Sequence[str] = (), title: str = "scheduler") -> Iterator[None]:
-    """Raise NotRunningError at once if an earlier block got no answer, and the host still does not greet.
+    """Return a context that fails fast, with NotRunningError, while a host is known to be down.
+
+    A host is down from a timeout or a NotRunningError within such a context until it answers a probe.
 
     `host` may be a list with commas. `others` are further hosts at which its group may be found.
     `title` names the scheduler in the error.

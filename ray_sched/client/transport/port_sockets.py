@@ -42,7 +42,7 @@ class PortSocket(ABC):
         """Send a request. Returns False if there is no connection, or its buffer is full."""
 
     def has_reply(self) -> bool:
-        """Return whether a reply has come that a send has hidden from `Readiness`."""
+        """Return whether a reply is waiting. `Readiness` can miss it: a send resets ZeroMQ's signal."""
         return False
 
     def check(self) -> None:  # noqa: B027  # a send hides nothing on a local channel

@@ -1,4 +1,6 @@
-"""Reports this program to the scheduler, which cancels the calls of programs that die.
+"""Sends this program's heartbeats to the scheduler, which cancels the calls of programs that die.
+
+`core/calls/programs.py` has the rule.
 
 `core/calls/programs.py` has the rule.
 """
@@ -39,7 +41,7 @@ class Presence:
         _scheduler_ports.add((socket.gethostbyname(host), int(port)))
 
     def report(self, timeout_s: float, on_reply: OnReply) -> None:
-        """Report the program. This is also a check whether the scheduler replies."""
+        """Send a heartbeat. This also checks whether the scheduler replies."""
         if not self._has_reported:
             self._has_reported = True
             at_exit(self._on_exit)
@@ -50,7 +52,7 @@ class Presence:
         )
 
     def say_goodbye(self) -> None:
-        """Let the program's calls go on after its end."""
+        """Tell the scheduler that this program leaves on purpose, so that its calls are not cancelled."""
         if self._has_reported:
             cancel_at_exit(self._on_exit)
             self._has_reported = False

@@ -40,7 +40,10 @@ _CLOSED: Final = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
 
 
 class RequestDeniedError(AccessDeniedError, TimedOutError):
-    """The refusal of a connected client. Programs for version 0.4 expect a time-out there."""
+    """The group denies access to a client that was already connected.
+
+    This is also a TimedOutError, which programs written for version 0.4 expect in that case.
+    """
 
 
 @contextlib.contextmanager

@@ -28,7 +28,7 @@ from ray_sched.wire.sockets import bound_address, destroy_after, new_context
 
 
 class Sockets:
-    """Not thread-safe. The constructor raises as that of `Connection` does."""
+    """All sockets of one `Connection`. Not thread-safe. The constructor raises as that of `Connection`."""
 
     local: LocalPortSocket
     """Set if calls take a local channel."""

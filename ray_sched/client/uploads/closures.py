@@ -81,7 +81,10 @@ class Closures:
 
 
 def _parts_of(function: Any) -> tuple[tuple[Any, ...], list[Any]] | None:
-    """Return what identifies the template, and the values. A template keeps the objects with these ids."""
+    """Split a closure into the cache key of its template and its values; None if that is not possible.
+
+    The key contains object ids. They stay valid, because the template refers to these objects.
+    """
     if type(function) is partial:
         return (id(function.func),), [function.args, function.keywords]
     if "<" not in function.__qualname__ or function.__kwdefaults__:

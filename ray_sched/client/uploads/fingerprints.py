@@ -54,7 +54,10 @@ def hash_arguments(given: cb.Arguments, result_of: Callable[[str], Any] | None =
 
 
 def _of_large_texts(values: Sequence[cb.Value]) -> dict[int, ArgumentHash]:
-    """Return the hashes of JSON and forms by their places, if the web server has no time to parse them."""
+    """Hash large JSON and form arguments as raw bytes, because parsing would block the web server.
+
+    Returns the hashes by position; {} if the arguments are small.
+    """
     texts = {
         place: value
         for place, value in enumerate(values)
@@ -69,7 +72,7 @@ def _of_large_texts(values: Sequence[cb.Value]) -> dict[int, ArgumentHash]:
 
 
 class _HasFutureError(Exception):
-    """Ends the unpickling of an argument."""
+    """Raised to stop unpickling an argument when it turns out to contain a future."""
 
 
 def _argument(

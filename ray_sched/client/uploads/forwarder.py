@@ -1,4 +1,4 @@
-"""What the store has in the place of a deployed function's code."""
+"""The stub that is stored in place of a deployed function's code, and forwards calls to its app."""
 
 from __future__ import annotations
 

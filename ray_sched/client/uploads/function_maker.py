@@ -35,7 +35,10 @@ Results = Sequence[BaseException | R] | Coroutine[Any, Any, Sequence[BaseExcepti
 
 
 class AnyResult:
-    """Only generic functions can return this. Type checkers would take them for async functions."""
+    """A marker type for overloads, which only the return type of a generic function matches.
+
+    Without it, type checkers would choose the overload for async functions.
+    """
 
 
 class Decorator(Protocol):

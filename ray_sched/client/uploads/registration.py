@@ -4,7 +4,7 @@
 - after an hour, because functions without a public name expire,
 - if the group was started anew, and does not know it any more.
 
-A small function without a public name travels in its first calls instead: many are called only once.
+A small function without a public name is sent in its first calls instead: many are called only once.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Snapshot:
     def __init__(
         self, client: Session, function: Callable[..., Any], captured: Captured | None = None
     ) -> None:
-        """`captured` is what the function refers to. Whoever gives it checks it before each call."""
+        """`captured` is what the function refers to. A caller that passes it must check it for changes."""
         self._version = client.environment.version
         self._program = self._version()
         self._is_checked = captured is not None

@@ -1,4 +1,7 @@
-"""Writes the files of a release to the store. `scheduler/release_store.py` has the Scheduler's side."""
+"""Writes the files of a release to the store. `scheduler/release_store.py` has the Scheduler's side.
+
+Files are stored as *pieces* that are named by their hashes (see `code/release_files.py`).
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,10 @@ class ReleaseUpload:
         return self._frozen.get(path, path)
 
     def _send(self, files: ReleaseFiles) -> set[str]:
-        """Offer a list, and write the pieces that the store lacks. Return the files that have changed."""
+        """Send the file list to the Scheduler, and upload the pieces that the store lacks.
+
+        Returns the paths of the files that have changed since they were listed.
+        """
         self._offers.append(uuid.uuid4().hex)
         self._kvs.put_expiring(UPLOADS + self._offers[-1], files.SerializeToString(), EXPIRES_S)
         reply = self._offer()
@@ -98,7 +104,7 @@ class ReleaseUpload:
         return self._ask(AppRequest(action=AppRequest.OFFER, id=self._offers[-1]))
 
     def _write(self, pieces: dict[str, FilePiece]) -> set[str]:
-        """Write pieces to their store keys. Return the files that no longer have them."""
+        """Write pieces to their store keys. Return the files that have changed since they were hashed."""
         for key in self._kvs.existing(key for key, piece in pieces.items() if piece.size > PART_BYTES):
             del pieces[key]
         contents = {key: piece.read(self._source_of(piece.path)) for key, piece in pieces.items()}

@@ -29,11 +29,11 @@ _ALONE: Final = CONSTANTS | {Future, JobFuture, Shared, CloudburstReference}
 """Arguments that cannot change, or that stand for another value."""
 _DATA: Final = CONSTANTS | {list, tuple, dict, set, frozenset}
 _WITHOUT_STATE: Final = (str, bytes, tuple, frozenset, type, ModuleType, CodeType, enum.Enum, Future)
-"""Whatever can change within a tuple is an object of its own."""
+"""Types whose identity does not matter. The mutable items of a tuple are checked separately."""
 
 
 class Aliases(NamedTuple):
-    """Positions of arguments."""
+    """The positions of the arguments that share an object, and of those that are known to be small."""
 
     joined: Sequence[int] = ()
     """Those that have an object in common with another one, in ascending order."""

@@ -88,7 +88,11 @@ class ArgumentFiles:
                 self.origin = self._server.origin
 
     def _sample(self, name: str) -> str:
-        """Return the hash of a file's sample, then those of earlier files whose arrays are gone."""
+        """Return the hash of a file's sampled bytes, followed by those of obsolete files.
+
+        An earlier file is obsolete if its array was garbage-collected. Executors may overwrite their copies
+        of it.
+        """
         self.may_travel = True
         sample = own_files.named(name).sample
         in_calls = set(map(id, own_files.sources.copy().values()))

@@ -33,7 +33,7 @@ MESSAGE: Final = "message"
 """Inline in the call's message, which passes through the scheduler. Every executor can read that."""
 
 CallType = Literal["plain", "result key", "idempotency key", "job"]
-"""The last of these that applies to a call."""
+"""How a call is classified. If several values apply, the last one in this list counts."""
 Files = Literal["none", "remote", "local", "linked"]
 """Whether the arguments can be in files that executors read. "remote": the program is not on the scheduler's
 machine. "local": it is. "linked": it is, and the scheduler links files, which it does without `kvs.path`."""

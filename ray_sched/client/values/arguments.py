@@ -26,7 +26,10 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 
 REUSED_DIVISOR: Final = 64
-"""Reused bytes take no memory. They count a little, since comparing them delays the first result of a map."""
+"""Bytes that an earlier call has sent are divided by this number in `ArgumentDependencies.weight`.
+
+Reused bytes take no memory. They count a little, since comparing them delays the first result of a map.
+"""
 
 Given = cb.Arguments | cb.DagCall
 """The arguments of a function, or of a DAG and its continuations."""

@@ -28,7 +28,9 @@ from ray_sched.wire.codec import parse
 
 
 def split(needs: ArgumentDependencies, table: PendingCalls, host: str) -> bytes | None:
-    """Set `needs.inputs`, and return the other results, to be appended to the arguments.
+    """Divide a call's futures into those that the scheduler resolves, and those that are sent as values.
+
+    The former go into `needs.inputs`. The latter are returned serialized, to be appended to the arguments.
 
     Returns None if the call has to wait in the client. `host` is that of its scheduler.
     """
@@ -55,7 +57,7 @@ def _aliases(futures: dict[str, Future[Any]], host: str) -> list[pb.InputAlias]:
 
 
 def _is_in_group(future: Future[Any], needs: ArgumentDependencies, table: PendingCalls) -> bool:
-    """Return whether the scheduler should know a future's call, or the call that it has joined."""
+    """Return whether the scheduler should know a future's call, or the call with its idempotency key."""
     if _is_unwatched_job(future) or future.large is not None or is_of_other_client(future, table):
         return True
     if future.id in table.sent and not future.has_ended():

@@ -88,7 +88,7 @@ class LargeArguments:
         self._has_timer = threading.Lock()
 
     def reuse_with(self, shared: SharedValues) -> None:
-        """Let calls have parts of their arguments in common."""
+        """Let calls share equal parts of their large arguments. In the store, `shared` manages them."""
         self.shared = shared
         self._files.reuses = True
 

@@ -50,7 +50,10 @@ def warn() -> None:
 
 
 def _is_reachable(reference: weakref.ref[object]) -> bool:
-    """Return whether anything but its own parts refers to a client. Their threads keep it alive."""
+    """Return whether the program still refers to a client.
+
+    References from the client's own components do not count: their threads always keep it alive.
+    """
     gc.collect()
     if (client := reference()) is None:
         return False

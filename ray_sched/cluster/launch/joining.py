@@ -59,7 +59,7 @@ def with_greeting(config: Config, greeting: Greeting) -> Config:
 
 
 def _lasting_name(hosts: str, address: str) -> str:
-    """Return the given name of the primary, if it has one of its own: it may get another address."""
+    """Replace the IP in the primary's address by its hostname in `hosts`, if any: the IP may change."""
     ip, colon, port = address.partition(":")
     names = [host.partition(":")[0] for host in hosts_in(hosts)]
     return next((name for name in names if resolve([name]) == [ip]), ip) + colon + port

@@ -65,7 +65,10 @@ def machine() -> str:
 
 @functools.cache
 def machine_id() -> str:
-    """Return an id of this machine that survives a reboot. Clones of an image may share either part of it."""
+    """Return a hash of the hostname and /etc/machine-id, which survives a reboot.
+
+    Both are needed, because clones of a machine image may share one of them.
+    """
     return hashlib.sha256(f"{socket.gethostname()} {_id_in('/etc/machine-id')}".encode()).hexdigest()[:12]
 
 
