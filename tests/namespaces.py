@@ -11,6 +11,9 @@ from typing import Final
 
 UNSHARE: Final = ("unshare",) if os.geteuid() == 0 else ("unshare", "--map-root-user")
 """Root needs no user namespace."""
+CONTAINER: Final = [*UNSHARE, "--mount", "--net", "--pid", "--fork", "--mount-proc"]
+ELSEWHERE: Final = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /dev/shm && exec "$@"', "sh"]
+"""Runs a command with its own shared memory, as on another machine."""
 
 
 def keep_clone_readable() -> None:

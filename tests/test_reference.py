@@ -13,21 +13,11 @@ import cloudpickle
 import pytest
 
 from ray_sched.reference import CloudburstReference
+from tests.original import REAL_MODULES
 
 VECTORS = Path(__file__).parent / "wire" / "vectors.json"
 PICKLES = {
     entry["name"]: bytes.fromhex(entry["hex"]) for entry in json.loads(VECTORS.read_text())["arguments"]
-}
-REAL_MODULES = {
-    "__init__.py": "",
-    "shared/__init__.py": "",
-    "shared/reference.py": """
-class CloudburstReference():
-    def __init__(self, key, deserialize):
-        self.key = key
-        self.deserialize = deserialize
-""",
-    "shared/other.py": "from cloudburst.shared.reference import CloudburstReference\n",
 }
 
 

@@ -19,7 +19,6 @@ from ray_sched.client.functions import plain as as_call
 from ray_sched.code.around import with_around
 from ray_sched.code.signatures import signature_of
 from ray_sched.runtime import nesting
-from tests.actors.test_around_jobs import client as client
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*kvs-path")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
@@ -12,19 +10,10 @@ import ray_sched
 from ray_sched.client.options import OF_FUNCTIONS, Options
 from ray_sched.runtime import nesting
 from ray_sched.wire.jobs_pb2 import SetLimit
-from tests.actors.in_process import group_with_executor
 from tests.actors.neighbours import HOST
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*kvs-path")
-
-
-@pytest.fixture(scope="module")
-def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    folder = tmp_path_factory.mktemp("group")
-    with ExitStack() as stack:
-        stack.enter_context(group_with_executor(HOST, folder))
-        yield stack.enter_context(closing(ray_sched.connect(HOST)))
 
 
 def ask_again(after_s: float | None) -> None:

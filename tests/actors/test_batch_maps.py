@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from tests.actors.test_around_jobs import client as client
 from tests.waiting import WAIT_S
 
 

@@ -23,7 +23,7 @@ from ray_sched.cluster import names
 from ray_sched.serialization.values import NOT_FOUND, dumps, from_value
 from ray_sched.wire import ports
 from tests.actors.neighbours import HOST, Neighbours
-from tests.serialization.test_numpy_pickles import load
+from tests.serialization.numpy_1 import load
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import LegacyClient
 from tests.wire.fakes import messages as m

@@ -19,12 +19,11 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.scheduler.handle_methods import HandleMethods
 from ray_sched.web.http_calls import HttpCalls
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.actors import test_bytes_moved
+from tests.actors.moved_bytes import OVERHEAD, SIZE, VALUES, Machine, durable, moved_by, needs_linux
 from tests.actors.neighbours import HOST
-from tests.actors.test_bytes_moved import OVERHEAD, SIZE, VALUES, Machine, durable, moved_by
 from tests.waiting import WAIT_S, eventually
 
-pytestmark, machine = test_bytes_moved.pytestmark, test_bytes_moved.machine
+pytestmark = [pytest.mark.slow, needs_linux]
 
 
 def in_ingress(machine: Machine, id: str) -> int:

@@ -19,7 +19,6 @@ from ray_sched.cli import job_commands
 from ray_sched.cli.main import main
 from ray_sched.client import jobs
 from ray_sched.wire import jobs_pb2
-from tests.actors.test_around_jobs import client as client
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*kvs-path")

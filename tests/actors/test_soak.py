@@ -23,7 +23,7 @@ from ray_sched.wire import ports
 from tests.addresses import new_address
 from tests.dags import dag
 from tests.executor.bench import Bench, chain
-from tests.ingress.test_loop import CONFIG, running
+from tests.ingress.running_loop import CONFIG, running
 from tests.kvs.conftest import serve
 from tests.waiting import eventually
 

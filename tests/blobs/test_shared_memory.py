@@ -31,10 +31,9 @@ from ray_sched.kvs.store import Store
 from ray_sched.wire import answer_forms
 from tests.blobs.files import read_file, write_file
 from tests.executor.bench import Bench
-from tests.namespaces import UNSHARE
+from tests.namespaces import CONTAINER
 
 IP = "127.0.0.1"
-CONTAINER = [*UNSHARE, "--mount", "--net", "--pid", "--fork", "--mount-proc"]
 SETUP = 'ip link set lo up; {} exec "$@"'
 
 

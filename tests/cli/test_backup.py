@@ -26,9 +26,8 @@ from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import open_shared
 from ray_sched.web import tokens
-from tests.blobs.test_shared_memory import CONTAINER
-from tests.kvs.test_formats import FILES
-from tests.kvs.test_shared_file import assert_refused, beside, keys, killed, use
+from tests.kvs.store_files import FILES, assert_refused, beside, keys, killed, use
+from tests.namespaces import CONTAINER
 
 
 @pytest.fixture

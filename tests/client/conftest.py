@@ -239,3 +239,14 @@ def ingress(scheduler: FakeScheduler, kvs_server: None, about: str) -> Iterator[
     client = connect(IP, local_ip=LOCAL_IP, timeout_s=WAIT_S)
     with closing(FakeIngress(scheduler, client)) as ingress, closing(client):
         yield ingress
+
+
+def requests_until(scheduler: FakeScheduler, last: int) -> tuple[list[str], bytes]:
+    """Return the next request to this port, and the names of the functions that are registered before it."""
+    names = []
+    while True:
+        port, (body, *_) = scheduler.requests.get(timeout=WAIT_S)
+        if port == last:
+            return names, body
+        if port == ports.FUNCTION_CREATE:
+            names.append(cb.Function.FromString(body).name)

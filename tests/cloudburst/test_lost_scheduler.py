@@ -9,7 +9,7 @@ import pytest
 from ray_sched.cloudburst import CloudburstConnection, connection
 from ray_sched.errors import NotRunningError, TimedOutError
 from tests.addresses import module_address
-from tests.ingress.test_loop import CONFIG, running
+from tests.ingress.running_loop import CONFIG, running
 
 HOST = module_address(__name__)
 

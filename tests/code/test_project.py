@@ -6,8 +6,6 @@ import os
 import random
 import shutil
 import sqlite3
-import subprocess
-from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -18,34 +16,10 @@ from click.testing import CliRunner
 from ray_sched.cli import key_files
 from ray_sched.cli.apps import deploy
 from ray_sched.code import release_files
-from ray_sched.code.project import MAX_BYTES, Project, project_of
+from ray_sched.code.project import MAX_BYTES
 from ray_sched.errors import BadMessageError
 from ray_sched.kvs.store_file import APPLICATION_ID
-from ray_sched.wire.apps_pb2 import ReleaseSettings
-
-needs_git = pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
-
-
-def write(folder: Path, names: Iterable[str], content: str = "") -> None:
-    for name in names:
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(content)
-
-
-def scanned(folder: Path, env: dict[str, str] | None = None, **patterns: Any) -> Project:
-    return project_of(ReleaseSettings(modules=["shop.tasks"], env=env), folder, **patterns)
-
-
-def names(project: Project) -> set[str]:
-    return {*map(project.relative, project.files)}
-
-
-def reasons(project: Project) -> dict[str, str]:
-    return {project.relative(path): reason for path, reason in project.left_out.items()}
-
-
-def git(folder: Path, *arguments: str) -> str:
-    return subprocess.run(["git", *arguments], cwd=folder, capture_output=True, text=True, check=True).stdout
+from tests.code.projects import git, names, needs_git, reasons, scanned, write
 
 
 @needs_git

@@ -26,8 +26,7 @@ from ray_sched.errors import RaySchedError
 from ray_sched.wire import answer_forms, jobs_pb2
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.values.test_arguments import in_file, submit
-from tests.core.values.test_kept_blobs import Keeping
+from tests.core.values.large_values import Keeping, in_file, submit
 from tests.world.group import Group
 from tests.world.head import HOUR, Head
 from tests.world.messages import ADDRESS, CHAIN, CLIENT, DIAMOND, RUNNING, header, ids

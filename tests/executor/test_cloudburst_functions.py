@@ -22,7 +22,7 @@ from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.executor.bench import Bench, both_ways, chain, failure
-from tests.serialization.test_numpy_pickles import load
+from tests.serialization.numpy_1 import load
 from tests.waiting import WAIT_S
 
 

@@ -23,7 +23,7 @@ import pytest
 import ray_sched
 from tests.addresses import new_address
 from tests.commands import Up
-from tests.faults.test_kills import kill
+from tests.faults.processes import kill
 from tests.faults.workload import SEED
 from tests.guarantees.calls import SLOW_S, lines
 from tests.waiting import eventually

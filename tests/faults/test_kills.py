@@ -7,7 +7,6 @@ decides which processes are killed and when, and what the clients do. `make faul
 
 from __future__ import annotations
 
-import contextlib
 import os
 import random
 import signal
@@ -22,7 +21,8 @@ import pytest
 import ray_sched
 from ray_sched.client.client import Client
 from tests.addresses import module_address
-from tests.commands import Up, assert_nothing_left, runs
+from tests.commands import Up, assert_nothing_left
+from tests.faults.processes import actors_of, kill
 from tests.faults.workload import SEED, SETTINGS, History, check, exists, working
 from tests.waiting import WAIT_S, eventually
 
@@ -65,26 +65,6 @@ def up(flags: list[str], ups: list[Up]) -> Up:
     ups.append(started)
     started.wait_for("Stop it with Ctrl-C")
     return started
-
-
-def actors_of(up: Up) -> list[psutil.Process]:
-    found = []
-    for process in psutil.Process(up.process.pid).children(recursive=True):
-        with contextlib.suppress(psutil.NoSuchProcess):  # it has just ended
-            if "Actor" in process.name():  # not Ray's own agents
-                found.append(process)
-    return found
-
-
-def kill(processes: list[psutil.Process]) -> None:
-    """Stop all of them first, so that none notices that another one ends."""
-    for number in (signal.SIGSTOP, signal.SIGKILL):
-        for process in processes:
-            try:
-                os.kill(process.pid, number)
-            except ProcessLookupError:
-                continue
-    eventually(lambda: not any(map(runs, processes)), "all of them end")
 
 
 def kill_one_after_the_other(group: Up, stop: threading.Event) -> None:

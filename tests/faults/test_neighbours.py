@@ -21,7 +21,7 @@ import ray_sched
 from ray_sched.client.client import Client
 from tests.addresses import module_address
 from tests.commands import RAY_SCHED, Foreground
-from tests.faults.test_kills import actors_of
+from tests.faults.processes import actors_of
 from tests.faults.workload import History, check, working
 from tests.memory_limit import memory_limit
 from tests.waiting import WAIT_S

@@ -20,9 +20,9 @@ from ray_sched.blobs import shared_files
 from ray_sched.client.client import Client
 from tests.addresses import module_address
 from tests.commands import PATIENCE_S, Up, run
-from tests.faults.test_kills import actors_of, kill
+from tests.faults.processes import actors_of, kill
 from tests.guarantees.calls import KINDS, SLOW_S, Calls, each, lines, note, outcome
-from tests.programs.test_large_values import ELSEWHERE
+from tests.namespaces import ELSEWHERE
 from tests.waiting import eventually
 from tests.without_extras import extras_hidden
 

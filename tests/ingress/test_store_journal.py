@@ -19,7 +19,7 @@ from ray_sched.cli.backup import write_backup
 from ray_sched.journal import journal_file
 from ray_sched.wire import calls_pb2 as pb
 from tests.ingress.handlers import Ingress
-from tests.kvs.test_shared_file import keys
+from tests.kvs.store_files import keys
 from tests.world.messages import PEER, header
 
 

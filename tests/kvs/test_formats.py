@@ -22,10 +22,10 @@ from ray_sched.kvs.lattices import Lattice, MultiCausal, OrderedSetLattice, Prio
 from ray_sched.kvs.store import Store
 from ray_sched.scheduler.catalog_store import CatalogStore
 from ray_sched.serialization.values import loads
+from tests.kvs.store_files import FILES
 
 from .conftest import read, serve
 
-FILES = sorted(Path(__file__).parent.glob("format_*.db"))
 WRITTEN_AT = 1_798_073_343.0
 GROUP = "127.0.2.150"
 MIGRATE_AND_DIE = """

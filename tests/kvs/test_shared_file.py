@@ -8,7 +8,6 @@ import shutil
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -19,9 +18,9 @@ from ray_sched.cli.backup import write_backup
 from ray_sched.core.calls.destination import RESULTS, SHARED_VALUES
 from ray_sched.errors import KvsError
 from ray_sched.kvs.lattices import LWW
-from ray_sched.kvs.shared_file import SharedConnection
 from ray_sched.kvs.store import MAX_RECHECK_S, Store
 from ray_sched.kvs.store_file import open_shared
+from tests.kvs.store_files import assert_refused, beside, keys, killed, use
 
 HERE = Path(__file__).parent
 
@@ -29,30 +28,6 @@ HERE = Path(__file__).parent
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
     return tmp_path / "store.db"
-
-
-def use(jobs: SharedConnection, *keys: str) -> None:
-    with jobs.transaction():
-        jobs.execute("CREATE TABLE IF NOT EXISTS uses (key TEXT PRIMARY KEY)")
-        jobs.executemany("INSERT INTO uses VALUES (?)", [(key,) for key in keys])
-
-
-def keys(path: Path) -> set[str]:
-    with closing(Store(str(path), clock=lambda: 0.0)) as store:
-        return set(store.keys())
-
-
-def killed(path: Path) -> Path:
-    """Return a copy of the files as a kill would leave them now."""
-    folder = path.parent / "killed"
-    folder.mkdir()
-    for file in path.parent.glob(f"{path.name}*"):
-        shutil.copy(file, folder)
-    return folder / path.name
-
-
-def beside(path: Path) -> list[str]:
-    return sorted(file.name.removeprefix(path.name) for file in path.parent.glob(f"{path.name}-*"))
 
 
 @pytest.mark.parametrize("start", ["", "format_1.db", "format_2.db", "format_3.db", "format_4.db"])
@@ -189,15 +164,6 @@ def test_the_own_log_is_applied_whatever_other_programs_do(path: Path, seed: int
             with closing(Store(str(copy))) as restarted:
                 assert restarted.get(str(number % 4)) == store.get(str(number % 4))
             shutil.rmtree(copy.parent)
-
-
-def assert_refused(path: Path, open: Callable[[str], object] = Store) -> None:
-    files = path, Path(f"{path}-wal")
-    before = [file.read_bytes() if file.exists() else b"" for file in files]
-    for _ in range(2):
-        with pytest.raises(KvsError, match=r"-wal does not belong to .*ray-sched restore"):
-            open(str(path))
-    assert [file.read_bytes() if file.exists() else b"" for file in files] == before
 
 
 @pytest.mark.parametrize("opens_first", [Store, open_shared])

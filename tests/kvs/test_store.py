@@ -16,8 +16,7 @@ from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal
 from ray_sched.kvs.store import Store, StoreFullError
 from ray_sched.kvs.value_parts import PART_BYTES
-
-from .test_lattices import STRATEGIES
+from tests.kvs.strategies import STRATEGIES
 
 
 def contents(path: Path) -> dict[str, Lattice | None]:

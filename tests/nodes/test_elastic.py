@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import httpx
 import pytest
@@ -14,31 +13,17 @@ import ray_sched
 from ray_sched.cli import trace_report
 from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
-from ray_sched.cluster.launch import config_loading
-from ray_sched.config import PAGE_PORT, Config
+from ray_sched.config import PAGE_PORT
 from tests.addresses import module_address
 from tests.nodes.clusters import AutoscaledNodes
+from tests.nodes.elastic import START_S, STOP_S, config, nodes
 from tests.nodes.state import executors, supply
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
 
-ROOT = Path(__file__).parents[2]
 HOST = module_address(__name__)
-SHIPPED = config_loading.load(ROOT / "deploy/group.yaml", {}, {})
-QUICK = {"executor.idle_timeout_s": 2.0, "constants.nodes_period_s": 0.5, "web.port": 0}
-"""Shorter times than those that are shipped."""
-START_S, STOP_S = 240.0, 30.0
 TOKEN = "secret"
-
-
-def config(host: str, address: str) -> Config:
-    return SHIPPED.replace(host=host, ray_address=address, start_timeout_s=START_S, **QUICK)
-
-
-def nodes() -> int:
-    """Return the number of living nodes for work."""
-    return sum(node["Alive"] and node["Resources"].get("CPU", 0) > 0 for node in ray.nodes())
 
 
 @pytest.fixture(scope="module")

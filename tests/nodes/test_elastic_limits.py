@@ -10,8 +10,8 @@ import ray_sched
 from ray_sched.cluster.group import Group
 from tests.addresses import module_address
 from tests.nodes.clusters import AutoscaledNodes
+from tests.nodes.elastic import ROOT, START_S, STOP_S, config, nodes
 from tests.nodes.state import executors
-from tests.nodes.test_elastic import ROOT, START_S, STOP_S, config, nodes
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import subprocess
 import sys
@@ -16,6 +17,9 @@ from tests.commands import PATIENCE_S, Up, run
 
 HOST = module_address(__name__)
 SCRIPTS = Path(__file__).with_name("scripts")
+CONNECT = "import ray_sched\nclient = ray_sched.connect()\n"
+PACKAGES = Path(__file__).parents[2] / "build" / "packages"
+"""pandas, which the environment of the executors does not have. `make test` installs it."""
 
 
 @pytest.fixture(scope="package")
@@ -83,3 +87,7 @@ class Program:
 @pytest.fixture
 def program(tmp_path: Path, group: str) -> Program:
     return Program(tmp_path, group)
+
+
+def results_here():
+    return glob.glob(f"/dev/shm/*/results-*-{HOST}.d/*")

@@ -34,9 +34,7 @@ import ray_sched
 from ray_sched.client.graphs import computing, tasks
 from ray_sched.client.graphs.locks import JoinedLocks
 from ray_sched.errors import BadMessageError, ExecutorDiedError
-from tests.programs.conftest import HOST
-from tests.programs.test_files import CONNECT, PACKAGES
-from tests.programs.test_pipelines import results_here
+from tests.programs.conftest import CONNECT, HOST, PACKAGES, results_here
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.programs.test_files import CONNECT, PACKAGES
+from tests.programs.conftest import CONNECT, PACKAGES
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 

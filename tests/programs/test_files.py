@@ -5,13 +5,11 @@ from __future__ import annotations
 import sys
 import sysconfig
 import venv
-from pathlib import Path
 
 import pytest
 
-from tests.programs.conftest import Program
+from tests.programs.conftest import CONNECT, PACKAGES, Program
 
-CONNECT = "import ray_sched\nclient = ray_sched.connect()\n"
 READ = (
     CONNECT
     + """
@@ -52,8 +50,6 @@ except FileNotFoundError as error:
     assert found == "True" and "/up" in text  # where `ray-sched up` ran
 
 
-PACKAGES = Path(__file__).parents[2] / "build" / "packages"
-"""pandas, which the environment of the executors does not have. `make test` installs it."""
 MEAN = (
     CONNECT
     + """

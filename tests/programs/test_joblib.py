@@ -29,6 +29,7 @@ from ray_sched.blobs import shared_files
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import ports
+from tests.namespaces import ELSEWHERE
 from tests.waiting import WAIT_S, eventually
 
 SIZE = 250_000
@@ -183,7 +184,7 @@ def test_a_read_only_memmap_is_not_copied(client, written, tmp_path):
     assert Parallel(batch_size=2)(tasks) == [array[0] + x for x in range(8)] and not written
 
 
-ELSEWHERE = """
+DISTANT_PROGRAM = """
 import sys, joblib, numpy as np, ray_sched
 from ray_sched.blobs.transfers import BlobServer
 
@@ -201,10 +202,9 @@ with ray_sched.connect(sys.argv[1], timeout_s=60) as client, client.joblib():
 
 @pytest.mark.cluster
 def test_another_machine_fetches_the_data_once_and_refuses_a_writable_memmap(group, tmp_path):
-    elsewhere = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /dev/shm && exec "$@"', "sh"]
-    if subprocess.run(["env", *elsewhere, "true"], check=False).returncode:
+    if subprocess.run(["env", *ELSEWHERE, "true"], check=False).returncode:
         pytest.skip("this user cannot create mount namespaces")
-    command = [*elsewhere, sys.executable, "-c", ELSEWHERE, group]
+    command = [*ELSEWHERE, sys.executable, "-c", DISTANT_PROGRAM, group]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.stdout.splitlines()[:2] == ["True 1", "True 2"], done.stderr
     assert "cannot access the file /dev/shm/a.npy" in done.stdout

@@ -6,10 +6,10 @@ import sys
 import pytest
 
 import ray_sched
+from tests.namespaces import ELSEWHERE
 from tests.programs.conftest import SCRIPTS
 from tests.waiting import eventually
 
-ELSEWHERE = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /dev/shm && exec "$@"', "sh"]
 PROGRAM = (SCRIPTS / "large_values/one_array.py").read_text()
 SERIES = (SCRIPTS / "large_values/series.py").read_text()
 

@@ -9,8 +9,7 @@ import numpy as np
 import pytest
 
 import ray_sched
-from tests.programs.conftest import HOST
-from tests.programs.test_pipelines import results_here
+from tests.programs.conftest import HOST, results_here
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]

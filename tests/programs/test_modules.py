@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.original import REAL_MODULES
 from tests.programs.conftest import SCRIPTS, Program
-from tests.test_reference import REAL_MODULES
 
 CONNECT = "import ray_sched\nclient = ray_sched.connect()\n"
 

@@ -4,7 +4,6 @@ import asyncio
 import concurrent.futures
 import dataclasses
 import gc
-import glob
 import os
 import time
 
@@ -14,7 +13,7 @@ import pytest
 import ray_sched
 from ray_sched.errors import ExecutionError
 from tests.commands import run
-from tests.programs.conftest import HOST
+from tests.programs.conftest import HOST, results_here
 from tests.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.cluster
@@ -42,10 +41,6 @@ def gate(client, tmp_path):
     gated.open = (tmp_path / "open").touch
     yield gated
     gated.open()
-
-
-def results_here():
-    return glob.glob(f"/dev/shm/*/results-*-{HOST}.d/*")
 
 
 @pytest.mark.parametrize("size", [1, 100_000])

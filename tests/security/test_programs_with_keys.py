@@ -19,7 +19,7 @@ from ray_sched.wire.apps_pb2 import AppRequest
 from tests.addresses import module_addresses
 from tests.apps.shop import Project
 from tests.commands import PATIENCE_S, Up, run
-from tests.system.test_guides import GUIDES, follow
+from tests.system.guides import GUIDES, follow
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.cluster]

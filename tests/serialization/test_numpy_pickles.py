@@ -2,26 +2,13 @@
 
 from __future__ import annotations
 
-import io
 import pickle
-from typing import Any
 
 import numpy as np
 import pytest
 
 from ray_sched.serialization.numpy_pickles import for_numpy_1
-
-
-class AsNumpy1(pickle.Unpickler):
-    def find_class(self, module: str, name: str) -> Any:
-        if module.startswith("numpy._core"):
-            raise ModuleNotFoundError(f"No module named {module!r}")
-        return super().find_class(module, name)
-
-
-def load(body: bytes) -> Any:
-    return AsNumpy1(io.BytesIO(body)).load()
-
+from tests.serialization.numpy_1 import load
 
 OBJECTS = {
     "small": np.arange(6).reshape(2, 3),

@@ -2,72 +2,29 @@
 
 from __future__ import annotations
 
-import asyncio
-import functools
 import json
 import sys
 import typing
 from typing import Any
 
-import httpx
 import pytest
 import typing_extensions
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_sched.client.functions import plain
 from ray_sched.client.uploads.fingerprints import hash_arguments
 from ray_sched.client.values.arguments import ArgumentDependencies, without_files
-from ray_sched.code.signatures import signature_of
 from ray_sched.code.type_outlines import OutlineWriter
 from ray_sched.core.calls.call import header_of
 from ray_sched.serialization import json_bodies
 from ray_sched.serialization.values import from_value
 from ray_sched.web import forms
-from ray_sched.web.arguments import CallReader
-from ray_sched.web.openapi import FORM, signature_in
+from ray_sched.web.openapi import FORM
 from ray_sched.web.problems import ProblemError
+from tests.web.call_reading import call, call_and_bodies, form
 
 JPEG = b"\xff\xd8\xff\xe0\x00\x10JFIF=\x00&\r\n--"
 JSON = "application/json"
-
-
-def classify(image: bytes, top_k: int = 5, limit: int = 0): ...
-
-
-def search(text: str, tags: list[str], **more: str): ...
-
-
-def rank(text: str, top: int = 5): ...
-
-
-def square(x): ...
-
-
-@functools.wraps(rank)
-def guarded(*args, key="", **kwargs): ...
-
-
-class Calls:
-    async def signature_of(self, function: str) -> Any:
-        return (
-            signature_in(signature_of(plain(globals()[function])).encode()) if function in globals() else {}
-        )
-
-
-def call_and_bodies(
-    function: str, body: bytes, content_type: str, query: bytes = b"", is_dag: bool = False
-) -> Any:
-    calls: Any = Calls()
-    return asyncio.run(CallReader(function, is_dag, calls).call(body, content_type, query))
-
-
-def call(*request: Any, **options: Any) -> Any:
-    """Return a call with all arguments in its message."""
-    message, bodies = call_and_bodies(*request, **options)
-    for value, body in bodies:
-        value.body = bytes(body)
-    return message
 
 
 def read(function: str, body: bytes = b"", content_type: str = "", query: bytes = b"") -> Any:
@@ -79,11 +36,6 @@ def read(function: str, body: bytes = b"", content_type: str = "", query: bytes 
     values = [*map(from_value, arguments.values)]
     count = len(values) - len(arguments.keywords)
     return values[:count], dict(zip(arguments.keywords, values[count:], strict=True))
-
-
-def form(*parts: tuple[str, Any]) -> tuple[bytes, str]:
-    request = httpx.Request("POST", "http://127.0.0.1", files=parts)
-    return request.read(), request.headers["content-type"]
 
 
 def test_a_form_has_texts_and_files() -> None:

@@ -6,22 +6,10 @@ import pytest
 
 from ray_sched.errors import FunctionNotFoundError, NoSuchDagError
 from ray_sched.serialization.values import NOT_FOUND, dumps
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.codec import refusal
-from tests.client.conftest import OK, FakeIngress, FakeScheduler
+from tests.client.conftest import OK, FakeIngress, FakeScheduler, requests_until
 from tests.waiting import WAIT_S
-
-
-def requests_until(scheduler: FakeScheduler, last: int) -> tuple[list[str], bytes]:
-    """Return the next request to this port, and the names of the functions that are registered before it."""
-    names = []
-    while True:
-        port, (body, *_) = scheduler.requests.get(timeout=WAIT_S)
-        if port == last:
-            return names, body
-        if port == ports.FUNCTION_CREATE:
-            names.append(cb.Function.FromString(body).name)
 
 
 @pytest.mark.parametrize("kind", ["public", "constant", "with an object that can change"])

@@ -20,8 +20,7 @@ from ray_sched.scheduler.catalog_store import CatalogStore
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.answer_forms import STORED
-from tests.client.calls.test_renewal import requests_until
-from tests.client.conftest import FakeIngress, FakeScheduler
+from tests.client.conftest import FakeIngress, FakeScheduler, requests_until
 from tests.waiting import WAIT_S
 
 

@@ -11,7 +11,7 @@ from ray_sched.kvs.store import Store
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.core.jobs.test_ledger import PLAIN
+from tests.core.jobs.actions import PLAIN
 from tests.world.head import DAY, HOUR, Head
 from tests.world.messages import CLIENT, given, header, value
 

@@ -20,12 +20,11 @@ from ray_sched.kvs.store import Store
 from ray_sched.wire import answer_forms, jobs_pb2
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+from tests.core.jobs.actions import PLAIN
 from tests.world.head import DAY, FOR_STORE, HOUR, PROGRAM, Head
 from tests.world.messages import ADDRESS, CHAIN, CLIENT, DIAMOND, error_of, given, header, value
 from tests.world.node import Node
 from tests.world.world import START
-
-PLAIN: dict[str, Any] = {"detached": False, "caller": CLIENT, "reply_to": ADDRESS}
 
 
 def commits_of(head: Head) -> list[tuple[dict[str, str], int, int]]:

@@ -2,27 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
+from tests.core.values.large_values import in_file, submit
 from tests.world.group import Group
 from tests.world.messages import CLIENT, header
-
-
-def in_file(name: str, key: str = "") -> bytes:
-    return cb.Arguments(values=[cb.Value(shared=name, blob=cb.BlobRef(key=key))]).SerializeToString()
-
-
-def submit(group: Group, id: str, file: str = "", **fields: Any) -> None:
-    """Make a call whose key and file are named as its id."""
-    fields = {"key": id, "has_files": True, "keeps_files": True, "link_files": True, **fields}
-    batch = pb.Batch(header=header(**fields).raw, ids=[id], arguments=[in_file(file or id)])
-    group.ask(group.handler.requests.on_submit, pb.Submit(batches=[batch]))
 
 
 def end_move(group: Group, id: str, *, succeeds: bool = True) -> None:

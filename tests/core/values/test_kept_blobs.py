@@ -8,46 +8,15 @@ import pytest
 
 from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.core.lifecycle.mode import STORE_DELAY_S
-from ray_sched.core.runs.requests import RunRequest
-from ray_sched.core.values.blobs import COPY, LINGER_S, LOST, REPEAT_S, blob_name
+from ray_sched.core.values.blobs import COPY, LINGER_S, LOST, REPEAT_S
 from ray_sched.core.values.results import NOT_IN_STORE, STORE_AWAY_S
 from ray_sched.errors import QueueFullError
 from ray_sched.wire import answer_forms
-from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
-from tests.world.messages import ADDRESS, error_of, ids
-from tests.world.pipelines import SIZE, Pipelines, inputs_of, ip
+from tests.core.values.large_values import Keeping
+from tests.world.messages import error_of, ids
+from tests.world.pipelines import inputs_of
 
 either_journal = pytest.mark.parametrize("from_snapshot", [False, True])
-
-
-class Keeping(Pipelines):
-    def finish_kept(self, run: RunRequest) -> list[RunRequest]:
-        """End a run with a blob and its copy."""
-        tid = self.tid(run)
-        name = self.names[run.id] = blob_name("ingress", run.owner.session, run.number)
-        self.names[run.id + COPY] = name + COPY
-        blob, copy = (
-            answer_forms.of_blob(cb.BlobRef(name=each, size=SIZE, machines=[ip(tid)]))
-            for each in (name, name + COPY)
-        )
-        self.nodes[tid].outcomes.end(run, pb.Outcome(value=blob, stored=copy))
-        return self.report(tid)
-
-    def keep(self, id: str, **fields: Any) -> int:
-        """Let a call end like that. Return its executor."""
-        [run] = self.needs(id, **fields)
-        self.finish_kept(run)
-        return self.tid(run)
-
-    def keys_ordered(self, tid: int) -> list[str]:
-        return [write.key for orders in self.nodes[tid].orders for write in orders.writes]
-
-    def ask_for(self, id: str) -> list[bytes]:
-        """Let another program wait for a result. Return the list to which its answers are added."""
-        self.owner.results.watch(self.calls[id], ("other", ADDRESS), f"other's {id}", self.now)
-        self.flush()
-        return self.answers[f"other's {id}"]
 
 
 @pytest.mark.parametrize(("fields", "key"), [({"key": "k"}, ONCE + "a"), ({}, RESULTS + "a")])

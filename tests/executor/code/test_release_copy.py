@@ -18,7 +18,7 @@ from ray_sched.errors import DeployError
 from ray_sched.executor.code.release_copy import ReleaseCopy
 from ray_sched.wire.apps_pb2 import ReleaseFiles, ReleaseSettings
 from tests.apps.trees import Tree
-from tests.code.test_project import write
+from tests.code.projects import write
 from tests.commands import PATIENCE_S
 
 ENTER = """

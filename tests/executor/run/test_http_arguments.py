@@ -23,8 +23,8 @@ from ray_sched.code.served import with_settings
 from ray_sched.serialization.values import from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.executor.bench import Bench
-from tests.executor.run.test_typed_calls import Http, Line, as_json
-from tests.web.test_arguments import call, form
+from tests.executor.run.http_calls import Http, Line, as_json
+from tests.web.call_reading import call, form
 
 
 @pytest.fixture

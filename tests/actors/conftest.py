@@ -1,0 +1,39 @@
+"""Fixtures with a group in this process."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import ray_sched
+from ray_sched.core.calls.destination import GIVEN
+from ray_sched.kvs.client import KvsClient
+from tests.actors.in_process import group_with_executor
+from tests.actors.moved_bytes import Machine
+from tests.actors.neighbours import HOST
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    folder = tmp_path_factory.mktemp("group")
+    with ExitStack() as stack:
+        stack.enter_context(group_with_executor(HOST, folder))
+        yield stack.enter_context(closing(ray_sched.connect(HOST)))
+
+
+@pytest.fixture
+def machine(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Machine]:
+    def noting(kvs: KvsClient, key: str, *rest: Any, put: Any = KvsClient.put_expiring) -> None:
+        machine.written += [key] * key.startswith(GIVEN)
+        put(kvs, key, *rest)
+
+    with ExitStack() as stack:
+        machine = Machine(stack, tmp_path, is_durable=getattr(request, "param", False))
+        monkeypatch.setattr(KvsClient, "put_expiring", noting)
+        yield machine
