@@ -55,7 +55,7 @@ class Scheduler(StandIn):
     role = names.SCHEDULER
 
 
-class Ingress(StandIn):
+class DrainingIngress(StandIn):
     role = names.INGRESS
     running = 3
 
@@ -125,5 +125,5 @@ class UntoldPolicy(Policy):
 
 def parts(*control: type[StandIn]) -> dict[str, str]:
     """A whole group, or one with only some of the control actors."""
-    control = control or (StandIn, Stats, Policy, Scheduler, Gossip, Ingress)
+    control = control or (StandIn, Stats, Policy, Scheduler, Gossip, DrainingIngress)
     return {cls.role: f"{__name__}:{cls.__name__}" for cls in control} | {"executors": f"{__name__}:Executor"}

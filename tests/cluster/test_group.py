@@ -125,7 +125,7 @@ def test_a_start_raises_the_error_of_an_actor_and_leaves_nothing(
     config: Config, policy: type[standins.StandIn], message: str
 ) -> None:
     with pytest.raises(PortTakenError) as caught:
-        Group.start(config, parts=standins.parts(standins.StandIn, policy, standins.Ingress))
+        Group.start(config, parts=standins.parts(standins.StandIn, policy, standins.DrainingIngress))
     assert str(caught.value) == message
     assert config.host not in names.roles_by_group()
 

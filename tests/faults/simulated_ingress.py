@@ -44,12 +44,12 @@ SWEEP_S: Final = 0.05
 _SETTINGS: Final = {BATCHED: FunctionSettings(BATCH_SIZE, 0.05)}
 
 
-class Ingress(Process, ingress.Ingress):
+class Ingress(Process, ingress.HandlerHarness):
     """What the handler sends goes over the network, and its writes go to the store."""
 
     def __init__(self, world: World, config: Config) -> None:
         Process.__init__(self, world)
-        ingress.Ingress.__init__(self, config)
+        ingress.HandlerHarness.__init__(self, config)
         self.journal = Journal(world)
         self.links = Links(world)
         self.rules = Rules(world)

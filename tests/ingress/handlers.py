@@ -14,7 +14,7 @@ from tests.world.node import Node
 from tests.world.world import World
 
 
-class Ingress(World):
+class WorldWithFiles(World):
     """Its executor runs `f` in 100 us."""
 
     def __init__(self, folder: Path, node: Node | None = None, **settings: Any) -> None:
@@ -28,7 +28,7 @@ class Ingress(World):
     def pushed(self) -> list[tuple[bytes, ...]]:
         return [parts for _, parts in self.effects.to_callers]
 
-    def begin(self) -> Ingress:
+    def begin(self) -> WorldWithFiles:
         self.learn(DAGS, [(self.node.status, self.now)], self.now)
         for _ in range(2):
             self.report()

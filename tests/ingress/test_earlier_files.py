@@ -14,7 +14,7 @@ import pytest
 
 from ray_sched.core.cloudburst.handed_over_calls import INGRESS_ENDED
 from ray_sched.wire import cloudburst_pb2 as cb
-from tests.ingress.handlers import Ingress
+from tests.ingress.handlers import WorldWithFiles
 from tests.world.messages import ADDRESS, error_of, given
 
 FILES = Path(__file__).with_name("files_of_0_2")
@@ -26,7 +26,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def test_each_waiting_call_runs_and_its_result_goes_where_its_caller_waits(folder: Path) -> None:
-    ingress = Ingress(folder).begin()
+    ingress = WorldWithFiles(folder).begin()
     ingress.finish_all()
     assert sorted(number for run in ingress.runs for number in given(run)) == [*range(1, 10)]
     assert {id for id, _ in ingress.pushed} == {b"loop-5", b"loop-6", b"loop-7", b"dag"}
@@ -40,13 +40,13 @@ def test_each_waiting_call_runs_and_its_result_goes_where_its_caller_waits(folde
 
 
 def test_the_last_sent_calls_and_continued_ones_get_an_error(folder: Path) -> None:
-    fallbacks = Ingress(folder).begin().effects.fallbacks
+    fallbacks = WorldWithFiles(folder).begin().effects.fallbacks
     assert [to.key for to, _ in fallbacks] == ["continued", "sent last"]
     assert all(INGRESS_ENDED in error_of(error) for _, error in fallbacks)
 
 
 def test_a_waiting_call_keeps_its_key(folder: Path) -> None:
-    ingress = Ingress(folder).begin()
+    ingress = WorldWithFiles(folder).begin()
     (keyed,) = [call for call in ingress.handler.owner.table.calls.values() if call.header.key]
     given = cb.Arguments.FromString(keyed.arguments)
     ingress.request(cb.FunctionCall(name="f", id="again", reply_to=ADDRESS, once="order-17", arguments=given))
@@ -55,9 +55,9 @@ def test_a_waiting_call_keeps_its_key(folder: Path) -> None:
 
 @pytest.mark.parametrize("are_files_left", [False, True])
 def test_the_calls_are_taken_over_once(folder: Path, are_files_left: bool) -> None:
-    killed = Ingress(folder).begin()
+    killed = WorldWithFiles(folder).begin()
     assert not any((folder / path.name).exists() for path in FILES.iterdir())
     if are_files_left:
         shutil.copytree(FILES, folder, dirs_exist_ok=True)
         folder.chmod(0o700)  # the copy has the mode of the clone, which may be writable by others
-    assert len(killed.runs) + len(Ingress(folder, killed.node).begin().finish_all()) == 9
+    assert len(killed.runs) + len(WorldWithFiles(folder, killed.node).begin().finish_all()) == 9

@@ -22,9 +22,9 @@ CONFIG = Config()
 A: Address = ("10.0.0.1", 0)
 
 
-class Ingress:
+class StatusReceiver:
     def __init__(self, folder: Path, **config: Any) -> None:
-        self.around = handlers.Ingress(folder, **config)
+        self.around = handlers.WorldWithFiles(folder, **config)
         self.handler, self.executors = self.around.handler, self.around.handler.executors
         self.handler.startup.phase = BEHIND
         self.executors.on_restored(1000.0)
@@ -42,11 +42,11 @@ class Ingress:
 
 
 @pytest.fixture
-def ingress(tmp_path: Path) -> Ingress:
-    return Ingress(tmp_path)
+def ingress(tmp_path: Path) -> StatusReceiver:
+    return StatusReceiver(tmp_path)
 
 
-def test_statuses_with_invalid_addresses_are_refused(ingress: Ingress) -> None:
+def test_statuses_with_invalid_addresses_are_refused(ingress: StatusReceiver) -> None:
     for ip in ("not an address", "", "localhost", "10.0.0.1:4000"):
         with pytest.raises(BadMessageError):
             ingress.report(ip=ip)
@@ -57,7 +57,7 @@ def test_statuses_with_invalid_addresses_are_refused(ingress: Ingress) -> None:
 
 
 def test_there_is_a_limit_for_the_number_of_executors(tmp_path: Path) -> None:
-    ingress = Ingress(tmp_path, **{"constants.max_executors": 2})
+    ingress = StatusReceiver(tmp_path, **{"constants.max_executors": 2})
     for number in range(2):
         ingress.report(ip=f"10.0.0.{number}")
     with pytest.raises(NoResourcesError, match="limit of 2 executors"):
@@ -70,20 +70,20 @@ def test_there_is_a_limit_for_the_number_of_executors(tmp_path: Path) -> None:
     ("reported", "taken"),
     [(float("nan"), 0.0), (float("-inf"), 0.0), (float("inf"), 1.0), (1e300, 1.0), (0.5, 0.5)],
 )
-def test_the_utilization_is_between_0_and_1(ingress: Ingress, reported: float, taken: float) -> None:
+def test_the_utilization_is_between_0_and_1(ingress: StatusReceiver, reported: float, taken: float) -> None:
     for _ in range(2):
         ingress.report(utilization=reported)
         ((status, _),) = ingress.handler.table.statuses()
         assert status.utilization == taken
 
 
-def test_functions_with_too_long_names_are_left_out(ingress: Ingress) -> None:
+def test_functions_with_too_long_names_are_left_out(ingress: StatusReceiver) -> None:
     ingress.report(functions=["f", "n" * (CONFIG.constants.max_name_bytes + 1)])
     ((status, _),) = ingress.handler.table.statuses()
     assert status.functions == ("f",)
 
 
-def test_the_functions_of_an_executor_that_peers_name_are_limited(ingress: Ingress) -> None:
+def test_the_functions_of_an_executor_that_peers_name_are_limited(ingress: StatusReceiver) -> None:
     half = MAX_FUNCTIONS // 2
     for start in (0, half, MAX_FUNCTIONS):
         locations = [(f"f{start + number}", A) for number in range(half)]
@@ -92,7 +92,7 @@ def test_the_functions_of_an_executor_that_peers_name_are_limited(ingress: Ingre
     assert set(executor["functions"]) == {f"f{number}" for number in range(MAX_FUNCTIONS)}
 
 
-def test_the_policy_gets_only_statuses_with_changes(ingress: Ingress) -> None:
+def test_the_policy_gets_only_statuses_with_changes(ingress: StatusReceiver) -> None:
     for _ in range(3):
         ingress.report(functions=["f"])
     assert len(ingress.statuses) == 1
@@ -106,7 +106,7 @@ def test_the_policy_gets_only_statuses_with_changes(ingress: Ingress) -> None:
     assert len(ingress.statuses) == 3
 
 
-def test_no_call_meets_an_unpin_at_a_cloudburst_executor(ingress: Ingress) -> None:
+def test_no_call_meets_an_unpin_at_a_cloudburst_executor(ingress: StatusReceiver) -> None:
     """It would read the unpin first, and end."""
     sent: list[str] = []
     ingress.around.unpin = lambda *_: sent.append("unpin")
@@ -132,7 +132,7 @@ def test_no_call_meets_an_unpin_at_a_cloudburst_executor(ingress: Ingress) -> No
     assert report() == ["call", "unpin", "call"]
 
 
-def test_after_a_restart_the_policy_gets_one_status_of_each_executor(ingress: Ingress) -> None:
+def test_after_a_restart_the_policy_gets_one_status_of_each_executor(ingress: StatusReceiver) -> None:
     """The Policy may have noted something about the executor that the new Ingress does not know."""
     ingress.handler.learn_executors(([(Status(*A), 900.0)], {}), 1000.0)
     for _ in range(2):
@@ -140,7 +140,7 @@ def test_after_a_restart_the_policy_gets_one_status_of_each_executor(ingress: In
     assert len(ingress.statuses) == 1
 
 
-def test_a_new_process_at_an_address_means_that_the_old_one_has_ended(ingress: Ingress) -> None:
+def test_a_new_process_at_an_address_means_that_the_old_one_has_ended(ingress: StatusReceiver) -> None:
     for process in (7, 7, 8):
         ingress.report(functions=["f"], process=process)
     statuses = [event.status for event in ingress.statuses]
@@ -149,7 +149,7 @@ def test_a_new_process_at_an_address_means_that_the_old_one_has_ended(ingress: I
 
 
 def test_executors_of_the_original_cloudburst_may_be_silent_for_longer_while_a_function_runs(
-    ingress: Ingress,
+    ingress: StatusReceiver,
 ) -> None:
     ingress.report(now := 1000.0)
     while now < 1002.0 + CONFIG.scheduler.executor_timeout_s:
@@ -160,7 +160,7 @@ def test_executors_of_the_original_cloudburst_may_be_silent_for_longer_while_a_f
     assert ingress.ended == [A]
 
 
-def test_a_late_report_of_a_death_does_not_hit_the_next_process(ingress: Ingress) -> None:
+def test_a_late_report_of_a_death_does_not_hit_the_next_process(ingress: StatusReceiver) -> None:
     ingress.report(session=1, pid=100)
     ingress.report(session=1, pid=101, process=1, running=False)
     ingress.report(session=1, pid=101, process=1)
@@ -170,7 +170,7 @@ def test_a_late_report_of_a_death_does_not_hit_the_next_process(ingress: Ingress
     assert ingress.ended == [A, A]
 
 
-def test_labels_reach_the_policy_actor_and_the_tables_of_restarted_actors(ingress: Ingress) -> None:
+def test_labels_reach_the_policy_actor_and_the_tables_of_restarted_actors(ingress: StatusReceiver) -> None:
     of_policy = ExecutorTable(CONFIG)
     for count, labels in enumerate([{"disk": "ssd"}, {"disk": "hdd", "zone": "a"}, {}], start=1):
         ingress.report(labels=labels)

@@ -37,7 +37,7 @@ PEER = cast(Peer, "a peer")
 DOWN = NotRunningError("it is being restarted")
 
 
-class Ingress:
+class Forwarders:
     """Both kinds of forwarding, with an actor that answers when the test says so."""
 
     def __init__(self) -> None:
@@ -109,13 +109,13 @@ class Ingress:
 
 
 @pytest.fixture
-def ingress() -> Iterator[Ingress]:
-    ingress = Ingress()
+def ingress() -> Iterator[Forwarders]:
+    ingress = Forwarders()
     yield ingress
     ingress.close()
 
 
-def test_each_request_gets_one_reply_and_has_an_id_under_which_its_end_is_found(ingress: Ingress) -> None:
+def test_each_request_gets_one_reply_and_has_an_id_under_which_its_end_is_found(ingress: Forwarders) -> None:
     for _ in range(4):
         ingress.forward()
     ingress.forwarded(4)
@@ -139,7 +139,7 @@ def test_each_request_gets_one_reply_and_has_an_id_under_which_its_end_is_found(
         ]
 
 
-def test_a_registration_counts_even_if_the_scheduler_answers_too_late(ingress: Ingress) -> None:
+def test_a_registration_counts_even_if_the_scheduler_answers_too_late(ingress: Forwarders) -> None:
     for _ in range(2):
         ingress.forward()
     ingress.forwarded(2)
@@ -149,7 +149,7 @@ def test_a_registration_counts_even_if_the_scheduler_answers_too_late(ingress: I
     assert ingress.registered == ["f"]
 
 
-def test_too_many_requests_of_one_kind_are_refused_and_delay_no_other_kind(ingress: Ingress) -> None:
+def test_too_many_requests_of_one_kind_are_refused_and_delay_no_other_kind(ingress: Forwarders) -> None:
     for _ in range(MAX_FORWARDED):
         ingress.forward()
     with pytest.raises(NoResourcesError, match="512 pending requests of this type"):
@@ -163,7 +163,7 @@ def test_too_many_requests_of_one_kind_are_refused_and_delay_no_other_kind(ingre
     ingress.forward(now=1001.0)
 
 
-def test_a_failed_batch_is_sent_again_before_later_events(ingress: Ingress) -> None:
+def test_a_failed_batch_is_sent_again_before_later_events(ingress: Forwarders) -> None:
     first, second = (PinAnswered(True, name) for name in ("first", "second"))
     ingress.events.add(first)
     assert ingress.flushed(100.0, 1) == [first]
@@ -177,7 +177,7 @@ def test_a_failed_batch_is_sent_again_before_later_events(ingress: Ingress) -> N
     assert ingress.flushed(102.0, 3) == [second]
 
 
-def test_an_urgent_event_is_sent_at_once_with_those_before_it(ingress: Ingress) -> None:
+def test_an_urgent_event_is_sent_at_once_with_those_before_it(ingress: Forwarders) -> None:
     ingress.events.add(PinAnswered(True, "first"))
     ingress.events.flush_if_due(100.0)
     ingress.events.add(PinAnswered(True, "second"), urgent=True)
@@ -186,7 +186,7 @@ def test_an_urgent_event_is_sent_at_once_with_those_before_it(ingress: Ingress) 
     assert len(ingress.calls[0][1][0]) == 2
 
 
-def test_the_oldest_events_are_dropped_if_there_are_too_many(ingress: Ingress) -> None:
+def test_the_oldest_events_are_dropped_if_there_are_too_many(ingress: Forwarders) -> None:
     for number in range(MAX_EVENTS + 10):
         ingress.events.add(PinAnswered(True, f"{number}"))
     ingress.events.drop_oldest()

@@ -16,7 +16,7 @@ from ray_sched.serialization.values import loads
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.ports import FIRST_PLACED
-from tests.ingress.handlers import Ingress
+from tests.ingress.handlers import WorldWithFiles
 from tests.world.messages import ADDRESS, header
 from tests.world.node import Node
 
@@ -24,8 +24,8 @@ IDS = [f"a-{number}" for number in range(50)]
 
 
 @pytest.fixture
-def ingress(tmp_path: Path) -> Ingress:
-    return Ingress(tmp_path).begin()
+def ingress(tmp_path: Path) -> WorldWithFiles:
+    return WorldWithFiles(tmp_path).begin()
 
 
 @pytest.fixture(params=["our client", "a client of 0.2"])
@@ -43,7 +43,9 @@ def loop(request: pytest.FixtureRequest) -> Any:
     return submit
 
 
-def test_calls_of_a_loop_fill_their_executor_and_are_counted_one_by_one(ingress: Ingress, loop: Any) -> None:
+def test_calls_of_a_loop_fill_their_executor_and_are_counted_one_by_one(
+    ingress: WorldWithFiles, loop: Any
+) -> None:
     ingress.request(loop(*IDS))
     assert len(ingress.runs) in (10, 11), "a millisecond of work; the next call may be sent ahead"
     assert ingress.finish_all() == IDS
@@ -51,11 +53,11 @@ def test_calls_of_a_loop_fill_their_executor_and_are_counted_one_by_one(ingress:
 
 
 def test_each_call_of_a_loop_can_be_cancelled_and_survives_the_ingress(
-    ingress: Ingress, loop: Any, tmp_path: Path
+    ingress: WorldWithFiles, loop: Any, tmp_path: Path
 ) -> None:
     ingress.request(loop(*IDS))
     assert ingress.request(cb.FunctionCall(id="a-33", cancel=cb.WAITING)).success
-    following = Ingress(tmp_path, ingress.node).begin().finish_all()
+    following = WorldWithFiles(tmp_path, ingress.node).begin().finish_all()
     assert following == [id for id in IDS[len(ingress.runs) :] if id != "a-33"]
 
 
@@ -66,10 +68,10 @@ def test_each_call_of_a_loop_can_be_cancelled_and_survives_the_ingress(
 def test_a_call_does_not_wait_for_an_executor_that_an_earlier_ray_cluster_had_placed(
     tmp_path: Path, is_in_new_cluster: bool, number: int, is_gone: bool
 ) -> None:
-    earlier = Ingress(tmp_path, host="10.0.0.1")
+    earlier = WorldWithFiles(tmp_path, host="10.0.0.1")
     earlier.node = earlier.nodes[number] = Node(("10.0.0.1", number))
     earlier.begin().request(cb.FunctionCall(name="f", id="a-1", reply_to=ADDRESS))
-    following = Ingress(tmp_path, Node(("10.0.0.2", 0)), host="10.0.0.1")
+    following = WorldWithFiles(tmp_path, Node(("10.0.0.2", 0)), host="10.0.0.1")
     following.handler.executors.is_in_new_cluster = is_in_new_cluster
     following.begin()
     for _ in range(int(SUCCESSOR_S) + 1):
@@ -81,7 +83,7 @@ def test_a_call_does_not_wait_for_an_executor_that_an_earlier_ray_cluster_had_pl
 
 @pytest.mark.parametrize("end", ["death", "goodbye", "early goodbye"])
 def test_a_program_may_end_before_its_first_report_arrives(
-    ingress: Ingress, monkeypatch: pytest.MonkeyPatch, end: str
+    ingress: WorldWithFiles, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
     handler, program = ingress.handler, uuid.uuid4().hex[:ID_LENGTH]
     monkeypatch.setattr(ingress, "check_programs", lambda _: handler.programs.refused(program, ingress.now))
@@ -99,7 +101,9 @@ def test_a_program_may_end_before_its_first_report_arrives(
 
 
 @pytest.mark.parametrize("says_goodbye", [False, True])
-def test_a_report_during_a_slow_exit_does_not_undo_the_goodbye(ingress: Ingress, says_goodbye: bool) -> None:
+def test_a_report_during_a_slow_exit_does_not_undo_the_goodbye(
+    ingress: WorldWithFiles, says_goodbye: bool
+) -> None:
     handler, program = ingress.handler, uuid.uuid4().hex[:ID_LENGTH]
     shared = header(caller=program, caller_reports=True).raw
     ingress.request(pb.Submit(batches=[pb.Batch(header=shared, ids=[f"{program}-1"], arguments=[b""])]))
@@ -115,13 +119,13 @@ def test_a_report_during_a_slow_exit_does_not_undo_the_goodbye(ingress: Ingress,
     assert not handler.programs.is_running(program)
 
 
-def test_a_client_of_0_2_is_told_to_send_the_items_of_a_map_one_by_one(ingress: Ingress) -> None:
+def test_a_client_of_0_2_is_told_to_send_the_items_of_a_map_one_by_one(ingress: WorldWithFiles) -> None:
     assert ingress.request(cb.FunctionCall(name="f~several", id="a-1", reply_to=ADDRESS)).success
     [(id, answer)] = ingress.pushed
     assert (id, loads(answer), ingress.runs) == (b"a-1", ([], {}, None), [])
 
 
-def test_a_loop_takes_turns_with_other_programs(ingress: Ingress, loop: Any) -> None:
+def test_a_loop_takes_turns_with_other_programs(ingress: WorldWithFiles, loop: Any) -> None:
     ingress.request(loop(*IDS))
     ingress.request(loop("b-1", "b-2", reply_to="tcp://10.0.0.9:2"))
     sent = ingress.finish_all()
@@ -129,7 +133,9 @@ def test_a_loop_takes_turns_with_other_programs(ingress: Ingress, loop: Any) -> 
     assert sorted(sent) == sorted([*IDS, "b-1", "b-2"])
 
 
-def test_a_call_that_comes_back_from_behind_a_slow_one_keeps_its_turn(ingress: Ingress, loop: Any) -> None:
+def test_a_call_that_comes_back_from_behind_a_slow_one_keeps_its_turn(
+    ingress: WorldWithFiles, loop: Any
+) -> None:
     ingress.request(loop(*IDS[:2]))
     ingress.request(loop("b-1", reply_to="tcp://10.0.0.9:2"))
     ingress.request(loop(*IDS[2:]))
@@ -145,25 +151,27 @@ def test_a_call_that_comes_back_from_behind_a_slow_one_keeps_its_turn(ingress: I
 def test_only_the_calls_of_a_loop_are_refused_that_find_no_capacity_in_the_queue(
     tmp_path: Path, loop: Any
 ) -> None:
-    ingress = Ingress(tmp_path, **{"scheduler.max_waiting_calls": 20}).begin()
+    ingress = WorldWithFiles(tmp_path, **{"scheduler.max_waiting_calls": 20}).begin()
     refused = [each.response_id for each in ingress.request(loop(*IDS)).refused]
     assert refused and ingress.finish_all() + refused == IDS
 
 
-def test_a_run_is_in_the_journal_before_it_is_sent(ingress: Ingress, loop: Any, tmp_path: Path) -> None:
+def test_a_run_is_in_the_journal_before_it_is_sent(
+    ingress: WorldWithFiles, loop: Any, tmp_path: Path
+) -> None:
     def die(*_: object) -> None:
         raise SystemExit
 
     ingress.send_typed = die  # type: ignore[method-assign]
     with pytest.raises(SystemExit):
         ingress.request(loop("1"))
-    following = Ingress(tmp_path, ingress.node).begin()
+    following = WorldWithFiles(tmp_path, ingress.node).begin()
     assert following.finish_all() == ["1"]
     history = following.handler.owner.table.calls["1"].history()
     assert [each.event for each in history] == ["end", "send", "return", "send"]
 
 
-def test_the_caller_of_many_cancelled_calls_gets_all_errors(ingress: Ingress) -> None:
+def test_the_caller_of_many_cancelled_calls_gets_all_errors(ingress: WorldWithFiles) -> None:
     ids = [f"{'a' * 16}-{number}" for number in range(600)]
     for id in ids:
         ingress.request(cb.FunctionCall(name="new", id=id, reply_to=ADDRESS))
@@ -171,7 +179,7 @@ def test_the_caller_of_many_cancelled_calls_gets_all_errors(ingress: Ingress) ->
     assert [id.decode() for id, _ in reversed(ingress.pushed)] == ids[1:]
 
 
-def test_after_ctrl_c_the_same_calls_can_be_made_again(ingress: Ingress) -> None:
+def test_after_ctrl_c_the_same_calls_can_be_made_again(ingress: WorldWithFiles) -> None:
     def call(id: str, **fields: Any) -> int:
         ingress.request(cb.FunctionCall(name="new", id=id, reply_to=ADDRESS, **fields))
         return ingress.handler.waiting_calls
@@ -182,13 +190,15 @@ def test_after_ctrl_c_the_same_calls_can_be_made_again(ingress: Ingress) -> None
     assert again == [0, 1, 2, 3], "the first one is not made again, because it runs"
 
 
-def test_an_executor_that_has_not_reported_leaves_only_after_the_time_out(ingress: Ingress) -> None:
+def test_an_executor_that_has_not_reported_leaves_only_after_the_time_out(ingress: WorldWithFiles) -> None:
     due_at = ingress.now + ingress.config.scheduler.executor_timeout_s
     assert not ingress.handler.executors.retire(("10.0.0.9", 0), due_at - 1)
     assert ingress.handler.executors.retire(("10.0.0.9", 0), due_at)
 
 
-def test_an_executor_leaves_only_without_work_and_gets_none_from_then_on(ingress: Ingress, loop: Any) -> None:
+def test_an_executor_leaves_only_without_work_and_gets_none_from_then_on(
+    ingress: WorldWithFiles, loop: Any
+) -> None:
     address = ingress.node.status.address
     ingress.request(loop("first"))
     assert not ingress.handler.executors.retire(address, 0.0)
@@ -199,12 +209,12 @@ def test_an_executor_leaves_only_without_work_and_gets_none_from_then_on(ingress
     assert ingress.handler.waiting_calls == 1
 
 
-def test_a_call_without_a_name_is_refused(ingress: Ingress) -> None:
+def test_a_call_without_a_name_is_refused(ingress: WorldWithFiles) -> None:
     with pytest.raises(BadMessageError, match="name of a call must not be empty"):
         ingress.request(cb.FunctionCall())
 
 
-def test_a_wrong_batch_is_refused_and_the_others_are_accepted(ingress: Ingress) -> None:
+def test_a_wrong_batch_is_refused_and_the_others_are_accepted(ingress: WorldWithFiles) -> None:
     batches = [
         pb.Batch(header=header().raw, ids=["twice", "twice"], arguments=[b"", b""]),
         pb.Batch(header=header().raw, ids=["without arguments"]),

@@ -18,7 +18,7 @@ HERE, THERE = ("10.0.0.1", 0), ("10.0.0.2", 0)
 PID = 7
 
 
-class Ingress(Group):
+class RestartedGroup(Group):
     def __init__(self) -> None:
         super().__init__(0, dag("d", "f"), host=HERE[0])
         self.now, self.executors = 0.0, self.handler.executors
@@ -37,7 +37,7 @@ class Ingress(Group):
 
 @pytest.mark.parametrize("knows_pin", [False, True])
 def test_a_restored_call_of_a_dag_waits_for_the_first_executor(knows_pin: bool) -> None:
-    ingress = Ingress()
+    ingress = RestartedGroup()
     if knows_pin:
         ingress.table.pinned(HERE, "f", 0.0)
     call = ingress.restore_call()
@@ -52,7 +52,7 @@ def test_a_restored_call_of_a_dag_waits_for_the_first_executor(knows_pin: bool) 
 def test_the_next_process_is_awaited_on_this_machine(
     address: Address, will_restart: bool, state: str
 ) -> None:
-    ingress = Ingress()
+    ingress = RestartedGroup()
     call = ingress.restore_call()
     ingress.on_status(address)
     died_at = ingress.config.scheduler.executor_timeout_s - 1 if state == SENT else 0.0

@@ -12,15 +12,15 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2
 from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES, MAX_NAME_BYTES
-from tests.ingress.handlers import Ingress
+from tests.ingress.handlers import WorldWithFiles
 from tests.world.messages import ADDRESS, PEER
 
 LONG = "ä" * (MAX_NAME_BYTES // 2 + 1)
 
 
 @pytest.fixture
-def ingress(tmp_path: Path) -> Ingress:
-    return Ingress(tmp_path).begin()
+def ingress(tmp_path: Path) -> WorldWithFiles:
+    return WorldWithFiles(tmp_path).begin()
 
 
 def submit(**fields: Any) -> pb.Submit:
@@ -46,18 +46,18 @@ def submit(**fields: Any) -> pb.Submit:
     ],
     ids=lambda fields: str(fields)[:40],
 )
-def test_a_call_with_a_long_text_is_refused(ingress: Ingress, fields: dict[str, Any]) -> None:
+def test_a_call_with_a_long_text_is_refused(ingress: WorldWithFiles, fields: dict[str, Any]) -> None:
     (reason,) = ingress.request(submit(**fields)).reasons
     assert "bytes: the limit is" in reason and len(reason) < 200
     assert not ingress.handler.owner.table.calls
 
 
-def test_the_longest_key_is_accepted(ingress: Ingress) -> None:
+def test_the_longest_key_is_accepted(ingress: WorldWithFiles) -> None:
     assert not ingress.request(submit(options={"key": "k" * MAX_CALL_KEY_BYTES})).refused
     assert ingress.finish_all() == ["a-1"]
 
 
-def test_a_long_key_of_an_earlier_client_is_refused(ingress: Ingress) -> None:
+def test_a_long_key_of_an_earlier_client_is_refused(ingress: WorldWithFiles) -> None:
     with pytest.raises(BadMessageError, match="5000000 bytes"):
         ingress.request(cb.FunctionCall(name="f", id="a-1", reply_to=ADDRESS, once="k" * 5_000_000))
 
@@ -67,18 +67,18 @@ def test_a_call_that_an_earlier_version_has_accepted_runs(
 ) -> None:
     with monkeypatch.context() as patch:
         patch.setattr("ray_sched.wire.codec.MAX_CALL_KEY_BYTES", 10**7)
-        before = Ingress(tmp_path).begin()
+        before = WorldWithFiles(tmp_path).begin()
         assert not before.request(submit(options={"key": "k" * 5_000_000})).refused
-    assert Ingress(tmp_path).begin().handler.owner.find("k" * 5_000_000) is not None
+    assert WorldWithFiles(tmp_path).begin().handler.owner.find("k" * 5_000_000) is not None
 
 
-def test_a_schedule_with_a_long_text_is_refused(ingress: Ingress) -> None:
+def test_a_schedule_with_a_long_text_is_refused(ingress: WorldWithFiles) -> None:
     header = pb.CallHeader(name="f", options={"lock": LONG}).SerializeToString()
     schedule = jobs_pb2.Schedule(name="nightly", cron="0 3 * * *", header=header)
     with pytest.raises(BadMessageError, match="the field 'lock' has 1026 bytes"):
         ingress.handler.jobs.on_schedule(schedule.SerializeToString(), PEER, ingress.now)
 
 
-def test_of_the_name_of_a_program_only_the_start_is_kept(ingress: Ingress) -> None:
+def test_of_the_name_of_a_program_only_the_start_is_kept(ingress: WorldWithFiles) -> None:
     ingress.handler.on_program("0123456789abcdef", ADDRESS, "p" * 10**6, 1, ingress.now)
     assert [*ingress.handler.programs.names.values()] == ["p" * MAX_NAME_BYTES]

@@ -18,16 +18,16 @@ import pytest
 from ray_sched.cli.backup import write_backup
 from ray_sched.journal import journal_file
 from ray_sched.wire import calls_pb2 as pb
-from tests.ingress.handlers import Ingress
+from tests.ingress.handlers import WorldWithFiles
 from tests.kvs.store_files import keys
 from tests.world.messages import PEER, header
 
 
-def start(folder: Path, store: str = "store.db") -> Ingress:
-    return Ingress(folder, **{"kvs.path": str(folder / store) if store else ""}).begin()
+def start(folder: Path, store: str = "store.db") -> WorldWithFiles:
+    return WorldWithFiles(folder, **{"kvs.path": str(folder / store) if store else ""}).begin()
 
 
-def accept(ingress: Ingress, id: str) -> None:
+def accept(ingress: WorldWithFiles, id: str) -> None:
     """Accept a call. If its id begins with `job`, it is a job that waits for a moment."""
     options = {"detached": True, "delay_s": 10} if id.startswith("job") else {}
     submit = pb.Submit(batches=[pb.Batch(header=header(**options).raw, ids=[id], arguments=[b""])])
@@ -36,7 +36,7 @@ def accept(ingress: Ingress, id: str) -> None:
     ingress.handler.save()  # as before each reply
 
 
-def kill(ingress: Ingress) -> set[str]:
+def kill(ingress: WorldWithFiles) -> set[str]:
     """Return the ids of its calls."""
     ingress.close()
     return {*ingress.handler.owner.table.calls}

@@ -73,7 +73,7 @@ class _Sender:
 
     has_work = False
 
-    def __init__(self, ingress: Ingress) -> None:
+    def __init__(self, ingress: HandlerHarness) -> None:
         self._ingress = ingress
 
     def has_local_channel(self, address: Address) -> bool:
@@ -86,7 +86,7 @@ class _Sender:
         return getattr(self._ingress, name)
 
 
-class Ingress:
+class HandlerHarness:
     """A subclass carries out the messages and writes. All else that the handler asks for has no effect."""
 
     files: Files

@@ -20,7 +20,7 @@ from ray_sched.ingress import handler
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import Reply
 from ray_sched.wire.message_types import ANSWERS
-from tests.world.ingress import Ingress
+from tests.world.ingress import HandlerHarness
 from tests.world.messages import PEER, error_of
 from tests.world.node import Node
 
@@ -28,7 +28,7 @@ START = 1_800_000_000.0
 """Friday, 2027-01-15, 08:00 UTC."""
 
 
-class World(Ingress):
+class World(HandlerHarness):
     def __init__(self, now: float, **settings: Any) -> None:
         super().__init__(Config().replace(**settings))
         self.now, self.unix_s = now, START
