@@ -63,6 +63,8 @@ SCALE_S: Final = 1.0
 """Longest time between two decisions."""
 FAILED_S: Final = 60.0
 """After this time, an executor whose `setup` has raised an error is replaced."""
+PLACES_FOR_SPARE: Final = 2
+"""A spare needs its own place within `executor.max_count`, and leaves one free."""
 
 OPTIONS: Final[Mapping[str, Any]] = {
     "namespace": names.NAMESPACE,
@@ -218,6 +220,7 @@ class Executors:
 
     def _scale(self, now: float) -> None:
         if (releases := self._releases) is not None:
+            self._update_kinds(releases)
             self._follow(releases, now)
         new: Supply = {}
         # Nameless releases come first, because they need executors of the other kinds as partners.
@@ -250,27 +253,21 @@ class Executors:
     def _scale_kind(
         self, kind: str, placed: Mapping[str, Placed], scaled: Supply, now: float
     ) -> SupplyOfKind:
+        """Start and end executors of a kind. `scaled` has the kinds that this round has scaled before."""
         demand, state = self._demand, self._kinds[kind]
         others, returning = self._of_others(kind), self._returning(kind, now)
         releases = {each: scaled[each].wanted for each in scaled if without_nameless(each) == kind}
         calls = demand.calls.get(kind, 0)
         state.called_at = now if calls else state.called_at
         needed = max(needed_with_releases(calls, releases, demand.calls), demand.pins.get(kind, 0))
-        least, most = state.least, state.most
-        if not is_nameless(kind):
-            most = min(most, self._most - sum(e.reserves and e.kind != kind for e in self._watched.values()))
-            if state.awaits_packages or (state.is_spare and not self._has_capacity_for_spare(kind)):
-                most = 0
-        elif not self._watched.ready(kind):
+        least, most = state.least, self._most_of(kind)
+        if is_nameless(kind) and not self._watched.ready(kind):
             least, most = state.bounds_while_loading()
             needed = int(min(needed, most))
         change = state.scaling.change(
             needed - others - returning, placed, now, least=least, most=most,
-            frees_capacity=not is_nameless(kind) and self._must_free_capacity(kind, now),
+            frees_capacity=self._must_free_capacity(kind, now),
         )  # fmt: skip
-        if change.start and self._yields_to_app(kind, now):
-            has_one = any(each.reserves and each.kind == kind for each in self._watched.values())
-            change = change._replace(start=0 if has_one else 1)
         self._carry_out(kind, change, now)
         present = [e for e in self._watched.values() if e.is_scaled and e.kind == kind and not e.is_leaving]
         starting = [each for each in present if each.info is None]
@@ -284,6 +281,18 @@ class Executors:
             "" if returning else self._to_add(kind, present, change.wanted, most),
         )
 
+    def _most_of(self, kind: str) -> float:
+        """Return how many executors of a kind may run now."""
+        state = self._kinds[kind]
+        if is_nameless(kind):  # they reserve nothing
+            return state.most
+        must_wait = state.awaits_packages or (state.is_spare and self._places_for(kind) < PLACES_FOR_SPARE)
+        return 0 if must_wait else min(state.most, self._places_for(kind))
+
+    def _places_for(self, kind: str) -> float:
+        """Return how much of `executor.max_count` the other kinds leave."""
+        return self._most - sum(each.reserves and each.kind != kind for each in self._watched.values())
+
     def _yields_to_app(self, kind: str, now: float) -> bool:
         """Return whether a kind must not grow, because an app on it waits for its first executor.
 
@@ -293,9 +302,6 @@ class Executors:
         placed = [each for each in self._watched.values() if each.reserves and each.kind in of_kind]
         waiting = {app_of(each.kind) for each in placed if now - each.since < START_S}
         return bool(waiting - {app_of(each.kind) for each in placed if each.info})
-
-    def _has_capacity_for_spare(self, kind: str) -> bool:
-        return sum(each.reserves and each.kind != kind for each in self._watched.values()) + 2 <= self._most
 
     def _scale_extras(self, kind: str, now: float) -> None:
         state = self._kinds[kind]
@@ -321,7 +327,7 @@ class Executors:
 
     def _must_free_capacity(self, kind: str, now: float) -> bool:
         """Return whether another kind has no executor, and no capacity for one."""
-        return any(
+        return not is_nameless(kind) and any(
             other != kind and supply.wanted and not supply.there and self._lacks_capacity(other, now)
             for other, supply in (self._supply or {}).items()
             if other in self._kinds and not is_nameless(other)
@@ -329,6 +335,9 @@ class Executors:
 
     def _carry_out(self, kind: str, change: Change, now: float) -> None:
         state = self._kinds[kind]
+        if change.start and self._yields_to_app(kind, now):
+            has_one = any(each.reserves and each.kind == kind for each in self._watched.values())
+            change = change._replace(start=0 if has_one else 1)
         self._end_surplus(change)
         if now >= state.start_at and (self._config.ray_address or not state.to_add):
             state.is_broken = False
@@ -405,8 +414,8 @@ class Executors:
 
     # --- releases ---
 
-    def _follow(self, releases: Mapping[str, WantedRelease], now: float) -> None:
-        """Have a kind for each release, and end the executors that it does not need or cannot use."""
+    def _update_kinds(self, releases: Mapping[str, WantedRelease]) -> None:
+        """Have a kind for each release. A spare that was started with other settings is of no use."""
         for kind in [kind for kind, each in self._kinds.items() if each.release and kind not in releases]:
             if installation := self._kinds.pop(kind).installation:
                 installation.cancel()
@@ -416,11 +425,15 @@ class Executors:
                 if before and before.is_spare and before.settings != state.settings:
                     for name in [name for name, each in self._watched.items() if each.kind == kind]:
                         self._kill(name)
+
+    def _follow(self, releases: Mapping[str, WantedRelease], now: float) -> None:
+        """End the executors that their releases do not need or cannot use."""
         ready = Counter[str]()
         for name, watched in [*self._watched.items()]:
-            if not watched.is_placed or not is_release(watched.kind) or watched.is_leaving:
-                continue
-            if is_nameless(watched.kind) and not self._follow_nameless(name, watched, now):
+            serves_release = watched.is_placed and is_release(watched.kind) and not watched.is_leaving
+            if not serves_release or (
+                is_nameless(watched.kind) and not self._follow_nameless(name, watched, now)
+            ):
                 continue
             if not watched.takes_calls:
                 self._check_loading(name, watched, releases.get(watched.kind), now)
@@ -428,15 +441,13 @@ class Executors:
                 if now - watched.asked_at >= SCALE_S / 4:
                     watched.asked_at = now
                     self._leave(watched)
-            elif watched.is_extra:
-                continue
-            elif ready[watched.kind] >= self._kinds[watched.kind].most:  # frees capacity for the next release
-                watched.depart()
-            else:
+            elif not watched.is_extra:
                 ready[watched.kind] += 1
+                if ready[watched.kind] > self._kinds[watched.kind].most:
+                    watched.depart()  # frees capacity for the next release
 
     def _check_loading(self, name: str, watched: Watched, wanted: WantedRelease | None, now: float) -> None:
-        if wanted is None or (wanted.is_spare and not self._has_capacity_for_spare(watched.kind)):
+        if wanted is None or (wanted.is_spare and self._places_for(watched.kind) < PLACES_FOR_SPARE):
             self._kill(name)
         elif wanted.is_spare:
             watched.since = now
