@@ -86,14 +86,11 @@ CHECK_S: Final = 60.0
 
 @functools.cache
 def _start_of(pid: int) -> float:
-    """Return when this process started, in Unix seconds; the present time if the system does not say."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            ticks = int(file.read().rpartition(b")")[2].split()[19])
-    except OSError:
-        return time.time()
-    age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
-    return time.time() - max(0.0, age_s)
+    """Return when this process started, in Unix seconds; the present time if the system does not say.
+
+    `pid` is the key of the cache, because a fork has its own start.
+    """
+    return sources.process_began() or time.time()
 
 
 _BEGAN_AT: Final = _start_of(os.getpid())

@@ -76,11 +76,11 @@ class Sources(NamedTuple):
     """The Python files that have changed since the program started. It may have loaded another version."""
 
 
-def _process_began() -> float:
+def process_began() -> float:
     """Return when this process started, as `time.time` does; 0 if that is not known."""
     if hasattr(select, "epoll"):  # Linux
         with suppress(OSError):
-            ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19]) + 1
+            ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
             return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
     if sys.platform != "linux":
         with suppress(Exception):  # psutil may be missing
@@ -95,7 +95,7 @@ given: Sources | None = None
 """On an executor: the files of the running function's program. Functions that it calls get them too."""
 _RUN: Final = uuid.uuid4().hex[:16]
 RUN_BEGAN: Final = time.time()
-_PROCESS_BEGAN_NS: Final = int(_process_began() * 1e9)
+_PROCESS_BEGAN_NS: Final = int((process_began() + 0.01) * 1e9)  # Linux rounds the start down to 10 ms
 _lock = threading.Lock()
 _edits = 0
 """How often `_collect_if_edited` has found an edit."""
