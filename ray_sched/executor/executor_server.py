@@ -128,14 +128,6 @@ class ExecutorServer:
         """Return its address, its functions, what it is doing, and its counters."""
         parts, run_thread = self._parts, self._run_thread
         now = time.monotonic()
-        waits = parts.async_calls.waits_for_a_call
-        doing = [
-            (each.function, each.requests, each.began, waits(each)) for each in (*run_thread.running.all,)
-        ]
-        doing += [
-            (call.request.function, (call.request,), call.began, waits(call))
-            for call in parts.async_calls.all.copy()
-        ]
         return {
             "ip": self.ip,
             "tid": self.tid,
@@ -146,14 +138,14 @@ class ExecutorServer:
             "running": parts.reports.running,
             "doing": [
                 {
-                    "function": function,
-                    "id": (id := requests[0].id if requests else ""),
-                    "arguments": requests[0].shown if requests else "",
+                    "function": each.function,
+                    "id": (id := each.requests[0].id if each.requests else ""),
+                    "arguments": each.requests[0].shown if each.requests else "",
                     "program": program_of(id),
-                    "seconds": round(now - began, 3),
-                    "waits_for_a_call": is_waiting,
+                    "seconds": round(now - each.began, 3),
+                    "waits_for_a_call": parts.async_calls.waits_for_a_call(each),
                 }
-                for function, requests, began, is_waiting in doing
+                for each in (*parts.stack.all, *parts.async_calls.all.copy())
             ],
             "queued": parts.queue.queued,
             "waiting": parts.queue.waiting,

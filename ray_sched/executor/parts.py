@@ -39,8 +39,6 @@ from ray_sched.executor.run.call_stack import CallStack
 from ray_sched.executor.run.call_threads import CallThreads
 from ray_sched.executor.run.endings import Endings
 from ray_sched.executor.run.event_loop import EventLoop
-from ray_sched.executor.run.function_runner import FunctionRunner
-from ray_sched.executor.run.generators import Generators
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.run.occupancy import Occupancy, threads_left_running
 from ray_sched.executor.state.loaded_objects import LoadedObjects
@@ -117,7 +115,7 @@ class EventQueue:
 class Components:
     """The parts of an executor. Raises PortTakenError or ConfigError if a port cannot be bound.
 
-    Only the thread that holds `lock` may use `queue`, `stack`, `functions`, `endings` and `runner`. It
+    Only the thread that holds `lock` may use `queue`, `stack`, `functions` and `endings`. It
     releases the lock while it runs user code or waits for messages.
     """
 
@@ -254,11 +252,16 @@ class Components:
         self.stack = CallStack(self.load, self._set_alarm)
         self.loop = EventLoop(self.thread_settings.apply)
         self.call_threads = CallThreads(self.thread_settings.apply)
+        self.endings = Endings(
+            self.functions, self.reports, self.cloudburst_answers, self.blobs, self.prints, history,
+            self.unlocked, constants.remembered,
+        )  # fmt: skip
         self.async_calls = AsyncCalls(
             self.lock,
             self.load,
             self.loop,
             self.call_threads,
+            self.endings,
             executor.max_async_calls,
             self._on_async_change,
         )
@@ -275,37 +278,17 @@ class Components:
             self.programs.check_variables = self.occupancy.check_variables
             self.notices.install()
             ScriptModule(self.functions.script_of).install()
-        missing_keys = MissingKeys(self.kvs, self.post, self.stopping, executor.reference_timeout_s)
+        self.missing_keys = MissingKeys(self.kvs, self.post, self.stopping, executor.reference_timeout_s)
         self.argument_reader = ArgumentReader(
             self.cache,
             self.blobs,
             self.functions,
-            missing_keys,
+            self.missing_keys,
             self.unlocked,
             self.kvs,
             self.objects,
             copies_for_cloudburst=executor.copy_references,
         )
-        self.endings = Endings(
-            self.functions, self.reports, self.cloudburst_answers, self.blobs, self.prints, history,
-            self.unlocked, constants.remembered,
-        )  # fmt: skip
-        self.runner = FunctionRunner(
-            functions=self.functions,
-            arguments=self.argument_reader,
-            endings=self.endings,
-            async_calls=self.async_calls,
-            generators=Generators(self.reports, self.place),
-            prints=self.prints,
-            load=self.load,
-            missing_keys=missing_keys,
-            history=history,
-            shows_arguments=config.web.arguments != "hidden",
-            occupancy=self.occupancy,
-            on_start=lambda request: self.reports.progress(request, cb.Progress(is_start=True)),
-            unlocked=self.unlocked,
-        )
-        self.library.completed = self.runner.completed
 
     def post(self, event: Event | FunctionsChanged | FunctionsUnchecked) -> None:
         """Add an event, and wake the thread that waits for messages. Any thread may call this."""
@@ -326,9 +309,9 @@ class Components:
     def _set_alarm(self, of_stack: list[float]) -> bool:
         """Set the alarm for the time limits of the synchronous functions. Return whether one has a limit."""
         calls = self.async_calls.all
-        limits = of_stack + [call.ends_at for call in calls if call.thread is not None]
+        limits = of_stack + [call.ends_at for call in calls if call.thread]
         if self.programs is not None:
-            of_tasks = [call.ends_at for call in calls if call.thread is None]
+            of_tasks = [call.ends_at for call in calls if not call.thread]
             alarm.set_for(limits, of_tasks, self.config.scheduler.silent_call_timeout_s)
         return min(limits, default=math.inf) < math.inf
 

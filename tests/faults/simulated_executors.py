@@ -200,7 +200,7 @@ class Executor(_AnyExecutor):
         if message_type == RUN:
             run = pb.Run.FromString(body)
             for request in self.outcomes.on_run(run, self.world.now):
-                self.queue.add(request)
+                self.queue.ready.append(request)
             if self.outcomes.has_news and not run.ids:
                 self._status()
             self._work()

@@ -132,17 +132,12 @@ class RunRequest:
         self.id = id
         self.header = header
         self.function = header.functions[0]
-        self._arguments = arguments
+        self.raw_arguments = arguments
         self.owner = owner
         """The `IngressSession` of `outcomes.py` that has sent the request; None for the original protocol."""
         self.number = number
         self.names: tuple[str, ...] = id, self.function, header.dag, header.to.key
         """The names under which `ray-sched why` finds the request."""
-
-    @property
-    def size(self) -> int:
-        """The size of the serialized arguments."""
-        return len(self._arguments)
 
     @property
     def attempt(self) -> int:
@@ -157,8 +152,8 @@ class RunRequest:
     def arguments(self) -> cb.Arguments:
         """Return the arguments of the present function, without `given`. Raises BadMessageError."""
         if not self.header.is_dag:
-            return parse(cb.Arguments, self._arguments)
-        self._dag_call = self._dag_call or parse(cb.DagCall, self._arguments)
+            return parse(cb.Arguments, self.raw_arguments)
+        self._dag_call = self._dag_call or parse(cb.DagCall, self.raw_arguments)
         return self._dag_call.function_args[self.function]
 
     def has_own_arguments(self) -> bool:
@@ -173,7 +168,7 @@ class RunRequest:
 
     def all_arguments(self) -> list[cb.Arguments]:
         """Return the arguments of all functions of a chain."""
-        return self.header.parse_arguments(self._arguments)
+        return self.header.parse_arguments(self.raw_arguments)
 
     def follow(self, result: Any) -> None:
         """Go on to the next function of the chain."""

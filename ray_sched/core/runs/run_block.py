@@ -35,7 +35,7 @@ class RunBlock(RunRequest):
     def move_into(self, request: RunRequest) -> None:
         """Let a request stand for the next item. It is new, or its own item has ended."""
         number = request.number = self.next_number
-        request.id, request._arguments = next(self._items)
+        request.id, request.raw_arguments = next(self._items)
         self.next_number = number + 1
         self.owner.open[number] = request
         if number in self.cancelled:

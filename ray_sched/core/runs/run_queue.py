@@ -147,10 +147,6 @@ class ExecutorQueue:
         self.ready.extend(kept)
         return taken
 
-    def add(self, request: RunRequest) -> None:
-        """Queue a request, as `handle` does."""
-        self.ready.append(request)
-
     def put_back(self, requests: Sequence[RunRequest]) -> None:
         """Undo `next_work` for requests that cannot start yet."""
         self.ready.extendleft(reversed(requests))
@@ -213,13 +209,10 @@ class ExecutorQueue:
         return ready.popleft() if ready[0].batch is None and not ready[0].is_cancelled else None
 
     def next_block(self, request: RunRequest) -> RunBlock | None:
-        """Return the block whose item is next, if it is like this request. If you take it, `drop_next`."""
+        """Return the block whose item is next, if it is like this request. The item stays in `ready`."""
         if self.ready and type(block := self.ready[0]) is RunBlock:
             return block if block.header is request.header and block.owner is request.owner else None
         return None
-
-    def drop_next(self) -> None:
-        self.ready.popleft()
 
     def _take_from_block(self) -> None:
         """Make a request of the next item, if that is in a block."""

@@ -31,7 +31,6 @@ from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import shared_value_gone
 from ray_sched.runtime.shared_keys import is_shared_without_copy
-from ray_sched.serialization.small_values import loads_arguments
 from ray_sched.serialization.values import as_error, from_content, from_value, loads
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
@@ -53,13 +52,6 @@ class NoInputError(Exception):
 
     def __init__(self, id: str, answer: bytes) -> None:
         self.id, self.answer = id, answer
-
-
-class KeysMissingError(Exception):
-    """The function did not run, because arguments refer to store keys that do not exist yet."""
-
-    def __init__(self, keys: Sequence[str]) -> None:
-        self.keys = keys
 
 
 class ArgumentReader:
@@ -117,12 +109,12 @@ class ArgumentReader:
 
         The caller does not hold the lock. Raises what unpickling raises.
         """
-        return loads_arguments(request._arguments) or self._objects(request.arguments().values[:], request)
+        return self._objects(request.arguments().values[:], request)
 
     def _read(self, request: RunRequest, spreads: bool) -> Prepared:
         try:
             if request.is_cancelled or request.is_unread:
-                raise StoppedError(f"{CANCELLED} before it started", cb.RemoteError.CANCELLED)
+                raise StoppedError(f"{CANCELLED} before it started")
             if request.given and not request.has_own_arguments():
                 return [*arguments_for_next(request.given[0], spreads)], ()
             message = request.arguments()
@@ -153,7 +145,9 @@ class ArgumentReader:
 
     def _inputs_of_chain(self, request: RunRequest) -> Mapping[str, bytes]:
         if request.header.fields.has_files and not request.position:
-            self._check_files(request)
+            # Open the files of all functions now, so that none is missing after the first one has run.
+            values = [value for each in request.all_arguments() for value in each.values if value.shared]
+            request.files = {_name_of(value): self._content(value, request) for value in values}
         return request.dag_inputs()
 
     def _with_inputs(
@@ -195,8 +189,7 @@ class ArgumentReader:
         if (lattice := self._cache.get_many({key: True})[key]) is None:
             if is_there:
                 raise KvsError(f"the result of call {id}, which this call needs, has expired")
-            self._missing_keys.check(request, [key])
-            raise KeysMissingError([key])
+            raise self._missing_keys.error_for(request, [key])
         return lambda: _unless_error(key, self._cache.reveal(key, lattice, deserialize=True))
 
     def _referred(
@@ -229,11 +222,6 @@ class ArgumentReader:
             else:
                 objects.append(from_value(value))
         return objects
-
-    def _check_files(self, request: RunRequest) -> None:
-        """Open the files of all functions of a chain, so that none is missing after the first one has run."""
-        values = [value for each in request.all_arguments() for value in each.values if value.shared]
-        request.files = {_name_of(value): self._content(value, request) for value in values}
 
     def _file(self, value: cb.Value, request: RunRequest) -> Any:
         content = None
@@ -287,8 +275,7 @@ class ArgumentReader:
                 if missing := [each.key for each in references if found[each.key] is None]:
                     if any(key.startswith(SHARED_VALUES) for key in missing):
                         raise shared_value_gone()
-                    self._missing_keys.check(run.requests[index], missing)
-                    raise KeysMissingError(missing)
+                    raise self._missing_keys.error_for(run.requests[index], missing)
                 values: dict[tuple[str, bool, bool], Any] = {}
                 for each in references:
                     place, lattice = (each.key, each.deserialize, each.copy), found[each.key]

@@ -12,7 +12,6 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextvars
 import math
 import threading
@@ -22,7 +21,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from ray_sched.core.placement.executor import NO_CALLS
 from ray_sched.core.runs.load import ExecutorLoad
@@ -30,8 +29,9 @@ from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.executor.run.call_threads import CallThread, CallThreads
+from ray_sched.executor.run.endings import Endings
 from ray_sched.executor.run.event_loop import EventLoop
-from ray_sched.executor.run.invocation import Failed, StoppedError
+from ray_sched.executor.run.invocation import Failed
 from ray_sched.runtime import nesting
 
 STOP_S: Final = 5.0
@@ -46,37 +46,26 @@ EVERY_DEPTH: Final = NO_CALLS - 2
 """No call is deeper. `NO_CALLS` itself would tell the Ingress that the process ends."""
 
 
-@dataclass(eq=False)
-class AsyncCall:
-    request: RunRequest
-    began: float
+@dataclass(eq=False, kw_only=True)
+class AsyncCall(RunningFunction):
+    """A function that has left the run thread. It has exactly one request."""
+
     caller: nesting.Caller
-    finish: Callable[[Any], None] | None
-    """Takes the result, or a `Failed`. None when that is done."""
-    at_once: int = 1
+    at_once: int
     """How many such calls fill the executor."""
     task: asyncio.Task[Any] | None = None
-    thread: int | None = None
-    """The thread of a synchronous function; None for a task."""
-    waiting_threads: int = 0
-    """How many threads of a synchronous function wait for other calls, or for its reader."""
     waits_for_reader: bool = False
-    has_returned: bool = False
-    stopped_at: float = math.inf
-    answer: Callable[[], None] | None = None
-    """Answers a stopped call with a lock or a limit, which it keeps until it has returned."""
-    lost_s: float = 0.0
-    """How long stopped calls have blocked the loop. This does not count against its time limit."""
+    has_outcome: bool = False
+    """True if it has ended or was stopped. Only the first of these counts."""
 
     @property
-    def ends_at(self) -> float:
-        """When its time limit is over."""
-        return self.began + self.lost_s + (self.request.header.time_limit_s or math.inf)
+    def limit_s(self) -> float:
+        return self.requests[0].header.time_limit_s
 
     @property
     def may_wait(self) -> bool:
         """Whether it may be waiting for another call. For a task, that is not known exactly."""
-        return self.caller.has_called if self.thread is None else self.waiting_threads > 0
+        return self.waiting_threads > 0 if self.thread else self.caller.has_called
 
 
 class AsyncCalls:
@@ -91,6 +80,7 @@ class AsyncCalls:
         load: ExecutorLoad,
         loop: EventLoop,
         threads: CallThreads,
+        endings: Endings,
         limit: int,
         on_change: Callable[[], None],
     ) -> None:
@@ -104,36 +94,38 @@ class AsyncCalls:
         self._load = load
         self._loop = loop
         self._threads = threads
+        self._endings = endings
         self._limit = limit
         self._on_change = on_change
         self._shares = defaultdict[int, int](int)
         """By depth. Threads that wait for no call also count for `EVERY_DEPTH`."""
         self._abandoned: list[AsyncCall] = []
         self._extended_at = 0.0
-        """Up to this time, `AsyncCall.lost_s` is counted."""
+        """Up to this time, blocked tasks have got their lost time back."""
 
     @property
     def are_running(self) -> bool:
         """Whether the loop or a thread works for a call. Any thread may read it."""
         return bool(self.all or self.awaited)
 
-    def waits_for_a_call(self, running: AsyncCall | RunningFunction) -> bool:
+    def caller_in_loop(self, running: RunningFunction) -> nesting.Caller | None:
+        """Return the caller of a task, or of the coroutine for which a thread waits. Needs no lock."""
+        return self.awaited.get(running.thread) if running.thread else cast(AsyncCall, running).caller
+
+    def waits_for_a_call(self, running: RunningFunction) -> bool:
         """Return whether a function waits for another call, and not for its own coroutine. Needs no lock."""
-        caller = running.caller if running.thread is None else self.awaited.get(running.thread)
+        caller = self.caller_in_loop(running)
         if caller is None:
             return running.waiting_threads > 0
         step = self._loop.step
         return caller.open_waits > 0 and (step is None or step.caller is not caller)
 
-    def start(
-        self, request: RunRequest, work: Coroutine[Any, Any, Any], finish: Callable[[Any], None]
-    ) -> None:
-        """Start a task. `finish` gets its result, or a `Failed`, with the lock."""
+    def start(self, request: RunRequest, work: Coroutine[Any, Any, Any]) -> None:
+        """Start a task. Its result or error ends the request."""
         loop = self._loop.started()
         caller, context = self._context()
-        call = AsyncCall(request, time.monotonic(), caller, finish, self._limit)
         self.starting += 1
-        self._add(call)
+        call = self._add(request, caller, self._limit, thread=0)
 
         def begin() -> None:
             call.task = loop.create_task(work)
@@ -142,15 +134,11 @@ class AsyncCalls:
 
         loop.call_soon_threadsafe(begin, context=context)
 
-    def start_in_thread(
-        self, request: RunRequest, work: Callable[[], Any], finish: Callable[[Any], None], at_once: int
-    ) -> None:
+    def start_in_thread(self, request: RunRequest, work: Callable[[], Any], at_once: int) -> None:
         """Like `start`, for a synchronous function. Raises RuntimeError if no thread can start."""
         thread = self._threads.acquire()
-        caller = _copy_of_caller()
-        call = AsyncCall(request, time.monotonic(), caller, finish, at_once, thread=thread.ident)
-        caller.lend_capacity = partial(self._waiting, call)
-        self._add(call)
+        call = self._add(request, _copy_of_caller(), at_once, cast(int, thread.ident))
+        call.caller.lend_capacity = partial(self._waiting, call)
         thread.submit(partial(contextvars.copy_context().run, self._run_in_thread, call, work, thread))
         if self._load.required_depth:
             self._on_change()
@@ -162,23 +150,21 @@ class AsyncCalls:
             self.awaited[threading.get_ident()], context = self._context()
         with nesting.waiting():
             try:
-                done: concurrent.futures.Future[Any]
-                done = context.run(asyncio.run_coroutine_threadsafe, work, loop)
-                return done.result()
+                return context.run(lambda: asyncio.run_coroutine_threadsafe(work, loop)).result()
             finally:
                 del self.awaited[threading.get_ident()]
 
-    def stop(self, call: AsyncCall, error: StoppedError) -> None:
-        """Answer a call with an error, and cancel its task if it has one."""
-        finish, call.finish = call.finish, None
-        if finish is not None:
-            call.stopped_at = time.monotonic()
-            if call.thread is None:
-                self._loop.started().call_soon_threadsafe(lambda: call.task and call.task.cancel())
-            if call.request.header.is_ruled:
-                call.answer = partial(finish, Failed(error))
-            else:
-                finish(Failed(error))
+    def stop(self, call: AsyncCall, failed: Failed) -> None:
+        """Cancel a call's task if it has one, and end the call. With a lock or a limit, the end waits."""
+        if call.has_outcome:
+            return
+        call.has_outcome = True
+        call.stopped_at = time.monotonic()
+        call.answer = partial(self._answer, call, failed)
+        if not call.thread:
+            self._loop.started().call_soon_threadsafe(lambda: call.task and call.task.cancel())
+        if not call.requests[0].header.is_ruled:
+            call.end_calls()
 
     def extend_blocked_deadlines(self, now: float) -> list[AsyncCall]:
         """Return the calls that are not overdue now, because another one blocks the loop. Needs no lock.
@@ -186,28 +172,27 @@ class AsyncCalls:
         They get that time back if the other call is stopped. They wait for that up to their own limit again.
         """
         step = self._loop.step
-        calls = [call for call in (*self.all.copy(), *self._abandoned) if call.thread is None]
+        calls = [call for call in (*self.all.copy(), *self._abandoned) if not call.thread]
         blocker = next((call for call in calls if step is not None and call.caller is step.caller), None)
         if step is None or blocker is None:
             return []
         others = [call for call in calls if call is not blocker and step.began < call.ends_at]
-        if blocker.finish is None or now >= blocker.ends_at:
+        if blocker.has_outcome or now >= blocker.ends_at:
             for call in others:
-                call.lost_s += max(0.0, now - max(step.began, call.began, self._extended_at))
+                call.ends_at += max(0.0, now - max(step.began, call.began, self._extended_at))
             self._extended_at = now
             return others
-        return [call for call in others if blocker.ends_at <= call.ends_at + call.request.header.time_limit_s]
+        return [call for call in others if blocker.ends_at <= call.ends_at + call.limit_s]
 
-    def extend_stop_deadline(self, call: AsyncCall, now: float) -> None:
-        """Restart the grace period of a stopped call while another call blocks the loop."""
+    def check_stuck(self, call: AsyncCall, now: float) -> bool:
+        """Return whether a stopped call still runs after its grace period. A thread has none.
+
+        The grace period starts again while another call blocks the loop.
+        """
         step = self._loop.step
-        is_blocked = step is not None and step.caller is not call.caller and now - step.began >= BLOCKED_S
-        if call.finish is None and is_blocked:
+        if step is not None and step.caller is not call.caller and now - step.began >= BLOCKED_S:
             call.stopped_at = now
-
-    def is_stuck(self, call: AsyncCall, now: float) -> bool:
-        """Return whether a stopped call still runs after its grace period. A thread has none."""
-        is_over = call.thread is not None or now - call.stopped_at > STOP_S
+        is_over = bool(call.thread) or now - call.stopped_at > STOP_S
         return is_over and call in self.all and not call.has_returned
 
     def abandon(self, call: AsyncCall) -> None:
@@ -218,14 +203,21 @@ class AsyncCalls:
     def close(self) -> None:
         """Send no further results."""
         for call in self.all.copy():
-            call.finish = call.answer = None
+            call.has_outcome = True
+            call.answer = None
         self._loop.close()
         self._threads.clear()
 
-    def _add(self, call: AsyncCall) -> None:
+    def _add(self, request: RunRequest, caller: nesting.Caller, at_once: int, thread: int) -> AsyncCall:
+        header, now = request.header, time.monotonic()
+        call = AsyncCall(
+            request.function, (request,), header.depth, now, now + (header.time_limit_s or math.inf), thread,
+            caller=caller, at_once=at_once,
+        )  # fmt: skip
         self.all[call] = None
         self._count(call, 1)
         self._require_depth()
+        return call
 
     def _remove(self, call: AsyncCall) -> None:
         del self.all[call]
@@ -236,8 +228,8 @@ class AsyncCalls:
     def _count(self, call: AsyncCall, added: int) -> None:
         share = added * -(-WHOLE // call.at_once)
         if not call.waits_for_reader:
-            self._shares[call.request.header.depth] += share
-        if call.thread is not None and not call.waiting_threads:
+            self._shares[call.depth] += share
+        if call.thread and not call.waiting_threads:
             self._shares[EVERY_DEPTH] += share
 
     def _require_depth(self) -> None:
@@ -263,17 +255,21 @@ class AsyncCalls:
     def _end(self, call: AsyncCall, result: Any) -> None:
         if call not in self.all:  # it was abandoned
             return
-        finish, call.finish = call.finish, None
         try:
-            if finish is not None:
-                finish(result)
-            elif call.answer is not None:
-                call.answer()
+            if call.has_outcome:
+                call.end_calls()
+            else:
+                call.has_outcome = True
+                self._answer(call, result)
         finally:
             self.ended_at = now = time.monotonic()
             run_s = max((now - call.began) / call.at_once, SHORTEST_RUN_S)
-            self._load.ran(call.request.function, run_s, now)
+            self._load.ran(call.function, run_s, now)
             self._remove(call)
+
+    def _answer(self, call: AsyncCall, result: Any) -> None:
+        run_s = time.monotonic() - call.began
+        self._endings.end(call.requests[0], result, run_s, run_s)
 
     # --- in the loop's thread ---
 

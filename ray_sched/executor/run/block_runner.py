@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from ray_sched.core.calls.destination import LONG_CALL_S
@@ -17,10 +18,11 @@ from ray_sched.core.runs.requests import RunRequest
 from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run.call_stack import RunningFunction
-from ray_sched.executor.run.function_runner import STARTED
+from ray_sched.executor.run.function_runner import STARTED, FunctionRunner
 from ray_sched.executor.run.invocation import UNFINISHED, Failed, call, is_plain
 from ray_sched.executor.run.previews import in_short
 from ray_sched.runtime import nesting
+from ray_sched.serialization.small_values import loads_arguments
 from ray_sched.serialization.values import dumps_small
 
 PLAIN_BYTES: Final = 100
@@ -32,14 +34,14 @@ LOGGED_S: Final = 0.0001
 class BlockRunner:
     """Runs blocks. Only the thread that holds the executor's lock may use it."""
 
-    def __init__(self, parts: Components) -> None:
+    def __init__(self, parts: Components, runner: FunctionRunner) -> None:
         self._parts = parts
-        self._shows_arguments = parts.config.web.arguments != "hidden"
+        self._runner = runner
 
     def function_of(self, request: RunRequest) -> Callable[..., Any] | None:
         """Return the function of an item; None if the request has to run as other calls do."""
         header, parts = request.header, self._parts
-        if not header.is_plain_item or request.is_cancelled or parts.async_calls.all:
+        if request.is_cancelled or parts.async_calls.all:
             return None
         if not parts.functions.is_usual(header.name, header.codes[0]):
             return None
@@ -47,7 +49,7 @@ class BlockRunner:
             function = parts.functions.get(header.name, header.codes[0], header.body)
         except (Exception, CannotShareError):  # it fails again there
             return None
-        return function if is_plain(function) and parts.runner.threads_of(request, function) == 1 else None
+        return function if is_plain(function) and self._runner.threads_of(request, function) == 1 else None
 
     def run(
         self, request: RunRequest, function: Callable[..., Any], running: RunningFunction,
@@ -58,22 +60,10 @@ class BlockRunner:
         library, limit_s = parts.functions.library_of(header.name), header.time_limit_s
         parts.prints.set_level(header.prints)
         is_logged, unlogged = True, 0
-        lock, queue, reports, prints = parts.lock, parts.queue, parts.reports, parts.prints
-        arguments_of = parts.argument_reader.of_item
         while True:
-            lock.release()
-            try:
-                arguments = arguments_of(request)
-                if is_logged and self._shows_arguments:
-                    request.shown = in_short(arguments, ())
-                result = call(function, library, arguments)
-            except BaseException as error:
-                result = Failed(error)
-            finally:
-                arguments = []  # their destructors may run code of the user
-                lock.acquire()
+            result = self._call(request, function, library, is_logged)
             if type(result) in UNFINISHED and not running.is_abandoned:
-                result = parts.runner.settled(request, result)
+                result = self._runner.run_unlocked(request, partial(self._runner.finished, request, result))
             if running.is_abandoned:
                 return
             running.has_returned = True
@@ -81,7 +71,7 @@ class BlockRunner:
                 running.on_return()
             now = time.monotonic()
             run_s, count = now - running.began, count + 1
-            value = None if run_s >= LONG_CALL_S or prints.open else dumps_small(result)
+            value = None if run_s >= LONG_CALL_S or parts.prints.open else dumps_small(result)
             if value is None:
                 self._end(request, result, run_s)
             elif is_logged or run_s >= LOGGED_S:
@@ -89,20 +79,12 @@ class BlockRunner:
                 request.shown = ""
             else:
                 unlogged += 1
-            is_changed = running.waits or (request.size > PLAIN_BYTES and not self.function_of(request))
-            if must_stop() or is_changed:
-                reports.go_on(request, value, None)
+            is_changed = running.waits or (
+                len(request.raw_arguments) > PLAIN_BYTES and not self.function_of(request)
+            )
+            if (following := self._start_next(request, value, is_last=must_stop() or is_changed)) is None:
                 break
-            block = None if value is None else queue.next_block(request)
-            if value is not None and block is not None and reports.move_on(request, value, block):
-                queue.drop_next()
-            else:
-                following = queue.next_item(request)
-                reports.go_on(request, value, following)
-                if following is None:
-                    break
-                request = following
-            is_logged = run_s >= LOGGED_S
+            request, is_logged = following, run_s >= LOGGED_S
             running.began, running.has_returned = now, False
             running.requests = caller.requests = (request,)
             if limit_s:
@@ -110,10 +92,42 @@ class BlockRunner:
         parts.endings.count_runs(request, unlogged, (now - began) / count)
         parts.load.ran(header.name, now - began, now, count)
 
+    def _call(
+        self, request: RunRequest, function: Callable[..., Any], library: object, is_logged: bool
+    ) -> Any:
+        """Return the result of an item, or a `Failed`."""
+        parts = self._parts
+        parts.lock.release()
+        try:
+            arguments = loads_arguments(request.raw_arguments) or parts.argument_reader.of_item(request)
+            if is_logged and self._runner.shows_arguments:
+                request.shown = in_short(arguments, ())
+            return call(function, library, arguments)
+        except BaseException as error:
+            return Failed(error)
+        finally:
+            arguments = []  # their destructors may run code of the user
+            parts.lock.acquire()
+
+    def _start_next(self, request: RunRequest, value: bytes | None, is_last: object) -> RunRequest | None:
+        """Report an item's small result if it has one. Start the next item, and return its request."""
+        queue, reports = self._parts.queue, self._parts.reports
+        if (
+            value
+            and not is_last
+            and (block := queue.next_block(request))
+            and reports.move_on(request, value, block)
+        ):
+            queue.ready.popleft()
+            return request
+        following = None if is_last else queue.next_item(request)
+        reports.go_on(request, value, following)
+        return following
+
     def _end(self, request: RunRequest, result: Any, run_s: float) -> None:
         """End an item as any other call."""
         parts = self._parts
-        if type(result) is Failed and self._shows_arguments and not request.shown:
+        if type(result) is Failed and self._runner.shows_arguments and not request.shown:
             with parts.unlocked, contextlib.suppress(BaseException):  # unpickling may be what has failed
                 request.shown = in_short(parts.argument_reader.of_item(request), ())
         if result is not STARTED:

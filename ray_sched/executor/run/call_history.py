@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.runs.events import AnswerPin, Event, Fail, ScheduleArrived, TriggerArrived
+from ray_sched.core.runs.events import Event, ScheduleArrived, TriggerArrived
 from ray_sched.core.runs.requests import RunRequest, names_of
-from ray_sched.core.stats.history import Ring, serving
+from ray_sched.core.stats.history import Ring
 
 
 class History(Ring):
@@ -31,13 +31,3 @@ class History(Ring):
     def result(self, to: Destination, what: str, *facts: object) -> None:
         """Add an entry about a call's result."""
         self.note(time.monotonic(), (to.call_id, to.key), what, *facts)
-
-    def expired(self, fail: Fail) -> None:
-        self.note(time.monotonic(), names_of(fail.schedule), "expired: {}", fail.reason)
-
-    def pin(self, answer: AnswerPin) -> None:
-        name = answer.pin.name
-        with serving(answer.pin.request):
-            self.note(
-                time.monotonic(), (name,), "pin of {} {}", name, "accepted" if answer.success else "refused"
-            )

@@ -33,10 +33,17 @@ class RunningFunction:
     ends_at: float
     """When its time limit is over."""
     thread: int = field(default_factory=threading.get_ident)
+    """0 for a task of the event loop."""
     has_returned: bool = field(default=False, init=False)
     """True while its result is being sent. The time limit does not apply to that."""
     is_abandoned: bool = field(default=False, init=False)
     """True if its calls end with an error, whatever its thread still does: see `time_limits.py`."""
+    stopped_at: float = field(default=math.inf, init=False)
+    """When its present grace period began. A cancelled task has one, and so has an abandoned function."""
+    raised_at: float = field(default=-math.inf, init=False)
+    """When `Abandoned` was last raised in its thread."""
+    answer: Callable[[], None] | None = field(default=None, init=False)
+    """After a stop: ends its calls with their error. That may wait, because it frees their lock or limit."""
     is_frozen: bool = field(default=False, init=False)
     """True if it never returns from its present wait, because it has lost its lock or limit."""
     waiting_threads: int = field(default=0, init=False)
@@ -59,6 +66,12 @@ class RunningFunction:
         self.has_returned = True
         if self.ends_at < math.inf:
             self.set_limit(math.inf)
+
+    def end_calls(self) -> None:
+        """Call `answer`, unless that is done."""
+        answer, self.answer = self.answer, None
+        if answer is not None:
+            answer()
 
 
 class CallStack:

@@ -31,92 +31,80 @@ POLL_S: Final = 0.02
 UNREAD: Final = "was cancelled, because its stream has no consumer"
 
 
-class _ItemStream:
-    def __init__(self, request: RunRequest) -> None:
-        self.request = request
-        self.read = 0
-        self.reported_at = time.monotonic()
-        self.changed = threading.Event()
-        self.sizes: deque[int] = deque()
-        """The sizes of the items that were unread at the last check."""
+class ItemStream:
+    """Sends the items of one request. `place` is the executor's address."""
 
-    def on_credit(self, read: int) -> None:
-        self.read, self.reported_at = max(self.read, read), time.monotonic()
-        self.changed.set()
-
-
-class Generators:
-    """Sends the items of generators. Thread-safe."""
-
-    def __init__(self, reports: Reports, place: str) -> None:
+    def __init__(self, request: RunRequest, reports: Reports, place: str) -> None:
+        self._request = request
         self._reports = reports
         self._place = place
+        self._read = 0
+        self._reported_at = time.monotonic()
+        self._changed = threading.Event()
+        self._sizes: deque[int] = deque()
+        """The sizes of the items that were unread at the last check."""
 
-    def send(self, request: RunRequest, items: Generator[Any, None, Any]) -> None:
+    def send(self, items: Generator[Any, None, Any]) -> None:
         """Send all items. Raises StoppedError, and what the generator raises."""
-        with contextlib.closing(items), self._stream(request) as stream:
+        with contextlib.closing(items), self._opened():
             for item in items:
-                self._add(stream, item)
-                if not self._check_capacity(stream):
-                    self._block(stream)
+                self._add(item)
+                if not self._check_capacity():
+                    with nesting.waiting():
+                        self._wait_for_capacity(until=time.monotonic() + STALLED_S)
+                    if not self._check_capacity():
+                        with nesting.waiting_for_reader():
+                            self._wait_for_capacity(until=math.inf)
 
-    def _block(self, stream: _ItemStream) -> None:
-        with nesting.waiting():
-            if self._wait(stream, time.monotonic() + STALLED_S):
-                return
-        with nesting.waiting_for_reader():
-            self._wait(stream, math.inf)
-
-    def _wait(self, stream: _ItemStream, until: float) -> bool:
-        """Wait for room, until this time at the latest. Return whether there is room."""
-        while not self._check_capacity(stream):
-            if time.monotonic() >= until:
-                return False
-            stream.changed.wait(POLL_S)
-            stream.changed.clear()
-        return True
-
-    async def send_async(self, request: RunRequest, items: AsyncGenerator[Any, None]) -> None:
+    async def send_async(self, items: AsyncGenerator[Any, None]) -> None:
         """Send all items of an async generator. Raises as `send` does."""
         async with contextlib.aclosing(items):
-            with self._stream(request) as stream:
+            with self._opened():
                 async for item in items:
-                    self._add(stream, item)
+                    self._add(item)
                     await asyncio.sleep(0)  # the generator may never wait
-                    while not self._check_capacity(stream):
+                    while not self._check_capacity():
                         await asyncio.sleep(POLL_S)
 
     @contextlib.contextmanager
-    def _stream(self, request: RunRequest) -> Iterator[_ItemStream]:
-        stream = _ItemStream(request)
-        request.items, request.on_credit = 0, stream.on_credit
+    def _opened(self) -> Iterator[None]:
+        self._request.items, self._request.on_credit = 0, self._on_credit
         try:
-            self._check_capacity(stream)
-            yield stream
+            self._check_capacity()
+            yield
         finally:
-            request.on_credit = None
+            self._request.on_credit = None
 
-    def _add(self, stream: _ItemStream, item: Any) -> None:
-        request = stream.request
+    def _on_credit(self, read: int) -> None:
+        self._read, self._reported_at = max(self._read, read), time.monotonic()
+        self._changed.set()
+
+    def _add(self, item: Any) -> None:
+        request = self._request
         if request.header.as_json:
-            value = to_json_value(item if request.types is None else request.types.item(item))
+            value = to_json_value(request.types.item(item))
         else:
             value = pickled(lambda each: to_value(each, by_name=is_private(request.function)), item)
         if request.is_unread:
-            raise StoppedError(UNREAD, cb.RemoteError.CANCELLED)
+            raise StoppedError(UNREAD)
         progress = cb.Progress(
             source=self._place, number=request.items, item=within_limit(value.SerializeToString())
         )
         self._reports.progress(request, progress)
         request.items = progress.number + 1
-        stream.sizes.append(len(progress.item))
-        stream.reported_at = time.monotonic()
+        self._sizes.append(len(progress.item))
+        self._reported_at = time.monotonic()
 
-    def _check_capacity(self, stream: _ItemStream) -> bool:
+    def _wait_for_capacity(self, until: float) -> None:
+        while not self._check_capacity() and time.monotonic() < until:
+            self._changed.wait(POLL_S)
+            self._changed.clear()
+
+    def _check_capacity(self) -> bool:
         """Drop the sizes of read items, and return whether another item fits. Raises StoppedError."""
-        request, sizes = stream.request, stream.sizes
-        if request.is_unread or time.monotonic() - stream.reported_at > SILENT_S:
-            raise StoppedError(UNREAD, cb.RemoteError.CANCELLED)
-        while sizes and len(sizes) > (request.items or 0) - stream.read:
+        request, sizes = self._request, self._sizes
+        if request.is_unread or time.monotonic() - self._reported_at > SILENT_S:
+            raise StoppedError(UNREAD)
+        while sizes and len(sizes) > (request.items or 0) - self._read:
             sizes.popleft()
         return len(sizes) < MAX_UNREAD_ITEMS and sum(sizes) < MAX_UNREAD_BYTES

@@ -28,7 +28,7 @@ MAX_RESULT_BYTES: Final = MAX_VALUE_BYTES - 2**22
 class StoppedError(Exception):
     """The call was cancelled, or has reached its time limit."""
 
-    def __init__(self, reason: str, cause: cb.RemoteError.Cause) -> None:
+    def __init__(self, reason: str, cause: cb.RemoteError.Cause = cb.RemoteError.CANCELLED) -> None:
         super().__init__(reason)
         self.cause = cause
 
@@ -46,8 +46,9 @@ class Failed:
         """The original traceback. The calls of a batch may share an error, and raising it adds frames."""
 
 
-Prepared = tuple[list[Any], Sequence[str]] | Failed
+Arguments = tuple[list[Any], Sequence[str]]
 """The arguments of a function, and the names of the last ones."""
+Prepared = Arguments | Failed
 
 
 class WholeTuple(NamedTuple):

@@ -23,6 +23,13 @@ LONGEST_BACKOFF_S: Final = 0.1
 MAX_WAITING: Final = 100_000
 
 
+class KeysMissingError(Exception):
+    """The function did not run, because arguments refer to store keys that do not exist yet."""
+
+    def __init__(self, keys: Sequence[str]) -> None:
+        self.keys = keys
+
+
 class MissingKeys:
     """Lets requests wait for store keys. Thread-safe.
 
@@ -48,15 +55,16 @@ class MissingKeys:
         """The waiting requests, each with its missing store keys. A thread runs while there are any."""
         self._backoff_s = FIRST_BACKOFF_S
 
-    def check(self, request: RunRequest, keys: Sequence[str]) -> None:
-        """Raise TimedOutError if a request has waited for too long, NoResourcesError if too many wait."""
+    def error_for(self, request: RunRequest, keys: Sequence[str]) -> Exception:
+        """Return KeysMissingError if a request may wait for these store keys, and otherwise why it fails."""
         if self._is_over(request, time.monotonic()):
-            raise TimedOutError(
+            return TimedOutError(
                 f"the key {keys[0]!r}, to which an argument refers, did not appear within "
                 f"{self._timeout_s:g} s (executor.reference_timeout_s)"
             )
         if len(self._requests) >= MAX_WAITING:
-            raise NoResourcesError(f"{MAX_WAITING} calls wait for store keys that their arguments refer to")
+            return NoResourcesError(f"{MAX_WAITING} calls wait for store keys that their arguments refer to")
+        return KeysMissingError(keys)
 
     def _is_over(self, request: RunRequest, now: float) -> bool:
         return bool(self._timeout_s and request.missed_at and now - request.missed_at >= self._timeout_s)

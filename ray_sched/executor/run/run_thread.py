@@ -33,7 +33,7 @@ from ray_sched.core.runs.events import (
     Work,
 )
 from ray_sched.core.runs.outcomes import IngressSession
-from ray_sched.core.runs.requests import RunRequest
+from ray_sched.core.runs.requests import RunRequest, names_of
 from ray_sched.core.runs.sharing import SchedulerTurns
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
@@ -44,6 +44,7 @@ from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components, FunctionsChanged, FunctionsUnchecked
 from ray_sched.executor.run import saved_runs
 from ray_sched.executor.run.block_runner import BlockRunner
+from ray_sched.executor.run.function_runner import FunctionRunner
 from ray_sched.executor.run.nested_waits import NestedWaits
 from ray_sched.executor.run.occupancy import is_bound
 from ray_sched.observe.logs import fields
@@ -104,11 +105,12 @@ class RunThread:
             store = internal.StoreName(address=parts.config.kvs_host)
             self._reports.sharing = SchedulerTurns(store, self._foreign_runs)
         self._waits = NestedWaits(parts, self._work_while, self._report)
-        self._blocks = BlockRunner(parts)
+        self._runner = FunctionRunner(parts)
+        parts.library.completed = self._runner.completed
+        self._blocks = BlockRunner(parts, self._runner)
         self._history = parts.history
         self._release = parts.release if isinstance(parts.release, LoadedRelease) else None
         """The release of an app."""
-        self._nameless = parts.release if isinstance(parts.release, LoadedNamelessRelease) else None
         self._receiving = 0
         """How many threads receive messages."""
         self._next_tick = time.monotonic() + TICK_S
@@ -155,15 +157,11 @@ class RunThread:
             load = partial(release.load, parts.kvs, parts.programs, parts.unlocked)
             is_ready = self._as_setup(release.kind, load)
             parts.functions.deploy(release.functions)
-            parts.runner.deployed_threads = release.threads
+            self._runner.deployed_threads = release.threads
         if is_ready:
             self._reports.running = not self._queue.departing
             self._reports.status()
         self.last_work = time.monotonic()
-
-    def _update_nameless(self, release: LoadedNamelessRelease) -> None:
-        if release.is_behind and not self.running.all and not self._parts.occupancy.restart_reason:
-            self._as_setup(release.kind, partial(release.update, self._parts.functions, self._parts.unlocked))
 
     def _as_setup(self, kind: str, load: Callable[[], T]) -> T:
         """Load a release in this thread, because a `setup` may open connections that belong to it."""
@@ -196,20 +194,10 @@ class RunThread:
                     self._receive(self._next_tick if due_at is None else min(due_at, self._next_tick))
                 if self._events:
                     self.handle_events()
-                now = time.monotonic()
-                if now >= self._next_tick:
-                    self._next_tick = now + TICK_S
-                    self._handle(Tick())
-                    self._parts.cloudburst_answers.retry()
-                    if self._parts.occupancy.update(now):
-                        self._reports.status()
-                    if self._nameless is not None:
-                        self._update_nameless(self._nameless)
+                if time.monotonic() >= self._next_tick:
+                    self._tick(time.monotonic())
                 while (work := self._next_work()) is not None:
-                    if isinstance(work, Leave) and self._handle_new_events():
-                        continue
                     self._do(work)
-                    self._has_left = isinstance(work, Leave)
                     if self._events:
                         self.handle_events()
                 self._report_if_due()
@@ -218,6 +206,17 @@ class RunThread:
                     logger.exception(
                         "The run thread of executor %s continues after an error", self._parts.place
                     )
+
+    def _tick(self, now: float) -> None:
+        parts, release = self._parts, self._parts.release
+        self._next_tick = now + TICK_S
+        self._handle(Tick())
+        parts.cloudburst_answers.retry()
+        if parts.occupancy.update(now):
+            self._reports.status()
+        may_load = not self.running.all and not parts.occupancy.restart_reason
+        if may_load and isinstance(release, LoadedNamelessRelease) and release.is_behind:
+            self._as_setup(release.kind, partial(release.update, parts.functions, parts.unlocked))
 
     # --- messages and events ---
 
@@ -247,14 +246,6 @@ class RunThread:
             if not self._receiving:
                 self.busy_since = time.monotonic()
 
-    def _handle_new_events(self) -> bool:
-        """Receive and handle messages without waiting. Return whether there were any."""
-        self._receive(0.0)
-        if not self._events:
-            return False
-        self.handle_events()
-        return True
-
     def handle_events(self) -> None:
         """Handle the events that have arrived. The caller holds the lock."""
         events = self._events
@@ -264,7 +255,7 @@ class RunThread:
         while events and (most := most - 1) >= 0:
             event = events.popleft()
             if isinstance(event, RunRequest):  # by far the most
-                self._queue.add(event)
+                self._ready.append(event)
             elif isinstance(event, FunctionsChanged):
                 self._reload(event.names)
             elif isinstance(event, FunctionsUnchecked):
@@ -294,9 +285,9 @@ class RunThread:
     def _carry_out(self, effect: Effect) -> None:
         match effect:
             case AnswerPin(pin, success, error, reason):
-                self._history.pin(effect)
                 with serving(pin.request):
                     answer = "accepted" if success else "refused"
+                    self._history.note(time.monotonic(), (pin.name,), "pin of {} {}", pin.name, answer)
                     logger.debug(
                         "a pin is %s",
                         answer,
@@ -313,7 +304,7 @@ class RunThread:
                 self._reports.status()
             case Fail():
                 self.counts["expired"] += 1
-                self._history.expired(effect)
+                self._history.note(time.monotonic(), names_of(effect.schedule), "expired: {}", effect.reason)
                 logger.warning("a call expired", extra=fields(id=effect.schedule.id, reason=effect.reason))
                 self._parts.cloudburst_answers.expired(effect)
             case DropDuplicate(entry):
@@ -374,7 +365,7 @@ class RunThread:
                 self._reports.utilization.end(self.last_work)
 
     def _run(self, run: Run) -> None:
-        """Run a request, and those of its batch that follow it while nothing else is due."""
+        """Run a request, and those with its header that follow it while nothing else is due."""
         parts, first = self._parts, run.requests[0]
         if self._release is not None and self._release.needs_recycling:
             for request in run.requests:
@@ -384,7 +375,7 @@ class RunThread:
         if is_long:  # it may end the process, and then such a result would be lost
             parts.cloudburst_answers.await_writes(STORE_S)
         caller = nesting.Caller(0, contextlib.nullcontext, parts.library, report_work=self._reports.work_done)
-        is_done = nesting.run(caller, partial(self._run_batch, run, caller, is_long))
+        is_done = nesting.run(caller, partial(self._run_series, run, caller, is_long))
         if self._load.occupancy and parts.occupancy.update(time.monotonic()):
             is_done = False  # so that a status follows
         if self._events:
@@ -402,7 +393,7 @@ class RunThread:
             self._receiver.take_messages()
             parts.inbox.clear()
 
-    def _run_batch(self, run: Run, caller: nesting.Caller, is_long: bool) -> bool:
+    def _run_series(self, run: Run, caller: nesting.Caller, is_long: bool) -> bool:
         """Run a request and those that follow it. Return False if the last one waits for something."""
         parts, running = self._parts, self.running
         while True:
@@ -422,19 +413,19 @@ class RunThread:
                 if is_item and (of_items := self._blocks.function_of(first)) is not None:
                     self._blocks.run(first, of_items, function, caller, partial(self._ends_block, run))
                     return True
-                ended = parts.runner.run(run, function)
+                ended = self._runner.run(run, function)
             except CannotShareError as error:
                 self._refuse(run, error.obstacle)
                 return False
             finally:
                 running.end(function)
             needs_recycling = self._release is not None and self._count_calls(self._release, run)
-            if first.owner is None or run.batched or not ended[0]:
+            is_tracked_by_queue = first.owner is None or run.batched or not ended[0]
+            if is_tracked_by_queue:
                 self._handle(Finished(run, ended))
                 return all(ended)
-            if not self._ready or is_long or needs_recycling or self._has_other_duty():
-                return True
-            if (following := self._queue.next_alike(first)) is None:
+            is_last = not self._ready or is_long or needs_recycling
+            if is_last or self._has_other_duty() or (following := self._queue.next_alike(first)) is None:
                 return True
             run = following
 
@@ -498,6 +489,10 @@ class RunThread:
                 )
 
     def _leave(self) -> None:
+        """Hand over all outcomes and leave, unless a last look finds further messages."""
+        self._receive(0.0)
+        if self._events:
+            return
         self._parts.endings.failure_log.flush()
         self._parts.cloudburst_answers.finish_writes(self._parts.config.kvs.timeout_s)
         self._reports.wants_receipt = True
@@ -512,3 +507,4 @@ class RunThread:
             self._parts.exit_hooks.run()
         self._reports.departed()
         self._on_departed()
+        self._has_left = True

@@ -28,9 +28,8 @@ import math
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
-from typing import Final, cast
+from typing import Final
 
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_log import ALL, CANCELLED
@@ -54,21 +53,6 @@ SEND_S: Final = 0.1
 """ZeroMQ usually sends the outcomes within this time. Otherwise the next process does."""
 
 
-@dataclass(eq=False)
-class _AbandonedFunction:
-    running: RunningFunction | AsyncCall
-    requests: tuple[RunRequest, ...]
-    since: float
-    answer: Callable[[], None] | None
-    """Ends its calls with their error. None when that is done."""
-    raised_at: float = -math.inf
-
-    def end_calls(self) -> None:
-        answer, self.answer = self.answer, None
-        if answer is not None:
-            answer()
-
-
 class TimeLimits:
     """Enforces time limits and cancels. Only the I/O thread may use it.
 
@@ -83,7 +67,7 @@ class TimeLimits:
         self._return_calls = return_calls
         self._has_exited = False
         self._exit_process = exit_process
-        self._abandoned: list[_AbandonedFunction] = []
+        self._abandoned: list[RunningFunction] = []
         self._stalled_at = math.inf
         """Since when the other calls may be waiting for the lock or limit of an abandoned function."""
 
@@ -91,12 +75,8 @@ class TimeLimits:
         """Stop what was cancelled, and what has run for too long."""
         for function in self._stack.all.copy():
             requests = function.requests  # the next item of a block may take their place
-            if requests and all(request.is_cancelled for request in requests):
-                error = StoppedError(f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
-                self._stop(function, requests, error)
-            elif now >= function.ends_at:
-                limit_s = max(request.header.time_limit_s for request in requests)
-                self._stop(function, requests, StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT))
+            if failed := _reason_to_stop(function, requests, is_overdue=now >= function.ends_at):
+                self._stop(function, requests, failed)
         if self._parts.async_calls.all:
             self._check_async(now)
         if self._parts.occupancy.restart_reason and not self._has_exited:
@@ -112,55 +92,48 @@ class TimeLimits:
                 self._stack.abandon(function)
                 _raise_in(function.thread)
             for call in self._parts.async_calls.all.copy():
-                if call.thread is not None and not call.has_returned:
+                if call.thread and not call.has_returned:
                     self._parts.async_calls.abandon(call)
                     _raise_in(call.thread)
 
     def _check_async(self, now: float) -> None:
-        parts = self._parts
-        blocked = parts.async_calls.extend_blocked_deadlines(now)
-        for call in parts.async_calls.all.copy():
-            limit_s = call.request.header.time_limit_s
-            if call.request.is_cancelled:
-                error = StoppedError(f"{CANCELLED} while it ran", cb.RemoteError.CANCELLED)
-            elif call.request.is_unread and call.thread is None:  # a thread stops at its next item
-                error = StoppedError(UNREAD, cb.RemoteError.CANCELLED)
-            elif now >= call.ends_at and call not in blocked:
-                error = StoppedError(_too_long(limit_s), cb.RemoteError.TIME_LIMIT)
-            else:
-                continue
-            if call.thread is not None:
-                error = error.with_traceback(traceback_of(call.thread))
-            with parts.lock:
-                parts.async_calls.stop(call, error)
-                parts.async_calls.extend_stop_deadline(call, now)
-                if parts.async_calls.is_stuck(call, now):
-                    parts.occupancy.end_after_calls(f"to stop function {call.request.function}")
-                    parts.async_calls.abandon(call)
-                    self._abandoned.append(_AbandonedFunction(call, (call.request,), now, call.answer))
-                    self._check_abandoned(now)
+        calls = self._parts.async_calls
+        blocked = calls.extend_blocked_deadlines(now)
+        for call in calls.all.copy():
+            is_overdue = now >= call.ends_at and call not in blocked
+            if failed := _reason_to_stop(call, call.requests, is_overdue=is_overdue):
+                with self._parts.lock:
+                    calls.stop(call, failed)
+                    if calls.check_stuck(call, now):
+                        self._give_up(call, now)
+                        calls.abandon(call)
+                        self._check_abandoned(now)
 
-    def _stop(self, function: RunningFunction, requests: tuple[RunRequest, ...], error: StoppedError) -> None:
+    def _stop(self, function: RunningFunction, requests: tuple[RunRequest, ...], failed: Failed) -> None:
         parts = self._parts
         with parts.lock:
             has_ended = function.has_returned or function.requests is not requests
             if has_ended or function not in self._stack.all:
                 return
             function.on_return()
-            failed, now = Failed(error.with_traceback(traceback_of(function.thread))), time.monotonic()
-            answer = partial(self._answer, requests, failed, now - function.began)
-            abandoned = _AbandonedFunction(function, requests, now, answer)
-            self._abandoned.append(abandoned)
-            parts.occupancy.end_after_calls(f"to stop function {function.function}")
+            now = time.monotonic()
+            function.answer = partial(self._answer, requests, failed, now - function.began)
+            self._give_up(function, now)
             if len(self._stack.all) == 1 and not parts.async_calls.all and parts.occupancy.can_restart:
                 self._exit()
                 return
             self._stack.abandon(function)
             nesting.disregard(requests)
             if not any(request.header.is_ruled for request in requests):
-                abandoned.end_calls()
+                function.end_calls()
             self._check_abandoned(now)
             parts.reports.status()
+
+    def _give_up(self, function: RunningFunction, now: float) -> None:
+        """Note that only the end of the process is sure to stop a function."""
+        function.stopped_at = now
+        self._abandoned.append(function)
+        self._parts.occupancy.end_after_calls(f"to stop function {function.function}")
 
     def _check_abandoned(self, now: float) -> None:
         """Stop the abandoned functions, and end the process when that is due. The caller holds the lock."""
@@ -174,10 +147,10 @@ class TimeLimits:
         has_news, parts.reports.stopping_runs = runs != parts.reports.stopping_runs, runs
         for each in self._abandoned:
             self._interrupt(each, now)
-            if each.answer is not None and (each not in going_on or now - each.since > STOP_S):
+            if each.answer is not None and (each not in going_on or now - each.stopped_at > STOP_S):
                 each.end_calls()
                 has_news = True
-                self._freeze_if_waiting(each.running)
+                self._freeze_if_waiting(each)
         if not (parts.occupancy.can_restart or going_on or self._stack.abandoned):
             self._abandoned.clear()
             parts.occupancy.accept_calls()
@@ -191,33 +164,26 @@ class TimeLimits:
     def _may_all_wait(self) -> bool:
         return not self._stack.is_busy and all(call.may_wait for call in self._parts.async_calls.all)
 
-    def _freeze_if_waiting(self, running: RunningFunction | AsyncCall) -> None:
-        if isinstance(running, RunningFunction) and running.waiting_threads:
-            running.is_frozen = running.thread not in self._parts.async_calls.awaited  # its own task goes on
+    def _freeze_if_waiting(self, function: RunningFunction) -> None:
+        if function.waiting_threads and not isinstance(function, AsyncCall):
+            function.is_frozen = function.thread not in self._parts.async_calls.awaited  # its task goes on
 
-    def _goes_on(self, function: _AbandonedFunction) -> bool:
-        if isinstance(function.running, AsyncCall):
-            return not function.running.has_returned
-        return function.running in self._stack.abandoned and not function.running.is_frozen
+    def _goes_on(self, function: RunningFunction) -> bool:
+        if isinstance(function, AsyncCall):
+            return not function.has_returned
+        return function in self._stack.abandoned and not function.is_frozen
 
-    def _interrupt(self, function: _AbandonedFunction, now: float) -> None:
+    def _interrupt(self, function: RunningFunction, now: float) -> None:
         """Raise `Abandoned` in a function. If it still blocks the event loop, the loop gets a new thread."""
-        running, tasks = function.running, self._parts.async_calls
         if now - function.raised_at < RAISE_AGAIN_S or not self._goes_on(function):
             return
-        thread = running.thread
-        caller = tasks.awaited.get(thread) if thread is not None else cast(AsyncCall, running).caller
-        step = self._parts.loop.step
-        if (
-            step is not None
-            and caller is not None
-            and step.caller is caller
-            and now - step.began >= BLOCKED_S
-        ):
+        thread, step = function.thread, self._parts.loop.step
+        caller = self._parts.async_calls.caller_in_loop(function)
+        if step and caller and step.caller is caller and now - step.began >= BLOCKED_S:
             thread = step.thread
-            if now - function.since >= RAISE_AGAIN_S:
+            if now - function.stopped_at >= RAISE_AGAIN_S:
                 self._parts.loop.replace_thread(step)
-        if thread is not None and _raise_in(thread):
+        if thread and _raise_in(thread):
             function.raised_at = now
 
     def _answer(self, requests: tuple[RunRequest, ...], failed: Failed, run_s: float) -> None:
@@ -251,5 +217,17 @@ def _raise_in(thread: int) -> bool:
     return True
 
 
-def _too_long(limit_s: float) -> str:
-    return f"exceeded its time limit of {limit_s:g} s"
+def _reason_to_stop(
+    function: RunningFunction, requests: tuple[RunRequest, ...], *, is_overdue: bool
+) -> Failed | None:
+    """Return the error for the calls of a function that must stop, with the place where its thread is."""
+    if requests and all(request.is_cancelled for request in requests):
+        error = StoppedError(f"{CANCELLED} while it ran")
+    elif not function.thread and requests[0].is_unread:  # a thread stops at its next item
+        error = StoppedError(UNREAD)
+    elif is_overdue:
+        limit_s = max(request.header.time_limit_s for request in requests)
+        error = StoppedError(f"exceeded its time limit of {limit_s:g} s", cb.RemoteError.TIME_LIMIT)
+    else:
+        return None
+    return Failed(error.with_traceback(traceback_of(function.thread) if function.thread else None))

@@ -20,12 +20,12 @@ from ray_sched.code.annotations import (
     result_of,
 )
 from ray_sched.errors import BadMessageError
-from ray_sched.executor.run.invocation import BadArgumentsError, Failed, Prepared
+from ray_sched.executor.run.invocation import Arguments, BadArgumentsError, Failed, Prepared
 from ray_sched.serialization.values import data_url_of, is_sent_as_bytes, to_json_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
 if TYPE_CHECKING:
-    from ray_sched.code.json_types import ArgumentType, ResultType
+    from ray_sched.code.json_types import ResultType
 
 logger = logging.getLogger(__name__)
 
@@ -67,11 +67,6 @@ def _within_json(item: Any) -> Any:
     return item if value is None or value.type != cb.BYTES else data_url_of(value.body)
 
 
-def of_generator(types: FunctionTypes | None) -> GeneratorTypes:
-    """Return the types for a function that has returned a generator."""
-    return GeneratorTypes() if types is None else types.of_generator
-
-
 class FunctionTypes:
     """The types of a function's parameters and result. All methods may run user code, such as validators."""
 
@@ -88,13 +83,11 @@ class FunctionTypes:
         item = item_of_generator(signature.return_annotation)
         self.of_generator = GeneratorTypes(_usable(result_type, item, names))
         self._returns_items = item is not EMPTY
-        self._places_of = functools.lru_cache(_MAX_SHAPES)(
-            functools.partial(_typed_places, signature, self._parameters)
-        )
+        self._places_of = functools.lru_cache(_MAX_SHAPES)(functools.partial(_bound, signature))
 
     def arguments(
         self,
-        prepared: tuple[list[Any], Sequence[str]],
+        prepared: Arguments,
         values: Sequence[cb.Value],
         stored: Mapping[str, bytes],
     ) -> Prepared:
@@ -117,8 +110,9 @@ class FunctionTypes:
     ) -> tuple[list[Any], list[str]]:
         problems: list[str] = []
         left_empty = []
-        for place, name, parameter, known in self._places_of(len(arguments), tuple(keywords)):
-            if place >= len(values) or values[place].type not in _FROM_HTTP:
+        for place, name, parameter in self._places_of(len(arguments), tuple(keywords)):
+            known = self._parameters[parameter.name]
+            if known is None or place >= len(values) or values[place].type not in _FROM_HTTP:
                 continue
             value, given = values[place], arguments[place]
             if given is None and _default_of(parameter) is None:  # as in `limit: int = None`
@@ -195,23 +189,10 @@ def _usable(type_of: Callable[[Any, Any], T], annotation: Any, names: Mapping[st
         return None
 
 
-def _typed_places(
-    signature: inspect.Signature,
-    types: Mapping[str, ArgumentType | None],
-    count: int,
-    keywords: Sequence[str],
-) -> list[tuple[int, str, inspect.Parameter, ArgumentType]]:
-    """Return each argument of a call that has a type: its place, its name for errors, and its parameter."""
-    return [
-        (place, name, parameter, known)
-        for place, name, parameter in _bound(signature, count, keywords)
-        if (known := types[parameter.name]) is not None
-    ]
-
-
 def _bound(
     signature: inspect.Signature, count: int, keywords: Sequence[str]
 ) -> list[tuple[int, str, inspect.Parameter]]:
+    """Return for each argument of a call its place, its name for errors, and its parameter."""
     positional = count - len(keywords)
     named = {name: positional + offset for offset, name in enumerate(keywords)}
     try:

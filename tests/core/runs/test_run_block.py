@@ -29,14 +29,14 @@ class Executor(Process):
         entries = self.run(1, 5, header=HEADER)
         assert [*map(type, {*entries})] == [RunBlock]
         for entry in entries:
-            self.queue.add(entry)
+            self.queue.ready.append(entry)
         (self.request,) = self.queue.next_work().requests
         assert self.outcomes.start(self.request)
 
     def move_on(self) -> bool:
         block = self.queue.next_block(self.request)
         if has_moved := self.outcomes.move_on(self.request, self.request.id.encode(), block):
-            self.queue.drop_next()
+            self.queue.ready.popleft()
         return has_moved
 
 
