@@ -179,7 +179,7 @@ class Components:
             )
             # Only now: the process that has the ports owns the files.
             self.unfinished = PendingRecords(journal_path, Destination)
-            """The calls of the original protocol."""
+            """The calls of Cloudburst's protocol."""
             journal = Journal(journal_path.with_suffix(".outcomes"))
         except BaseException:
             self.kvs.close()

@@ -1,7 +1,7 @@
 """What an executor is asked to run: one function, or a chain of functions, for one call.
 
 An Ingress sends such requests in batches, and gets their outcomes (`outcomes.py`). The messages of the
-original protocol become requests, too; the executor itself delivers their results.
+Cloudburst protocol become requests, too; the executor itself delivers their results.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ class RunRequest:
         self.function = header.functions[0]
         self.raw_arguments = arguments
         self.owner = owner
-        """The `IngressSession` of `outcomes.py` that has sent the request; None for the original protocol."""
+        """The `IngressSession` of `outcomes.py` that has sent the request; None for Cloudburst's protocol."""
         self.number = number
         self.names: tuple[str, ...] = id, self.function, header.dag, header.to.key
         """The names under which `ray-sched why` finds the request."""
@@ -178,7 +178,7 @@ class RunRequest:
 
 
 class CloudburstRequest(RunRequest):
-    """A one-shot call of the original protocol."""
+    """A one-shot call of Cloudburst's protocol."""
 
     def __init__(self, header: pb.CallHeader, arguments: bytes, entry: int, answer_to: Destination) -> None:
         super().__init__(answer_to.call_id, run_header(header.SerializeToString()), arguments)
@@ -200,7 +200,7 @@ class Sink(NamedTuple):
 
 
 class DagRequest(CloudburstRequest):
-    """A function of a DAG call of the original protocol."""
+    """A function of a DAG call of Cloudburst's protocol."""
 
     def __init__(
         self, schedule: cb.DagSchedule, entry: int, triggers: tuple[cb.DagTrigger, ...] = ()

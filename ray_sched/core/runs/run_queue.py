@@ -1,6 +1,6 @@
 """Decides what an executor runs next.
 
-In the original protocol, a function of a DAG runs when its schedule and its triggers have arrived, in any
+In Cloudburst's protocol, a function of a DAG runs when its schedule and its triggers have arrived, in any
 order. This module joins them, queues what is ready, and decides on pins. It runs nothing itself: `handle`
 takes an event and returns effects, `next_work` returns the next piece of work.
 
@@ -12,7 +12,7 @@ Rules:
    trigger has a run of its own, in the order of arrival.
 4. A `ReportPins` comes before the answer to a pin. So a scheduler whose pin is refused knows what took the
 place.
-5. An Ingress forms the batches of its calls. This module batches only requests of the original protocol.
+5. An Ingress forms the batches of its calls. This module batches only requests of Cloudburst's protocol.
 
 A continuation may call the same function again under the same id. So finished calls are not remembered.
 """

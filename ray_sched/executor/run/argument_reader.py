@@ -255,7 +255,7 @@ class ArgumentReader:
     def _resolve(self, prepared: list[Prepared], run: Run) -> None:
         """Replace references by their stored values. Equal references get the same object.
 
-        A function of an original client also gets the values of references that are items of a list.
+        A function of a Cloudburst client also gets the values of references that are items of a list.
         """
         is_cloudburst = self._functions.is_cloudburst(run.requests[0].function)
         in_lists = is_cloudburst and not run.batched

@@ -69,7 +69,7 @@ MAX_KEPT_BYTES: Final = 2**24
 """Larger results of long calls are not kept."""
 MAX_ERROR_TEXT: Final = 1000
 NO_SPACE_WARNING_S: Final = 60.0
-"""Time between two warnings that large results have no room."""
+"""Time between two warnings that large results have no space."""
 NO_ERROR: Final = "", ""
 
 
@@ -105,7 +105,7 @@ class Endings:
     def end(self, request: RunRequest, result: Any, run_s: float, call_s: float) -> bool:
         """End a run with a result or a `Failed`. `call_s` is the time of its whole chain.
 
-        Returns False if a function of the original protocol has to run again, because the result is invalid.
+        Returns False if a function of Cloudburst's protocol has to run again, because the result is invalid.
         """
         error = NO_ERROR
         try:
@@ -225,7 +225,7 @@ class Endings:
         return pb.Outcome(value=answer, lattice_type=lattice_type, stored=copy or content)
 
     def _blob(self, request: RunRequest, name: str, parts: Sequence[memoryview]) -> bytes | None:
-        """Write a blob, and return the answer that names it; None if it has no room anywhere."""
+        """Write a blob, and return the answer that names it; None if it has no space anywhere."""
         try:
             return answer_forms.of_blob(self._blobs.add(name, parts))
         except OSError as error:
@@ -263,7 +263,7 @@ class Endings:
             return MultiCausal(clock, others, frozenset((value,)))
         if isinstance(result, set) and not (
             to.reply_to or to.causal or header.as_json
-        ):  # as original clients expect
+        ):  # as Cloudburst clients expect
             with self._unlocked:
                 return set_lattice(result, self._functions.is_cloudburst(request.function))
         return None

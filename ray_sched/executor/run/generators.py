@@ -1,6 +1,6 @@
 """Sends the items of generators to the callers that stream them (see `client/streams.py`).
 
-The caller reports how many items it has read. A generator pauses while too many are unread.
+The caller reports how many items it has read. A generator blocks while too many are unread.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import MAX_UNREAD_BYTES, MAX_UNREAD_ITEMS
 
 SILENT_S: Final = 60.0
-"""A paused generator is closed if its caller has not reported for this time. Slow readers report, too."""
+"""A blocked generator is closed if its caller has not reported for this time. Slow readers report, too."""
 STALLED_S: Final = 1.0
-"""After a pause of this length, the executor takes calls for which no other one has room."""
+"""If a generator blocks for this long, its executor takes calls for which no other one has capacity."""
 POLL_S: Final = 0.02
 UNREAD: Final = "was cancelled, because its stream has no consumer"
 

@@ -1,6 +1,6 @@
 """How functions are called, and what becomes of their results.
 
-In the original Cloudburst, a function that returns a tuple gives the next function several arguments.
+In Cloudburst, a function that returns a tuple gives the next function several arguments.
 Functions without a library argument (`is_plain`) get and return tuples as they are.
 """
 

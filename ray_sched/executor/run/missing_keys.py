@@ -16,9 +16,9 @@ from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedO
 from ray_sched.kvs.client import KvsClient
 
 FIRST_BACKOFF_S: Final = 0.002
-"""The first pause between two reads of the missing store keys. Each further pause is twice as long."""
+"""The first backoff between two reads of the missing store keys. Each further one is twice as long."""
 LONGEST_BACKOFF_S: Final = 0.1
-"""The longest pause between two reads, unless a read itself takes longer."""
+"""The longest backoff between two reads, unless a read itself takes longer."""
 
 MAX_WAITING: Final = 100_000
 

@@ -12,7 +12,7 @@ anything of the present program runs.
 Calls with `threads` count as async here.
 Any other call is refused, and the Ingress finds another process (`core/placement/displaced_calls.py`).
 
-A *bound* call cannot go elsewhere: it comes from an original scheduler, its function is pinned and keeps
+A *bound* call cannot go elsewhere: it comes from a Cloudburst scheduler, its function is pinned and keeps
 state, or its chain has begun. It waits here. It does not wait for calls that may be waiting for it: it takes
 the process from synchronous ones, and fails after `BOUND_S` beside async ones.
 """

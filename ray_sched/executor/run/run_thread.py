@@ -69,7 +69,7 @@ TICK_S: Final = 1.0
 SHORT_S: Final = 0.001
 """If runs usually take less time, their outcomes wait for the next ones, to share a status."""
 STORE_S: Final = 0.1
-"""A long function waits up to this time until earlier results of the original protocol are stored."""
+"""A long function waits up to this time until earlier results of Cloudburst's protocol are stored."""
 RECEIPT_S: Final = 5.0
 """Time that a leaving executor waits until its outcomes are confirmed. An Ingress may be restarting."""
 
@@ -380,7 +380,7 @@ class RunThread:
             is_done = False  # so that a status follows
         if self._events:
             self.handle_events()
-        # Original schedulers expect a status after each one-shot call. A call that waits leaves room.
+        # Cloudburst schedulers expect a status after each one-shot call. A call that waits frees capacity.
         is_due = not self._ready or not is_done or (first.owner is None and not first.header.has_next)
         if parts.argument_reader.has_used:
             self._reports.status()

@@ -47,7 +47,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 logger = logging.getLogger(__name__)
 
 RAISE_AGAIN_S: Final = 1.0
-"""The pause between two exceptions for an abandoned function, which may catch them."""
+"""The interval between two exceptions for an abandoned function, which may catch them."""
 DEADLOCK_S: Final = 30.0
 SEND_S: Final = 0.1
 """ZeroMQ usually sends the outcomes within this time. Otherwise the next process does."""
