@@ -24,6 +24,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar
 
+from ray_sched.core.backoff import Backoff, with_jitter
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, RaySchedError, TimedOutError
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice, type_name
@@ -36,9 +37,7 @@ from ray_sched.wire.sizes import MAX_STORE_KEY_BYTES
 Results = dict[str, Lattice | None]
 M = TypeVar("M", anna.KeyAddressResponse, anna.KeyResponse)
 
-FIRST_BACKOFF_S: Final = 0.02
-"""Mean backoff after the first try. Each further backoff is twice as long, up to `LONGEST_BACKOFF_S`."""
-LONGEST_BACKOFF_S: Final = 0.5
+BACKOFF: Final = Backoff(0.02, 0.5)
 SLOWEST_BYTES_PER_S: Final = 1 << 20
 """A large request gets extra time: as long as its bytes take at this speed."""
 MAX_CACHED_KEYS: Final = 100_000
@@ -438,8 +437,7 @@ class Exchange:
             return self._fail(operation, self._failure(operation))
         operation.pending = dict.fromkeys(operation.pending, "")
         operation.unlocated = set()
-        backoff_s = min(FIRST_BACKOFF_S * 2 ** (operation.tries - 1), LONGEST_BACKOFF_S)
-        self._set_timer(operation, now + backoff_s * self._rng.uniform(0.5, 1.5))
+        self._set_timer(operation, now + with_jitter(BACKOFF.delay_s(operation.tries), self._rng.random()))
         return []
 
     def _failure(self, operation: Operation) -> RaySchedError:

@@ -29,12 +29,11 @@ from ray_sched.client.options import Options
 from ray_sched.client.peers import in_program
 from ray_sched.client.values import stored_results
 from ray_sched.config import Config
-from ray_sched.core import clock
+from ray_sched.core import backoff, clock
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.calls.programs import GONE_S
 from ray_sched.core.jobs import ledger
 from ray_sched.core.jobs.rows import SUCCEEDED, Row
-from ray_sched.core.lifecycle import attempts
 from ray_sched.core.values.callers import KEPT_S
 from ray_sched.core.values.results import NOT_IN_STORE
 from ray_sched.ingress import handler, job_handler
@@ -178,7 +177,11 @@ class Simulation:
                 *(STAND_INS if self.pipelines else ()),
                 *SMALL_BACKLOG,
                 *(SHORTER if any(self.features) else ()),
-                *([(attempts, "FIRST_BACKOFF_S", 2.0)] if self.features.has_delays else ()),
+                *[
+                    (backoff, name, getattr(backoff, name)._replace(first_s=2.0))
+                    for name in ("CALL_BACKOFF", "JOB_BACKOFF")
+                    if self.features.has_delays
+                ],
                 *([(job_handler, "DiskThread", self.world.jobs.disk.new_thread)] if self.world.jobs else ()),
             ):
                 patches.enter_context(mock.patch.object(module, name, stand_in))

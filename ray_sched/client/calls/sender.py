@@ -26,6 +26,7 @@ from ray_sched.client.transport.connection import Connection, MovedError
 from ray_sched.client.transport.replies import response_in
 from ray_sched.client.values import inputs
 from ray_sched.client.values.large_arguments import LargeArguments
+from ray_sched.core.backoff import with_jitter
 from ray_sched.core.calls.call import header_of
 from ray_sched.errors import (
     NoSuchDagError,
@@ -217,7 +218,7 @@ class Sender:
         except RaySchedError as error:
             self._large_arguments.on_refused(call, reply)
             if isinstance(error, QueueFullError) and call.mode.retries_if_full:
-                self.send_later(call, RETRY_AFTER_MS / 1000 * random.uniform(0.5, 1.5))
+                self.send_later(call, with_jitter(RETRY_AFTER_MS / 1000, random.random()))
                 return
             is_renewed = isinstance(error, NoSuchDagError) and self.renew(call, is_new=False)
             if not is_renewed and not self._mend(call, error):

@@ -21,7 +21,7 @@ from ray_sched.client.values.arguments import (
     parse_given,
     put_nested_results,
 )
-from ray_sched.core.lifecycle.attempts import backoff_s
+from ray_sched.core.backoff import retry_delay_s
 from ray_sched.errors import ExecutionError, RefusedError, Retry
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import error_of
@@ -89,8 +89,8 @@ def retry(sender: Sender, call: PendingCall, value: cb.Value, refused: RefusedEr
     if has_own_key or not may_retry(call, value, refused):
         return False
     call.resends += (Resend.FAILED,)
-    is_asked = value.error.HasField("retry_after_s")
-    after_s = value.error.retry_after_s if is_asked else backoff_s(call.resends.count(Resend.FAILED), random)
+    usual_s = retry_delay_s(call.resends.count(Resend.FAILED), random.random())
+    after_s = value.error.retry_after_s if value.error.HasField("retry_after_s") else usual_s
     sender.send_later(call, after_s, is_new=True)
     return True
 

@@ -29,6 +29,7 @@ from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.presence import at_exit
 from ray_sched.client.transport.replies import body_in
 from ray_sched.client.unused import when_unused
+from ray_sched.core.backoff import Backoff
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.values.blobs import BLOBS
 from ray_sched.errors import KvsError, NotRunningError, RaySchedError, TimedOutError
@@ -44,7 +45,7 @@ from ray_sched.wire.message_types import LOCATE, RELEASE
 REQUEST_S: Final = 60.0
 """Enough for a restart of the scheduler."""
 LAST_REQUEST_S: Final = 1.0
-FIRST_BACKOFF_S, LONGEST_BACKOFF_S = 0.005, 0.25
+BACKOFF: Final = Backoff(0.005, 0.25, factor=1.5)
 """The backoffs between requests for a result that is being copied or made again."""
 UNREACHABLE_S: Final = 600.0
 """A server that could not be reached is not tried again for this time."""
@@ -184,7 +185,7 @@ class LargeResults:
 
     def _located(self, id: str, ref: cb.BlobRef) -> Content | bytes:
         """Ask the scheduler where a result is, until it can be read there."""
-        backoff_s, unreachable = FIRST_BACKOFF_S, "" if self._may_connect else ref.name
+        backoff_s, unreachable = BACKOFF.first_s, "" if self._may_connect else ref.name
         with self._connected(REQUEST_S) as (connection, kvs):
             while True:
                 parts = [pb.Locate(id=id, unreachable=unreachable).SerializeToString(), LOCATE]
@@ -194,7 +195,7 @@ class LargeResults:
                 )
                 if not body_in(reply, what):
                     time.sleep(backoff_s)
-                    backoff_s = min(1.5 * backoff_s, LONGEST_BACKOFF_S)
+                    backoff_s = BACKOFF.next_s(backoff_s)
                     continue
                 if not answer_forms.is_blob(reply[0]):
                     return stored_or(reply[0], id, kvs)

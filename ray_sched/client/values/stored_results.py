@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final
 
 from ray_sched.client.transport.connection import Connection
+from ray_sched.core.backoff import Backoff
 from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
@@ -21,9 +22,8 @@ from ray_sched.wire.answer_forms import stored_key
 
 STORE_WAIT_S: Final = 1.0
 """Our key-value store answers when there is a result, or after this time."""
-FIRST_POLL_S: Final = 0.0005
-"""Anna answers at once, so the store is asked again after this interval. It grows to `LONGEST_POLL_S`."""
-LONGEST_POLL_S: Final = 0.02
+POLLS: Final = Backoff(0.0005, 0.02, factor=1.5)
+"""Anna answers at once, so the store is asked again at these intervals."""
 
 
 class StoredResults:
@@ -51,7 +51,7 @@ class StoredResults:
         key: str,
         is_wanted: Callable[[], bool],
         deliver: Callable[[Lattice | KvsError], None],
-        interval_s: float = FIRST_POLL_S,
+        interval_s: float = POLLS.first_s,
     ) -> None:
         """Deliver the value of a store key as soon as it has one, for as long as it is wanted."""
         sent_at = time.monotonic()
@@ -60,10 +60,10 @@ class StoredResults:
             result = None if read.exception() else read.result()
             if result is not None:
                 deliver(result)
-            elif read.exception() is None and time.monotonic() - sent_at >= LONGEST_POLL_S:
+            elif read.exception() is None and time.monotonic() - sent_at >= POLLS.longest_s:
                 self.wait_for(key, is_wanted, deliver)  # our store, which has waited itself
             else:
-                again = partial(self.wait_for, key, is_wanted, deliver, min(1.5 * interval_s, LONGEST_POLL_S))
+                again = partial(self.wait_for, key, is_wanted, deliver, POLLS.next_s(interval_s))
                 self._connection.call_later(interval_s, again)
 
         try:

@@ -6,6 +6,7 @@ import math
 from typing import Final, NamedTuple
 
 from ray_sched.config import Config
+from ray_sched.core.backoff import retry_delay_s
 from ray_sched.core.calls.call import AttemptNotes, Call, Header
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.states import MARKS, SEND, SENT, STORE, Delayed, Ended, Queued
@@ -15,7 +16,6 @@ from ray_sched.core.jobs.rows import Row
 from ray_sched.core.lifecycle.attempts import (
     NO_EXECUTOR_DELAY_S,
     encode_backoff,
-    longest_job_backoff_s,
     requested_backoff_s,
 )
 from ray_sched.core.lifecycle.owner import CallOwner
@@ -44,7 +44,7 @@ def longest_delay_s(row: Row, header: Header) -> float:
     """Return the longest delay that a call can have. If its row says more, the clock was set back."""
     if row.attempts:
         named_s = requested_backoff_s(row.answer)  # rows of earlier versions name none
-        return max(named_s or longest_job_backoff_s(row.attempts), NO_EXECUTOR_DELAY_S)
+        return max(named_s or retry_delay_s(row.attempts, chance=1.0, is_job=True), NO_EXECUTOR_DELAY_S)
     return math.inf if header.options.at_unix_s else max(header.options.delay_s, NO_EXECUTOR_DELAY_S)
 
 

@@ -11,8 +11,7 @@
 | it has not started: the executor is busy or stops, or the run was lost | waits again; no attempt counts |
 
 A call is not repeated after it was cancelled, or after its caller has got an item. An attempt at a DAG runs
-all of its functions. The backoffs between attempts double, and each varies by up to a half. They stay within
-`retry_delay_s`. Without it, they grow from about 0.1 s to 10 s, and those of a job to an hour.
+all of its functions. `core/backoff.py` has the delays between attempts.
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ import contextlib
 from collections.abc import Sequence
 from typing import Final
 
+from ray_sched.core.backoff import retry_delay_s
 from ray_sched.core.calls.call import Call, Result
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.calls.notices import Notices, StepEnded, ToPlace
@@ -59,9 +59,6 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.calls_pb2 import Outcome
 from ray_sched.wire.codec import code_of, parse
 
-FIRST_BACKOFF_S: Final = 0.1
-LONGEST_BACKOFF_S: Final = 10.0
-LONGEST_JOB_BACKOFF_S: Final = 3600.0
 NO_EXECUTOR_DELAY_S: Final = 5.0
 """A durable job that finds no executor tries again after this time."""
 ARGUMENTS_S: Final = 600.0
@@ -69,20 +66,6 @@ ARGUMENTS_S: Final = 600.0
 IS_FINAL: Final = cb.Value(error=cb.RemoteError(is_final=True)).SerializeToString()
 NOT_SHARED: Final = "has large arguments that its executor cannot read"
 PROGRAM_GONE: Final = f"{NOT_SHARED}, and its client was closed"
-
-
-def backoff_s(failures: int, rng: Rng, longest_s: float = LONGEST_BACKOFF_S) -> float:
-    """Return the backoff after this number of failed attempts."""
-    return _backoff_s(failures, longest_s, rng.random())
-
-
-def chosen_backoff_s(failures: int, rng: Rng, retry_delay_s: Sequence[float]) -> float:
-    """Return the backoff after this number of failed attempts, for a call with `retry_delay_s`."""
-    first_s = retry_delay_s[0]
-    longest_s = retry_delay_s[1] if len(retry_delay_s) > 1 else max(LONGEST_JOB_BACKOFF_S, 2 * first_s)
-    usual_s = min(first_s * 2.0 ** min(failures - 1, 60), longest_s)
-    least_s, most_s = max(usual_s / 2, first_s), min(1.5 * usual_s, longest_s)
-    return least_s + (most_s - least_s) * rng.random()
 
 
 def requested_backoff_s(answer: bytes) -> float | None:
@@ -97,15 +80,6 @@ def requested_backoff_s(answer: bytes) -> float | None:
 def encode_backoff(seconds: float) -> bytes:
     """Return what to append to an error value, so that it names a backoff."""
     return cb.Value(error=cb.RemoteError(retry_after_s=seconds)).SerializeToString()
-
-
-def longest_job_backoff_s(failures: int) -> float:
-    return _backoff_s(failures, LONGEST_JOB_BACKOFF_S, 1.0)
-
-
-def _backoff_s(failures: int, longest_s: float, chance: float) -> float:
-    usual_s = min(FIRST_BACKOFF_S * 2.0 ** min(failures - 1, 20), longest_s)
-    return min(usual_s * (0.5 + chance), LONGEST_JOB_BACKOFF_S)
 
 
 class Attempts:
@@ -227,9 +201,7 @@ class Attempts:
         header, failures = call.header, call.failures + 1
         if (asked_s := requested_backoff_s(answer)) is not None:
             return asked_s
-        if header.options.retry_delay_s:
-            return chosen_backoff_s(failures, self._rng, header.options.retry_delay_s)
-        return backoff_s(failures, self._rng, LONGEST_JOB_BACKOFF_S if header.is_job else LONGEST_BACKOFF_S)
+        return retry_delay_s(failures, self._rng.random(), header.options.retry_delay_s, is_job=header.is_job)
 
     # --- the call has not started, so no attempt counts ---
 

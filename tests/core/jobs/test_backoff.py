@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from ray_sched.core.lifecycle.attempts import chosen_backoff_s
+from ray_sched.core.backoff import retry_delay_s
 from ray_sched.errors import RaySchedError
 from tests.core.jobs.test_clock_steps import YEAR, both_ways, step
 from tests.world.head import DAY, HOUR, Head
@@ -31,7 +31,7 @@ def test_backoffs_double_and_vary_within_the_option(
     option: list[float], failures: int, least_s: float, most_s: float
 ) -> None:
     rng = random.Random(1)
-    delays_s = [chosen_backoff_s(failures, rng, option) for _ in range(200)]
+    delays_s = [retry_delay_s(failures, rng.random(), option) for _ in range(200)]
     margin_s = (most_s - least_s) / 10
     assert least_s <= min(delays_s) <= least_s + margin_s
     assert most_s - margin_s <= max(delays_s) <= most_s

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
+from ray_sched.core.backoff import JOB_BACKOFF
 from ray_sched.core.clock import SETTLE_S
-from ray_sched.core.lifecycle.attempts import LONGEST_JOB_BACKOFF_S
 from ray_sched.core.placement.limits import Start
 from ray_sched.wire import jobs_pb2
 from tests.core.jobs.test_schedules import listed, schedule
@@ -95,7 +95,7 @@ def test_a_backoff_that_began_while_the_clock_was_ahead_ends(head: Head) -> None
         head.later(60)
         head.fail()
     step(head, -YEAR)
-    head.later(LONGEST_JOB_BACKOFF_S)
+    head.later(JOB_BACKOFF.longest_s)
     assert head.running == ["a"]
 
 

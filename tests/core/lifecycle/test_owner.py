@@ -8,9 +8,10 @@ from collections import Counter
 
 import pytest
 
+from ray_sched.core.backoff import CALL_BACKOFF, retry_delay_s
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.calls.programs import GONE_S
-from ray_sched.core.lifecycle.attempts import ARGUMENTS_S, LONGEST_BACKOFF_S, backoff_s
+from ray_sched.core.lifecycle.attempts import ARGUMENTS_S
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.executor.process.previous_process import HELD_GIL, ProcessEnd
@@ -112,10 +113,10 @@ def test_pauses_double_up_to_a_limit_and_vary_by_a_half() -> None:
         (1, 0.1),
         (2, 0.2),
         (5, 1.6),
-        (8, LONGEST_BACKOFF_S),
-        (10_000, LONGEST_BACKOFF_S),
+        (8, CALL_BACKOFF.longest_s),
+        (10_000, CALL_BACKOFF.longest_s),
     ):
-        shares = [backoff_s(failures, rng) / usual_s for _ in range(100)]
+        shares = [retry_delay_s(failures, rng.random()) / usual_s for _ in range(100)]
         assert 0.5 <= min(shares) < 0.6 and 1.4 < max(shares) <= 1.5
 
 
@@ -322,7 +323,7 @@ def test_a_pause_ends_after_a_restart_of_the_machine_and_its_clock(group: Group)
     group.now = 1.0
     group.join(0)
     group.restart()
-    assert ids(group.later(2 * LONGEST_BACKOFF_S)) == ["1"]
+    assert ids(group.later(2 * CALL_BACKOFF.longest_s)) == ["1"]
 
 
 @pytest.mark.parametrize("seed", range(20))
