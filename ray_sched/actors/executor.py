@@ -103,12 +103,15 @@ class ExecutorActor:
             self._server.load_release()
 
     def want(self, functions: tuple[str, ...], is_alone: bool) -> None:
-        """Set the functions of this executor's nameless release: see `LoadedNamelessRelease.want`."""
+        """Set the functions with `setup` that this executor loads: see `LoadedNamelessRelease.want`."""
         self._server.want(functions, is_alone=is_alone)
 
     @ray.method(concurrency_group="watch")
     def watch(self, seconds: float, progress: tuple[ReleasePhase, int] | None = None) -> ExecutorInfo:
-        """Return after this time, when this executor ends, or when its release has another `progress`."""
+        """Long poll: return the executor's state after `seconds`.
+
+        Returns earlier if the executor stops, or if its `ReleaseLoad.progress` differs from `progress`.
+        """
         with self._changed:
             self._changed.wait_for(
                 lambda: self._is_ending or (self._release and self._release.progress) != progress, seconds

@@ -1,9 +1,10 @@
 """The Gossip actor, which tells other schedulers that this group is live, and what has changed.
 
 In each period it looks for peers in the configuration, at the management node, and in this Ray cluster, and
-sends them an update. So it does to the groups that it has heard of (`core/catalog/members.py`). An update
-names the DAGs, the locations of functions, and the version of this group's latest change of the catalog.
-After a change, our groups get the version at once. They read the change itself from the store.
+sends them an update. It also sends one to the groups that other members have named
+(`core/catalog/members.py`). An update names the DAGs, the locations of functions, and the version of this
+group's latest change of the catalog. After a change, native groups get the version at once. They read the
+change itself from the store.
 """
 
 from __future__ import annotations
@@ -121,7 +122,7 @@ class GossipActor:
             self._scheduler.notify("learn_dags", dags)
 
     def _on_sender(self, sender: internal_pb2.Sender) -> bool:
-        """Note that one of our groups is live. Return False if the rest of its update does not count."""
+        """Note that a native group is live. Return False if the rest of its update must be ignored."""
         if not is_same_store(sender.store, self._store):
             if self._store.identity and sender.store.identity:
                 self._say_once(
@@ -246,7 +247,7 @@ class GossipActor:
         return status_message(state.dags, locations, self._config.ports.threads).SerializeToString()
 
     def _send_news(self, out: Channels) -> None:
-        """Send our groups an update without DAGs and locations."""
+        """Send the native groups an update without DAGs and locations."""
         with self._lock:
             hosts = self._members.addresses(time.monotonic())
         for host in hosts:

@@ -180,7 +180,7 @@ class IngressActor:
         return self._in_loop(lambda now: self._loop.drain(now, left_s))
 
     def drain(self) -> int | None:
-        """For the command `down` up to version 0.5."""
+        """Drain without a grace period. The command `down` of versions up to 0.5 calls this."""
         return self.drain_within(0.0)
 
     def stop(self) -> None:

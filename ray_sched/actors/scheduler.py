@@ -70,7 +70,7 @@ CATCH_UP_S: Final = 1.0
 
 
 def _direct(method: str) -> Any:
-    """Return an actor's method for programs that have Ray's own handle, as programs of version 0.2 do."""
+    """Create an actor method for callers with a plain Ray actor handle, as programs of version 0.2 have."""
 
     async def call(self: SchedulerActor, *args: Any, **keywords: Any) -> Any:
         from ray_sched.cluster.handle import HandleRequest

@@ -120,7 +120,7 @@ class ExecutorServer:
             self._release.may_load.set()
 
     def want(self, functions: tuple[str, ...], *, is_alone: bool) -> None:
-        """Set the functions of a nameless release: see `LoadedNamelessRelease.want`."""
+        """Set the functions with `setup` that this executor loads: see `LoadedNamelessRelease.want`."""
         assert isinstance(self._release, LoadedNamelessRelease)
         self._release.want(functions, is_alone=is_alone)
 

@@ -93,7 +93,7 @@ class FunctionsChanged:
 
 @dataclass(frozen=True)
 class FunctionsUnchecked:
-    """Nobody has looked whether the functions with these names were registered again."""
+    """These functions may have been registered again, because the periodic check was skipped."""
 
     names: tuple[str, ...]
 

@@ -87,7 +87,7 @@ class Outside(JobOutside, Protocol):
         """Request the executors and DAGs that are not known, for `learn` and `learn_executors`."""
 
     def request_releases(self, called: Mapping[str, str]) -> None:
-        """Ask the Scheduler for the releases of these functions with `setup`, each with a kind."""
+        """Ask the Scheduler to create releases for functions with `setup`. `called` has each one's kind."""
 
     def write(self, writes: Sequence[Write], fallbacks: Sequence[tuple[Destination, bytes]]) -> None:
         """Write results and fallback errors to the store: see `ResultWriter.write`."""
@@ -211,7 +211,10 @@ class CallHandler:
             self.work.begun, *owner.pending, owner.table.changed, owner.table.with_files,
             owner.rules.limits.new_starts, owner.blobs.to_remove, effects.to_cloudburst, *self._for_outside,
         )  # fmt: skip
-        """A part says that it has work by filling one of these. A plain call leaves all of them empty."""
+        """The work lists of all components.
+
+        If all are empty and no call waits, there is nothing to decide.
+        """
 
     @property
     def waiting_calls(self) -> int:
@@ -265,7 +268,7 @@ class CallHandler:
             self._journal.save()
 
     def before_replies(self) -> None:
-        """Save, and send the new calls. Cloudburst clients poll for a result from their reply on."""
+        """Write the journal and send the new calls. A Cloudburst client polls for results after its reply."""
         if self.startup.phase is not RESTORING:
             self._journal.save()
             if self._effects.to_cloudburst:
@@ -274,7 +277,7 @@ class CallHandler:
                 self._send(time.monotonic())
 
     def _send(self, now: float) -> None:
-        """Send the messages for our own programs."""
+        """Send the pending messages to callers and to native executors."""
         if self._callers.unsent:
             self._callers.flush(now)
         if to_callers := self._effects.to_callers:

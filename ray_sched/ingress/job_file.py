@@ -5,6 +5,8 @@ durable, too, and the store can see in `uses` which store keys it has to keep. W
 of their own.
 
 Three connections serve three threads: the loop reads single rows, one thread commits, and one makes lists.
+
+A *shelved* job is not due soon, and exists only as a row, not in the Ingress's memory.
 """
 
 from __future__ import annotations
@@ -73,7 +75,10 @@ _UPDATES: Final = ", ".join(
     if name != "accepted_at"
 )
 _EARLIER: Final = "accepted_at = min(accepted_at, excluded.accepted_at)"
-"""Keeps the earlier time. A time from when the clock was ahead would keep a shelved job from being due."""
+"""SQL that keeps the earlier `accepted_at` when a row is replaced.
+
+A time from when the clock was ahead would keep a delayed job from becoming due.
+"""
 MAX_PARAMETERS: Final = 999
 """The most parameters of one statement, before SQLite 3.32."""
 ROWS_AT_ONCE: Final = MAX_PARAMETERS // len(Row._fields)
@@ -100,7 +105,7 @@ class Stamp(NamedTuple):
     """The number of commits since that `start`."""
 
     def follows(self, earlier: Stamp) -> bool:
-        """Return whether this is the same file, in that state or a later one of the same start."""
+        """Return whether this stamp has the file and `start` of `earlier`, and at least as many commits."""
         return (self.inode, self.start) == (earlier.inode, earlier.start) and self.commits >= earlier.commits
 
 
@@ -114,7 +119,7 @@ class JobFile:
         self._log = -1
         self._has_index = False
         self.stamps: tuple[Stamp, ...] = (Stamp(),)
-        """The file's stamp. Until the first commit, a second stamp follows it: that of this start."""
+        """The stamp that is stored in the file. Before the first commit, also the new stamp from `open`."""
 
     @property
     def is_open(self) -> bool:
@@ -309,7 +314,10 @@ class JobFile:
             return writer.execute(sql, (unix_s,)).rowcount == EXPIRED_AT_ONCE
 
     def renew_uses(self, programs: set[str], unix_s: float) -> None:
-        """Keep the uses of these programs, and those of rows. Delete all others after `USES_KEPT_S`."""
+        """Renew the claims on store keys (`uses`) of these programs and of rows.
+
+        All other claims are deleted after `USES_KEPT_S`.
+        """
         with self._transaction() as writer:
             users = {program for (program,) in writer.execute("SELECT DISTINCT program FROM uses")}
             for some in in_slices([*users & programs], IDS_AT_ONCE):
@@ -351,7 +359,10 @@ class JobFile:
             yield from map(Row._make, found)
 
     def page(self, request: jobs_pb2.ListJobs, unix_s: float) -> tuple[list[Row], int]:
-        """Return rows without inputs and arguments, and `JobPage.next_page`. Only notes need the headers."""
+        """Return rows without inputs and arguments, and `JobPage.next_page`.
+
+        Headers are read only if the request asks for the jobs' notes (`CallHeader.note`).
+        """
         most = min(request.limit or MAX_PAGE, MAX_PAGE)
         query = JobQuery(request, self._numbers_of(request.ids[:]), unix_s)
         answer = "x''" if request.is_brief else "answer"
@@ -382,7 +393,7 @@ class JobFile:
 
 
 _HOLD: Final = "INSERT OR IGNORE INTO uses VALUES (?, ?, 0)"
-"""Lets a row hold a large argument. The row's id stands for the program, and the use ends with the row."""
+"""SQL that keeps a large argument in the store while a row needs it. The row's id replaces the program."""
 _LET_GO: Final = "DELETE FROM uses WHERE key = ? AND program = ?"
 _WINDOW_S: Final = "(SELECT window_s FROM limits WHERE name = ?1)"
 _OLD_STARTS: Final = f"DELETE FROM limit_starts WHERE name = ?1 AND unix_s < ?2 - {_WINDOW_S}"

@@ -2,6 +2,8 @@
 
 A commit begins at once if a reply or a run waits for it. Other changes wait for `LAZY_S`, so that they share
 one. Without `kvs.path` nothing is synced, and neither runs nor the replies to calls wait.
+
+The `Ledger` (`core/jobs/ledger.py`) decides which changes of jobs each SQLite commit gets.
 """
 
 from __future__ import annotations
@@ -122,7 +124,7 @@ class JobHandler:
         self._is_expiring = False
         self._figures: tuple[dict[str, int], float | None] = {}, None
         self._figures_of = 0
-        """The number of the commit after the one that `_figures` has."""
+        """The value of `Ledger.number` for which the metrics in `_figures` are up to date."""
 
     # --- commits ---
 
@@ -132,7 +134,7 @@ class JobHandler:
         self.due_at = -math.inf
 
     def pass_gates(self, messages: list[Message]) -> list[Message]:
-        """Return the messages to executors that may leave now. The others follow their commits, in order."""
+        """Return the messages to executors that may be sent now. Hold those that must wait for a commit."""
         gates = self.ledger.gates
         self._at_gates += [(gates[each[0]], each) for each in messages if each[0] in gates]
         return [each for each in messages if each[0] not in gates]
@@ -171,9 +173,10 @@ class JobHandler:
             self.due_at = min(self.due_at, self._lazy_at)
 
     def commit_restored_starts(self, now: float) -> None:
-        """Write the starts of rates that only the old journal has, before a snapshot replaces it.
+        """Persist the attempts that count against rate limits, before a snapshot replaces the old journal.
 
-        Not with `kvs.path`: the commit's stamp would disown the old journal. Short rates then wait a window.
+        This is skipped with `kvs.path`: the commit would change the file's `Stamp`, so the old journal would
+        no longer match. Rate limits with short windows then wait for one window instead.
         """
         if self._owner.mode.is_durable:
             return
@@ -300,7 +303,7 @@ class JobHandler:
         return errors == [None]
 
     def take_back(self, now: float) -> None:
-        """Pause the jobs whose runs still wait for a commit, and drop these runs."""
+        """Delay the jobs whose runs still wait for a commit, and drop these runs."""
         self.ledger.take_back(now)
         self._at_gates = []
 
@@ -515,7 +518,7 @@ def _error_of(result: Future[Any]) -> RaySchedError | None:
 
 
 def _with_note(row: rows.Row) -> pb.Job:
-    """Return a listed job with its note. The row has a header only if the request has asked for notes."""
+    """Return a row as a listed job, with `CallHeader.note` if the row was read with its header."""
     job = rows.listed_job(row)
     job.note = parse(CallHeader, row.header).note
     return job

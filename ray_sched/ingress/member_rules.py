@@ -1,4 +1,7 @@
-"""What a joined group leaves to its primary. It forwards no call: it refuses, and names the primary."""
+"""Decides which requests only the primary group takes, not a group that has joined it with `--join`.
+
+A joined group forwards no call. It refuses the request, and names the primary.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ def refuse(primary: str, *request: object) -> NoReturn:
 
 
 def check_call(primary: str, header: Header, owner: CallOwner) -> None:
-    """Raise NotPrimaryError unless this is a plain call. The deployed functions are the primary's."""
+    """Raise NotPrimaryError for a job, an app's call, or a call with an idempotency key, lock or limit."""
     plan = owner.plans.get(header.name) if header.is_dag else None
     functions = plan.names if plan is not None else () if header.is_dag else (header.name,)
     if header.is_kept or header.is_ruled or any(name in owner.deployed_options for name in functions):

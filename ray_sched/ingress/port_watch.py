@@ -23,7 +23,7 @@ from ray_sched.wire.readiness import Socket, event_reader
 from ray_sched.wire.sockets import MONITOR_EVENT, REFUSAL_S, take_message
 
 RECONNECT_MS: Final = 10
-"""No process of an executor starts within this time."""
+"""ZeroMQ's reconnect interval. It is shorter than any restart of an executor, so no restart is missed."""
 LONGEST_RECONNECT_MS: Final = 1000
 
 PortState = Enum("PortState", "UNKNOWN OPEN BROKEN GONE")

@@ -114,7 +114,7 @@ def request_handler(
     """Return the function for a ROUTER socket with REQ peers; without `take`, for its port's local channels.
 
     `handle` returns the reply, or None if it comes later. `before_replies` is called before each group of
-    replies. `typed` has the handlers of our own messages (see `wire/message_types.py`).
+    replies. `typed` has the handlers of native messages (see `wire/message_types.py`).
     """
     max_bytes, handlers = limit.max_bytes, {WANTS_REASON: handle, **typed}
     replies: list[tuple[Peer, AnyReply]] = []

@@ -11,16 +11,16 @@ import time
 from typing import Final
 
 PRECISION_S: Final = 0.01
-"""Turns within this time count as one, because reading the processor's clock takes a system call."""
+"""Loop iterations within this time are measured as one, because reading the CPU clock is a system call."""
 THRESHOLDS: Final = 10_000, 0, 2**30
-"""The thresholds for `gc`. A collection covers two rounds of objects at most, and none is a full one."""
+"""The arguments of `gc.set_threshold`. They keep young collections small, and disable full ones."""
 SMALL_TABLE: Final = 5000
 SHORTEST_INTERVAL_S: Final = 60.0
 LONGEST_INTERVAL_S: Final = 86_400.0
 
 
 class TurnTimer:
-    """The processor time of the loop's thread: in all, and in its longest turn."""
+    """Measures the CPU time of the loop's thread: in total, and in its longest *turn* (iteration)."""
 
     def __init__(self) -> None:
         self.total_s = self.longest_s = 0.0

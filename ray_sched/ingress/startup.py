@@ -121,7 +121,7 @@ class Startup:
     ) -> Handle:
         """Return a handler that lets requests wait for the phase SERVING.
 
-        `around_wait` may add to the handler of those that have to wait.
+        `around_wait` is a decorator for the function that defers a request.
         """
 
         def handle_later(body: bytes, peer: Peer, now: float) -> None:

@@ -42,7 +42,7 @@ class StoreJournal(Journal):
         """Yield the records that belong to the store. Call `rewrite` next. Raises OSError.
 
         The stamp that decides is at the end of the file. Empty records are yielded while that is read, so
-        that the caller can pause.
+        that the caller can do other work.
         """
         records = yield from self._own_records()
         records.reverse()

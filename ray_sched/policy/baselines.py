@@ -13,7 +13,10 @@ MAX_FUNCTIONS: Final = 100_000
 
 class _Baseline(Policy):
     def _usable(self, candidates: Candidates) -> Sequence[ExecutorView]:
-        """Return the free executors. The share `policy.random_threshold` also gets the overloaded ones."""
+        """Return the free executors.
+
+        Overloaded ones are included if none is free, and for the fraction `policy.random_threshold` of calls.
+        """
         if (self._takes_random_share(candidates) or not candidates.free) and candidates.overloaded:
             return [*candidates.free, *candidates.overloaded]
         return candidates.free

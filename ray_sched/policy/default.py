@@ -98,7 +98,10 @@ class Policy:
         return Prefer([self._any_of(native or there)], reason="locations") if there else None
 
     def _near_data(self, call: CallView, candidates: Candidates) -> Prefer | None:
-        """Prefer the nodes where the least is missing. Wait as long as the best free node would fetch."""
+        """Prefer the nodes that need the least time to fetch the call's inputs.
+
+        The call waits for them for as long as fetching would take on the best free node.
+        """
         nodes = candidates.nodes
         if len(nodes) == 1 or not call.inputs:
             return None

@@ -307,7 +307,7 @@ class Relay:
         return True
 
     def _resume(self, client: _Client) -> None:
-        """Read the sockets again that were paused, if the client has confirmed enough."""
+        """Read a client's blocked sockets again, if the client has confirmed enough messages."""
         for socket in client.paused if client.session.has_capacity else ():
             self._readiness.check(socket)
 

@@ -11,6 +11,8 @@ The Policy learns only after step 3 that an old release may end. The same thread
 takes the nameless releases of `setups.py` through the same steps.
 
 A joined group runs no apps. It only reads which functions the primary's table has, to refuse their calls.
+
+A *release* is one deployed version of an app.
 """
 
 from __future__ import annotations
@@ -71,7 +73,7 @@ class Apps:
         self._deadlines: dict[str, float] = {}
         """The deadlines of the starting releases, by kind."""
         self._left_to_lender: dict[str, int] = {}
-        """For each starting release without capacity: how many executors the serving one keeps meanwhile."""
+        """By starting release: the number of executors to which the serving one shrinks, to free capacity."""
         self._following = threading.Lock()
         self._followed_at = 0
         """The timestamp of the primary's table that was read last."""
@@ -122,7 +124,7 @@ class Apps:
         return AppReleases(releases=self.shown(request.name), installs_requirements=True)
 
     def _offer(self, id: str) -> AppReleases:
-        """Keep the pieces of a list for a while, and say which of them the store has."""
+        """Begin or extend the upload of a release's files, and return which chunks the store already has."""
         _check_request(self._config, id)
         with self._lock:
             table = ReleaseTable(self._table.serialized())

@@ -2,8 +2,8 @@
 
 Cloudburst uses the same store keys for functions (`funcs/NAME`), for their index
 (`funcs/index-allfuncs`), and for DAGs (the DAG's name). Each public function and each DAG also has a
-*record* below `ray_sched/catalog/`, with what only our groups know. A deleted DAG leaves an empty value and
-its record. Deleted DAGs that still have calls are at `ray_sched/draining/GROUP`.
+*record* below `ray_sched/catalog/`, with what only native groups know. A deleted DAG leaves an empty value
+and its record. Deleted DAGs that still have calls are at `ray_sched/draining/GROUP`.
 
 Write a function or a DAG only within `CatalogVersions.changing`, so that other groups notice it.
 """
@@ -318,7 +318,7 @@ class CatalogStore:
         return {name for some in in_slices(names, KEYS_AT_ONCE) for name in self._kvs.deleted(some)}
 
     def changed_dags(self, dags: Mapping[str, cb.Dag]) -> list[str]:
-        """Return which of these DAGs the store does not have as they are.
+        """Return which of these DAGs differ from their versions in the store.
 
         This reads only what may have changed since the last call.
         """

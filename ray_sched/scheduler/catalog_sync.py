@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class CatalogSync:
-    """Thread-safe. Methods wait for the store, and raise its errors."""
+    """Reads the changes of other groups. Thread-safe. Methods wait for the store, and raise its errors."""
 
     def __init__(
         self, kvs: KvsClient, catalog: Catalog, functions: FunctionCatalog, dags: DagCatalog

@@ -33,7 +33,10 @@ VERSIONS: Final = "ray_sched/catalog/versions"
 PARTS: Final = 64
 FUNCTION, DAG = "function", "dag"
 ABANDONED_S: Final = 120.0
-"""A reader ends a change that has been open for this time. No write of its group can still be on the way."""
+"""A reader marks a change as finished if its version has been odd for this time.
+
+By then no write of the changing group can still be in flight.
+"""
 _VALUE: Final = frozenset([b"versions"])
 """Anna counts a causal key without a value as missing."""
 
@@ -48,9 +51,10 @@ class Item(NamedTuple):
 
 
 class CatalogVersions:
-    """Thread-safe, except that only one thread at a time may `read`. Methods raise the store's errors.
+    """Reads and writes the versions. Methods raise the store's errors.
 
-    Call `read` before the first change. `address` is that of this group.
+    Thread-safe, except that only one thread at a time may `read`. Call `read` before the first change.
+    `address` is that of this group.
     """
 
     def __init__(self, kvs: KvsClient, address: str) -> None:
@@ -61,7 +65,7 @@ class CatalogVersions:
         self._address = address
         self._condition = threading.Condition()
         self._seen: dict[str, int] = {}
-        """The latest number of each entry, of both kinds of store keys."""
+        """The highest version seen for each entry. The module's docstring lists both forms of entries."""
         self._open: dict[str, float] = {}
         """When each odd entry was first seen. Own changes in progress are left out."""
         self._outdated: set[Item] = set()
@@ -101,7 +105,10 @@ class CatalogVersions:
             self.on_changed()
 
     def _take_number(self, entry: str) -> int:
-        """Return the next odd number. The even one after it counts as seen."""
+        """Return the odd version that begins a change.
+
+        The even one that ends it is marked as already seen.
+        """
         with self._condition:
             self.latest += 2 + self.latest % 2
             self._seen[entry] = self.latest

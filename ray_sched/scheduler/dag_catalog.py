@@ -247,7 +247,10 @@ class DagCatalog:
         return has_changed
 
     def _follow(self, name: str, stored: KnownDag | None) -> bool:
-        """Apply what the store has for a name; None if the DAG was deleted. Return whether that is news."""
+        """Apply the stored version of a DAG, or its deletion if `stored` is None.
+
+        Return whether it differs.
+        """
         with self._lock:
             known = self._registry.dags().get(name)
             if known is not None and stored == known._replace(is_pinned_here=False):
@@ -302,7 +305,10 @@ class DagCatalog:
         return has_more
 
     def store_again(self) -> None:
-        """Write the DAGs of our groups to a store that has lost its content, unless it has news of them."""
+        """Write the DAGs of native groups to a store that has lost its content.
+
+        DAGs that were written or deleted there since the loss are skipped.
+        """
         with self._lock:
             dags = {name: known for name, known in self._registry.dags().items() if known.owner}
         for name in dags:

@@ -40,7 +40,7 @@ class _Drain:
 
 
 class DrainingDags:
-    """Thread-safe."""
+    """The deleted DAGs that may still have calls. Thread-safe."""
 
     def __init__(self, config: Config, catalog: Catalog) -> None:
         self._catalog = catalog
@@ -48,9 +48,9 @@ class DrainingDags:
         self._policy = ActorClient(config.group_name, names.POLICY)
         self._timeout_s = config.constants.request_timeout_s
         self._result_timeout_s = self._timeout_s * 0.5
-        """The time for the next result of idle Cloudburst executors.
+        """How long to wait for a missing result of an idle Cloudburst executor.
 
-        Its caller may have removed it already.
+        The wait needs a limit, because the caller may have read and removed the result already.
         """
         self._drains: dict[DagId, _Drain] = {}
         self._stored: list[DagId] = []
@@ -79,7 +79,10 @@ class DrainingDags:
             self._store.copy_function(function, copy)
 
     def wait_until_replaceable(self, function: str) -> None:
-        """Wait while executors may have unstarted calls that need this function, and not its copy."""
+        """Sleep until `function` can be overwritten, if it is the argument function of a just deleted DAG.
+
+        Calls that were sent before the deletion still name that function, and not its copy.
+        """
         dag = dag_of_arguments(function)
         began = [drain.began for id, drain in self._drains.copy().items() if id.name == dag]
         if began:

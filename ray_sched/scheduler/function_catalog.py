@@ -129,7 +129,10 @@ class FunctionCatalog:
         self._catalog.note(function.name, "function {} is registered")
 
     def hold(self, function: cb.Function) -> None:
-        """Hold resent code. Raises StoreDownError unless it is known to be what the store has."""
+        """Keep a function's code in memory while the store is down: see `held_code.py`.
+
+        Raises StoreDownError if the code may differ from what the store has under that name.
+        """
         is_named_by_content = is_private(function.name) and function.name not in self._records
         if not is_named_by_content and self._records.get(function.name, _NO_RECORD).digest != _digest(
             function.body
@@ -138,7 +141,7 @@ class FunctionCatalog:
         self.held.add(function)
 
     def store_held(self) -> None:
-        """Leave the held code to the store, if that is back."""
+        """Write the code that `hold` has kept in memory to the store, if the store is running again."""
         with contextlib.suppress(RaySchedError):
             self._store.has_function(GENERATED_MARK)  # any read raises while it is down
             self.held.empty_into(self._store.store_expiring)

@@ -51,7 +51,7 @@ from ray_sched.wire.codec import check_name, parse
 _THREADS: Final = {"calls": 1, "dags": 32, "others": 32}
 """The threads for each kind of request. DAGs have their own, because they may wait long for executors."""
 _WRITES: Final = ("register", "put", "limit")
-"""The methods whose effect a request for any other name may need."""
+"""The methods that later requests wait for, even if these are about another name."""
 _MISSING: Final = FunctionNotFoundError, NoSuchDagError, KeyMissingError
 _UNORDERED: Final = (
     "With the handle from ray.get_actor, a method may overtake an earlier one: wait for that with ray.get, "
@@ -129,7 +129,7 @@ class HandleMethods:
         return await _final(result)
 
     async def carry_out(self, request: HandleRequest) -> Any:
-        """Carry out a request from Ray's own handle, which names neither its sender nor its order."""
+        """Carry out a request from a plain Ray actor handle. It has no sender id and no sequence number."""
         try:
             return await self._after_arrived(request)
         except (CallFailed, *_MISSING) as error:
@@ -139,7 +139,7 @@ class HandleMethods:
             raise type(refused)(f"{error}. {_UNORDERED}") from None
 
     async def _after_arrived(self, request: HandleRequest) -> Any:
-        """Carry out a request after those for the same name, and all `_WRITES`, that have arrived."""
+        """Carry out a request after the earlier requests for the same name, and all earlier `_WRITES`."""
         earlier, done = [*self._writes], asyncio.Event()
         if request.method in _WRITES:
             earlier = []

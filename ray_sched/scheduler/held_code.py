@@ -1,4 +1,4 @@
-"""Holds code in the store's place, while a joined member's store is down.
+"""Keeps function code in memory while the store is down, in a group that has joined a primary.
 
 Clients register new functions without a public name, and resend code that an executor lacks. Executors read
 both from here (`executor/code/stored_code.py`).
@@ -17,7 +17,7 @@ MAX_BYTES: Final = 256 << 20
 
 
 class HeldCode:
-    """Thread-safe."""
+    """A bounded in-memory substitute for the store's functions. Thread-safe."""
 
     def __init__(self) -> None:
         self._functions: dict[str, cb.Function] = {}
@@ -47,7 +47,7 @@ class HeldCode:
         return None if function is None else function.body
 
     def empty_into(self, store: Callable[[str, bytes], None]) -> None:
-        """Store the new functions, and drop all code. Raises what `store` raises."""
+        """Pass each newly registered function to `store`, and drop all code. Raises what `store` raises."""
         for name, function in self._functions.copy().items():
             if function.expires:
                 store(name, function.body)

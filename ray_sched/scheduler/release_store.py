@@ -1,8 +1,8 @@
 """The files of releases in the key-value store.
 
-Each release has a list of its files. The list names pieces by their hashes, and releases share them. A client
-*offers* a list, writes the pieces that the store lacks, and then deploys the list. A piece is removed when no
-release and no offer has it.
+Each release has a list of its files. The list names *pieces* (chunks of files) by their hashes, and releases
+share them. A client *offers* a list, writes the pieces that the store lacks, and then deploys the list. A
+piece is removed when no release and no offer has it.
 
 Earlier versions stored each release as one ZIP archive, and their clients still send one.
 """
@@ -24,7 +24,10 @@ REMOVED_AT_ONCE: Final = 200
 
 
 class ReleaseStore:
-    """The caller runs one method at a time. Methods wait for the store, and raise its errors."""
+    """Stores and removes the files of releases. Not thread-safe.
+
+    Methods wait for the store, and raise its errors.
+    """
 
     def __init__(self, kvs: KvsClient, table_key: str) -> None:
         self._kvs = kvs

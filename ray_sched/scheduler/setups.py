@@ -1,4 +1,7 @@
-"""Keeps the releases of functions with `setup` in the store: see `core/catalog/nameless_releases.py`.
+"""Manages the dedicated executors of functions that have a `setup` but belong to no app.
+
+Each version of such code is a *nameless release*. Their table is in the store, and its rules are in
+`core/catalog/nameless_releases.py`. A *private* function has a name that the client has generated.
 
 The Catalog reports registrations, and the Ingress reports the first call of a private function. The thread of
 `apps.py` has the Policy run the executors, together with those of apps.
@@ -165,7 +168,10 @@ class Setups:
         return not self._table.releases
 
     def wanted(self) -> dict[str, WantedRelease]:
-        """Return what the releases need. Callers may choose any kind, so each release has all kinds."""
+        """Return the executors that the releases need.
+
+        Each release has an entry for every configured kind of executor, because callers may choose any.
+        """
         replicas, functions = self._table.replicas(), dict[str, set[str]]()
         for version, of_version in replicas.items():
             functions.setdefault(kinds.parts_of(version)[0], set()).update(of_version)
@@ -178,7 +184,7 @@ class Setups:
         return wanted
 
     def is_loading(self, supply: Mapping[str, ReleaseSupply]) -> bool:
-        """Return whether a switch may be due at any moment."""
+        """Return whether a new version is still loading: it has neither a ready executor nor an error."""
         starting = [supply.get(each.starting) for each in self._table.versions.values() if each.starting]
         return any(each is None or not (each.ready or each.error) for each in starting)
 

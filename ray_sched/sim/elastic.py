@@ -98,7 +98,7 @@ class ElasticNodes:
                 del self._nodes[ip], self._ready_at[ip]
 
     def _start_nodes(self, now: float) -> None:
-        """Start nodes for the pending executors that those which start have no capacity for."""
+        """Start further nodes if the starting ones have too little capacity for the pending executors."""
         missing = self._pending - sum(len(self._on(ip)) for ip, at in self._ready_at.items() if at > now)
         for ip in dict.fromkeys(ip for ip, _ in self._executors):
             if missing > 0 and ip not in self._nodes:

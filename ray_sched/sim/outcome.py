@@ -56,7 +56,7 @@ class SimulationResult:
             self._labelled_runs += address in self.labelled
 
     def on_second(self, now: float, overloaded: float) -> None:
-        """`overloaded` is the share of executors that the first group takes for overloaded."""
+        """Record one second's sample: the share of executors that the first group considers overloaded."""
         if self._warm_up_s <= now < self._duration_s:
             self._overloaded.append(overloaded)
 

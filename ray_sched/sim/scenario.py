@@ -11,7 +11,7 @@ from ray_sched.config import Config, setting
 from ray_sched.errors import ConfigError
 
 ANY_MANAGEMENT = "192.0.2.1"
-"""With any management node, a scheduler is in cluster mode. No message goes there."""
+"""A placeholder address for the management node. It turns cluster mode on, and gets no message."""
 
 
 @dataclass(frozen=True)

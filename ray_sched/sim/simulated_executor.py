@@ -70,7 +70,7 @@ class Surroundings(Protocol):
 
 
 class SimulatedExecutor:
-    """It reports to the `groups`. Unless it `is_native`, it speaks only the Cloudburst protocol."""
+    """An executor that reports to `groups`. Unless it `is_native`, it speaks only the Cloudburst protocol."""
 
     def __init__(
         self,

@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 COLUMNS: Final = ("time_s", "dag", "keys", "service_ms")
 MOST_ABOVE: Final = 50
-"""Lines above the names of the columns."""
+"""The most lines that may precede the header line."""
 
 
 class TraceRow(NamedTuple):

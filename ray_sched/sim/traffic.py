@@ -119,7 +119,7 @@ def times(scenario: Scenario, rng: random.Random) -> Iterator[float]:
 
 
 def _in_day(mean_time_s: float, day_s: float) -> float:
-    """Return the same as `_in_bursts` for a day whose rate changes with each hour."""
+    """Map an arrival time at a constant rate to the matching time under the hourly `RATES`."""
     hour_s, left_s = day_s / len(RATES), mean_time_s
     for hour, rate in enumerate(itertools.cycle(RATES)):
         expected_s = hour_s * rate * len(RATES) / sum(RATES)
@@ -130,7 +130,10 @@ def _in_day(mean_time_s: float, day_s: float) -> float:
 
 
 def _in_bursts(mean_time_s: float, scenario: Scenario) -> float:
-    """Return the time by which as many calls are expected as by `mean_time_s` at the mean rate."""
+    """Map an arrival time at a constant rate to the matching time under periodic bursts.
+
+    The same number of calls is expected by both times.
+    """
     period_s, length_s, factor = scenario.burst_period_s, scenario.burst_length_s, scenario.burst_factor
     periods, within_s = divmod(mean_time_s, period_s)
     in_burst_s = factor * length_s

@@ -34,7 +34,7 @@ def simulate(scenario: Scenario, config: Config) -> SimulationResult:
 
 
 class World:
-    """All times are seconds after the moment from which on calls arrive."""
+    """One simulation. All times are seconds since calls began to arrive."""
 
     def __init__(self, scenario: Scenario, config: Config) -> None:
         self._scenario = scenario
@@ -119,7 +119,7 @@ class World:
         self._clock.after(self._network_s, self._executors[address].receive, kind, message)
 
     def send_answer(self, id: str, answer: bytes) -> None:
-        """Results are empty here, and errors count as refusals."""
+        """Record the end of a call. Simulated results are empty, and an error counts as a refusal."""
         if not answer.startswith(answer_forms.WATCH):
             self._clock.after(self._network_s, self._on_answer, id, answer)
 

@@ -114,7 +114,7 @@ class KeptInputs:
         return [job for job in [*islice(self.due, most)] if self.update(job, now)]
 
     def _lasting(self, source: Call, program: str, now: float) -> bytes:
-        """Return an input's answer in a form that needs no machine; empty until a large result is stored."""
+        """Return an input's result in a form that survives node failure; empty until a blob is stored."""
         answer = source.answer
         if answer_forms.is_blob(answer):
             if (blob := self._owner.blobs.of.get(source)) is None or not blob.key:

@@ -1,4 +1,4 @@
-"""What a row says about the state of its call, and what follows from a row for its call."""
+"""Converts between the state of a call in memory and the fields of its SQLite row (`rows.py`)."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def longest_delay_s(row: Row, header: Header) -> float:
 
 
 def is_as_accepted(call: Call, row: Row) -> bool:
-    """Return whether a call has only waited for an executor so far, and its row says so."""
+    """Return whether neither a call nor its row has changed since the call was accepted and queued."""
     is_untouched = isinstance(call.state, Queued) and call.latest is None and not call.inputs
     return is_untouched and row.state == states.WAITING and row.header == call.header.raw
 

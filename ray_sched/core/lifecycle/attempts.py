@@ -69,7 +69,7 @@ PROGRAM_GONE: Final = f"{NOT_SHARED}, and its client was closed"
 
 
 def requested_backoff_s(answer: bytes) -> float | None:
-    """Return the backoff that an error value names, if it does."""
+    """Return the backoff that a function has requested with `Retry`, from its error value; else None."""
     with contextlib.suppress(BadMessageError):
         error = parse(cb.Value, answer).error
         if error.HasField("retry_after_s") and is_delay(error.retry_after_s):
@@ -78,7 +78,7 @@ def requested_backoff_s(answer: bytes) -> float | None:
 
 
 def encode_backoff(seconds: float) -> bytes:
-    """Return what to append to an error value, so that it names a backoff."""
+    """Return the bytes to append to an error value, so that `requested_backoff_s` finds this backoff."""
     return cb.Value(error=cb.RemoteError(retry_after_s=seconds)).SerializeToString()
 
 

@@ -77,7 +77,7 @@ class Recovery:
             yield 1
 
     def _steps(self, calls: list[Call], now: float) -> Work[None]:
-        """Give the DAGs their steps, in the order in which the steps have ended."""
+        """Attach the restored steps (calls of single functions) to their DAG calls, ordered by end time."""
         steps = [call for call in calls if call.header.is_step]
         current = {**self._dag_runs.by_name}
         for step in sorted(steps, key=lambda step: step.changed_at if step.has_ended else now):

@@ -82,7 +82,7 @@ class RunReports:
     def on_runs(
         self, session: ExecutorSession, executor: Executor, status: internal.ThreadStatus, now: float
     ) -> None:
-        """Process a status whose state is known: see `ExecutorSession.has_state_of`."""
+        """Process a status that reports only on runs, and changes nothing else about the executor."""
         session.on_status(status, now)
         self._executors.on_runs(executor, status, session.sent - status.last_run, now)
         self._take_reports(session, status, now)

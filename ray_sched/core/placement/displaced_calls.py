@@ -36,7 +36,10 @@ STREAM_S: Final = 10.0
 
 
 class DisplacedCalls:
-    """`may_use_reserved` says whether the executor that is reserved for short calls may run a call."""
+    """Applies the rules of this module.
+
+    `may_use_reserved` says whether the executor that is reserved for short calls may run a call.
+    """
 
     def __init__(
         self,

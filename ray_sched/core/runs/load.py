@@ -166,7 +166,10 @@ class ExecutorLoad:
             self.due_at, self.is_due = now, True
 
     def _begin(self, function: str, run_us: float) -> _RunTime:
-        """Return the time of a function that has run once or twice. Its first run may have loaded modules."""
+        """Return the estimate after a function's first or second run.
+
+        It is the shorter of the two, because the first run may have imported modules.
+        """
         if (time := self._run_times.get(function)) is not None:
             time.usual_us, time.is_first = min(time.usual_us, run_us), False
             return time

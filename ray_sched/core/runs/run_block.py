@@ -33,7 +33,10 @@ class RunBlock(RunRequest):
         return request
 
     def move_into(self, request: RunRequest) -> None:
-        """Let a request stand for the next item. It is new, or its own item has ended."""
+        """Fill a request with the next item.
+
+        The request must be new, or its previous item must have ended.
+        """
         number = request.number = self.next_number
         request.id, request.raw_arguments = next(self._items)
         self.next_number = number + 1

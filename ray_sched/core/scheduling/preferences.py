@@ -30,7 +30,7 @@ MAX_HOLDERS: Final = 8
 
 
 class Preferences:
-    """`arguments_of` returns the serialized arguments of a call or a step."""
+    """The placement hints of calls. `arguments_of` returns the serialized arguments of a call."""
 
     def __init__(
         self,

@@ -146,7 +146,7 @@ def other_arguments(header: Header) -> InvalidArgumentError:
 
 
 def are_compared_later(holder: Header, new: Header) -> bool:
-    """Return whether futures hide some arguments of two calls with one idempotency key."""
+    """Return whether two calls with one idempotency key have futures as arguments, which delays comparing."""
     return bool(holder.fields.future_places or new.fields.future_places)
 
 

@@ -301,7 +301,7 @@ class Results:
                 self._holds.release(held.popleft()[1], Holder.TIME, now)
 
     def keep(self, calls: Sequence[Call], now: float) -> None:
-        """Hold calls for a restart, or for clients that look them up after one."""
+        """Keep ended calls in the table for `RESTORED_S`, so that clients can find them after a restart."""
         if calls:
             self._hold(self._restored, calls, now + RESTORED_S)
 

@@ -1,4 +1,4 @@
-"""The versions of keys that a causal result depends on, because they were read for it."""
+"""Tracks the versions of the store keys that a call has read, for Cloudburst's causal consistency."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from ray_sched.wire import shared_pb2
 
 
 class Dependencies:
-    """`versions` are those that the functions before have read."""
+    """The key versions that one call has read.
+
+    `versions` are those from the preceding functions of its DAG.
+    """
 
     def __init__(self, versions: Iterable[shared_pb2.KeyVersion] = ()) -> None:
         self._clocks: dict[str, VectorClock] = {}

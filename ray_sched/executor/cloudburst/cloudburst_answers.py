@@ -4,6 +4,8 @@ No scheduler owns such a call. So it is in a file until its result is stored or 
 answers it with an error. Writes are asynchronous, and are repeated until the store answers.
 
 A Cloudburst client also gets the result of a chain from here, although an Ingress owns that call.
+
+A *trigger* is the message that passes a function's result to the next function of a DAG.
 """
 
 from __future__ import annotations
@@ -46,9 +48,9 @@ MAX_WRITES: Final = 1000
 
 
 class CloudburstAnswers:
-    """Only the thread that holds the executor's lock may use it.
+    """Delivers results. Only the thread that holds the executor's lock may use it.
 
-    `place` is this executor, `ip:tid`, and `arrive` takes the triggers for it.
+    `place` is this executor, as `ip:tid`. `arrive` takes the triggers that are addressed to this executor.
     """
 
     def __init__(

@@ -3,7 +3,7 @@
 Such a function gives the same answers on every executor, and in any order of its calls. The check is strict:
 if in doubt, a function keeps state, and then runs only where it is pinned. A function is stateless if
 
-1. it came with its code, so it has no module whose variables it could change,
+1. it was pickled by value, so it has no module whose variables it could change,
 2. it does not use the library, because calls that use the store may rely on running one after the other,
 3. its variables and defaults hold only constants, modules of `PURE_MODULES`, and other such functions,
 4. it assigns to no attribute and to no variable outside of its call,
@@ -98,7 +98,7 @@ def _are_pure(names: list[str] | tuple[str, ...]) -> bool:
 
 
 def _is_closed(function: FunctionType) -> bool:
-    """Return whether a function came with its code, and that code changes nothing outside of a call."""
+    """Return whether a function was pickled by value, and its code changes nothing outside of a call."""
     module = sys.modules.get(function.__globals__.get("__name__", ""))
     if function.__dict__ or function.__globals__ is getattr(module, "__dict__", None):
         return False

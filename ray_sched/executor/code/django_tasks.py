@@ -42,7 +42,7 @@ def task_modules() -> Iterator[str]:
 
 
 def declare_tasks() -> None:
-    """Let our backend declare all imported tasks, if the release is a Django project with this backend."""
+    """Declare all imported tasks, if the release is a Django project that uses ray_sched's task backend."""
     if (backend := _own_backend()) is not None:
         backend.declare_tasks()
 
@@ -68,7 +68,7 @@ def close_connections() -> None:
 
 
 def _own_backend() -> Any:
-    """Return the class of our backend if the project's settings name it, and otherwise None."""
+    """Return the class of ray_sched's task backend if the project's settings name it, and otherwise None."""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is None or not settings.configured:
         return None

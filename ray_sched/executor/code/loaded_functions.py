@@ -7,6 +7,8 @@ functions start each call with fresh objects: see `fresh_functions.py`.
 
 A function with `setup` keeps its state, too. It usually has executors of its own (`nameless_release.py`).
 Elsewhere, its first call runs the `setup`.
+
+Here, a *run* is one execution of a client program, from its start to its exit.
 """
 
 from __future__ import annotations
@@ -84,7 +86,7 @@ class _Loaded:
     """The callable; None until the function is needed."""
     program: LoadedProgram | None
     code: int = 0
-    """The registration that the function comes from, or an earlier one: see `FunctionCall.code`."""
+    """When this version was registered, or an earlier time: see `FunctionCall.code`."""
     library: object = None
     """The function's first argument."""
     variables: Mapping[str, bytes] = field(default_factory=dict)
@@ -140,7 +142,7 @@ class Functions:
         self._used_s: dict[str, float] = {}
         """When a function of each run was last called, on the monotonic clock."""
         self._key_in_release: Callable[[str], str] | None = None
-        """In a nameless release: returns the store key of a function's code."""
+        """In an executor that is dedicated to functions with `setup`: returns a function's store key."""
         self.loading_since: float | None = None
         """When the function that is being loaded began to run its own code, on the monotonic clock."""
         self.on_stateless: Callable[[dict[str, int]], None] = lambda stateless: None
@@ -194,10 +196,11 @@ class Functions:
         return loaded.call
 
     def _joins(self, error: CannotShareError, program: LoadedProgram | None, value: cb.Value) -> bool:
-        """Let a refused run share the modules of the present one, if both are workers of one application.
+        """Try to let a refused program share the modules of the active one. Return whether it does.
 
-        That is so if they have the same code, and the present one has called since the other one started.
-        Otherwise the refused run may be its successor, which must not see the caches in its modules.
+        This is for workers of one application: both have the same code, and the active one has made a call
+        since the other one started. Otherwise the refused one may be a restart, which must not see old
+        caches.
         """
         programs = self._programs
         assert programs is not None
@@ -250,7 +253,10 @@ class Functions:
     def types_of(
         self, name: str, takes_batches: bool, slowly: Callable[[], AbstractContextManager[object]]
     ) -> FunctionTypes | None:
-        """Return the types of the function that `get` has just returned. They are made within `slowly()`."""
+        """Return the annotated types of the function that `get` has just returned.
+
+        Building them is slow, and happens once, inside the context manager `slowly()`.
+        """
         loaded = self._pinned.get(name) or self._others[name]
         if takes_batches not in loaded.types:
             with slowly():
@@ -313,7 +319,7 @@ class Functions:
             gc.collect()  # modules and their functions refer to each other
 
     def script_of(self, name: str) -> Mapping[str, Any]:
-        """Return what a function has brought from its program's script. Any thread may call this."""
+        """Return the objects of `__main__` that were pickled with a function. Any thread may call this."""
         loaded = self._pinned.get(name) or self._others.get(name)
         return {} if loaded is None else loaded.of_script
 
@@ -367,7 +373,7 @@ class Functions:
         return with_lines(traceback, loaded.lines if loaded else ())
 
     def source_at(self, function: str, line: int) -> cb.SourceLines | None:
-        """Return the source of code that the running call has brought. Any thread may call this."""
+        """Return the source of code that was sent with the running call. Any thread may call this."""
         request = nesting.current_request()
         name = "" if request is None else request.function
         loaded = self._pinned.get(name) or self._others.get(name)

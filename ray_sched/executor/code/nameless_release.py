@@ -1,4 +1,4 @@
-"""The release of a program's functions with `setup`, in an executor that runs nothing else.
+"""Loads a *nameless release*: functions that have a `setup` but no app, in a dedicated executor.
 
 The Policy names the functions. They are loaded as all registered functions are, but they stay for good, and
 they share one `setup` (see `core/catalog/nameless_releases.py`). The program may add functions later.
@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 
 class LoadedNamelessRelease:
-    """The release of an executor's kind. The arguments are as for `LoadedRelease`."""
+    """The nameless release that this executor runs. The arguments are as for `LoadedRelease`."""
 
     def __init__(self, kind: str, table_key: str, on_change: Callable[[ReleaseLoad], None]) -> None:
         self.kind = kind
@@ -109,6 +109,9 @@ def _set_up(functions: Functions, name: str, unlocked: AbstractContextManager[ob
 def _set_others(
     set_variables: Callable[[Mapping[str, bytes]], None], functions: Functions, sent: Mapping[str, bytes]
 ) -> None:
-    """Set the variables that come with an argument, except those that the `setup` may have assigned."""
+    """Set the module variables that were sent with an argument.
+
+    Those of the release's own functions are skipped, because their `setup` may have assigned them.
+    """
     own = functions.variables_of_pinned()
     set_variables({name: value for name, value in sent.items() if name not in own})

@@ -55,7 +55,10 @@ class Obstacle(Enum):
 
 
 class CannotShareError(BaseException):
-    """A call cannot start in this process now. Imports and pickles must not catch this as an `Exception`."""
+    """A call cannot start in this process now, because the process has calls that it would disturb.
+
+    This is a BaseException, so that `except Exception` in imported or unpickled code does not catch it.
+    """
 
     def __init__(self, obstacle: Obstacle) -> None:
         super().__init__("the variables in this value differ from those of other calls in the process")
@@ -78,7 +81,7 @@ class _Imports:
         """The folders that a module has left with `os.chdir` during its import."""
         self.variables = ModuleVariables()
         self.settings: ProgramSettings | None = None
-        """The settings of the version that has had the process last."""
+        """The process settings of the program version that was active last."""
 
     def agrees_with(self, other: _Imports) -> bool:
         is_equal = all(self.contents.get(top, each) == each for top, each in other.contents.items())
@@ -86,7 +89,10 @@ class _Imports:
 
 
 class LoadedProgram:
-    """One version of a program, with its surroundings. If it has modules, each run has its own."""
+    """One version of a client program: its files, environment variables and command line.
+
+    If it has modules, each execution (*run*) of the program gets a separate object.
+    """
 
     def __init__(self, files: Sources, folder: Path) -> None:
         """Unpack the files into `folder`. Raises OSError."""
@@ -283,7 +289,7 @@ class LoadedPrograms:
         return program
 
     def join(self, program: LoadedProgram, value: cb.Value, run: str) -> bool:
-        """Let a function's run use the present program from now on, if that has the same files.
+        """Map `program` to the active program from now on, if both have the same files and environment.
 
         Their command lines may differ, as in a port number, unless the code may read them.
         """

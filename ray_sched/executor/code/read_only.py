@@ -129,7 +129,10 @@ class _Flow:
             self.escaped.append(value)
 
     def _read(self, value: Any, attributes: Sequence[str]) -> Any:
-        """Return the last attribute if it is in an object's dictionary, and otherwise None."""
+        """Follow a chain of attribute reads from `value`, and return the object at its end.
+
+        Returns None if the chain ends in a method. If it cannot be followed, the object escapes.
+        """
         for position, name in enumerate(attributes, 1):
             kind, is_last = type(value), position == len(attributes)
             if is_last and name in _READING_METHODS.get(kind, ()):

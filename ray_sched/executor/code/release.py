@@ -51,7 +51,7 @@ MAX_ERROR = 8000
 
 
 class LoadedRelease:
-    """The release of an executor's kind.
+    """The release that this executor runs.
 
     Args:
         kind: The executor's kind.

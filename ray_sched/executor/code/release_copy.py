@@ -5,8 +5,8 @@ The executors of a release share one copy, and each holds a lock on it. The last
     HOME/ID/files/srv/shop/tasks.py    the file /srv/shop/tasks.py of the release with this id
     HOME/ID/complete                   exists when all files are written
 
-A piece comes from the project's folder or from the copy of another release if it is there, and otherwise from
-the store. Copies share no files, because functions may write to them.
+A *piece* (a chunk of a file) comes from the project's folder or from the copy of another release if it is
+there, and otherwise from the store. Copies share no files, because functions may write to them.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ class ReleaseCopy:
     # --- this process ---
 
     def enter(self) -> None:
-        """Give this process and its children to the release, for good. Raises OSError.
+        """Switch this process and its children to the release's files, permanently. Raises OSError.
 
         Call this after `make`, and after the release's variables are set.
         """

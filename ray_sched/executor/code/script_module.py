@@ -1,7 +1,7 @@
-"""Makes the functions and classes of a program's script attributes of `__main__`, as in the pool's workers.
+"""Makes the functions and classes of a client's script attributes of the executor's `__main__`.
 
-So `pickle` finds them by their names. They come with each function and argument, and have the global
-variables of that moment. So the module has no attributes of its own: it asks the running call.
+So `pickle` finds them by name, as in a worker of `ProcessPoolExecutor`. They are sent with each function and
+argument, and differ from call to call. So the module looks each attribute up in the running call.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from ray_sched.serialization import unpickling
 
 
 class ScriptModule(ModuleType):
-    """`of_function` returns the script's objects that a loaded function has brought, by their names."""
+    """The replacement of `__main__`.
+
+    `of_function` returns the script's objects that were pickled with a loaded function, by name.
+    """
 
     def __init__(self, of_function: Callable[[str], Mapping[str, Any]]) -> None:
         super().__init__("__main__")

@@ -1,4 +1,7 @@
-"""Reads functions, source archives and large variables. While the store is down, a member holds them."""
+"""Reads functions, source archives and large variables from the store.
+
+While the store is down, it falls back to the Scheduler's copies in memory (`scheduler/held_code.py`).
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ ANSWER_S: Final = 2.0
 
 
 class MissingCodeError(StoreDownError):
-    """The store is down, and the member does not hold the code that has this `name`."""
+    """The store is down, and the Scheduler has no copy of the code with this `name`."""
 
     name = ""
 

@@ -29,7 +29,7 @@ from ray_sched.wire import shared_pb2
 logger = logging.getLogger(__name__)
 
 BUSY_S: Final = 0.05
-"""The I/O thread receives if the run thread has not done so for this time. It checks that as often."""
+"""The I/O thread receives messages if the run thread has not for this time. Also the period of that check."""
 IDLE_POLL_S: Final = 0.2
 """The interval between the I/O thread's checks while the executor is idle."""
 IDLE_S: Final = 1.0

@@ -15,9 +15,9 @@ EVICTED_LINGER_MS: Final = 1000
 
 
 class Outbox:
-    """Thread-safe, because functions may start threads that send messages.
+    """A pool of outgoing sockets. Thread-safe, because functions may start threads that send messages.
 
-    There are `connections` at most. The least recently used one is closed first.
+    It has at most `connections` sockets. The least recently used one is closed first.
     """
 
     def __init__(

@@ -3,8 +3,9 @@
 Each line is sent at once, because the process may end right after it. The Ingress also gets the lines and the
 arguments of each job, and keeps them if the job fails.
 
-A record of `logging` is sent with the lines that it has produced, so that the program can show either. It
-stays here if it has a handler with another destination: the program's copy of that would repeat it.
+A record of `logging` is sent with the lines that it has produced, so that the program can show either. The
+record is not sent if a handler here writes it elsewhere, such as to a file: the same handler in the program
+would write it again.
 """
 
 from __future__ import annotations

@@ -26,11 +26,11 @@ HOW_TO_DEBUG: Final = f'to stop there, connect with env={{"{TERMINAL}": os.ttyna
 
 
 class ProgramNotices:
-    """Thread-safe."""
+    """Sends notices and warnings to the program of the running function. Thread-safe."""
 
     def __init__(self, reports: Reports, programs: LoadedPrograms | None, functions: Functions) -> None:
         self.read_by_setup: list[str] = []
-        """The variables that a `setup` has read. The caller of the next function hears of them."""
+        """The environment variables that a `setup` has read. They are reported with the next call."""
         self._reports = reports
         self._programs = programs
         self._functions = functions
@@ -64,7 +64,10 @@ class ProgramNotices:
             self.on_read(name)
 
     def warn(self, text: str) -> None:
-        """Send a warning to the program of the running function. Print it if that may not show it."""
+        """Send a warning to the program of the running function.
+
+        It also goes to standard error if no program may show it, as for a job or an older client.
+        """
         self._send_warning(text)
         request, program = self._request(), self._programs and self._programs.current
         is_older_client = program and not program.files.surroundings

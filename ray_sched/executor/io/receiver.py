@@ -56,7 +56,7 @@ class Receiver:
 
     Args:
         begin: Adds a call of the Cloudburst protocol to the file of unfinished calls, and returns its number.
-        on_typed: Gets our own messages, and their types.
+        on_typed: Gets native messages, and their types.
         on_broken: Gets a local channel that has ended, and has to close it.
         inbox: Gets the user messages, as bytes.
         emit: Gets all other events.
@@ -95,7 +95,7 @@ class Receiver:
         self._is_wanted = False
         """Whether another thread waits for that lock."""
         self._stands_in = False
-        """Whether another thread handles the events meanwhile."""
+        """True while a thread receives on behalf of a busy one: see `stand_in`."""
         self._reading_messages = threading.Lock()
         self.closed = False
         """Whether the ports are closed."""

@@ -45,7 +45,7 @@ logger = logging.getLogger(__name__)
 
 SOCKETS: Final = 64
 AT_RISK: Final = "All calls of this process fail if it dies"
-"""After an error the journal is empty, so the next process begins new sessions."""
+"""The warning for a failed write to the journal. The next process then cannot recover any call."""
 DUE_BYTES: Final = MAX_SAVED_BYTES // 2
 """A status is due when the outcomes for it have this size."""
 WORK_PERIOD_S: Final = 0.2
@@ -107,7 +107,10 @@ class Reports:
         """Whether a message came to the depart port. Only then does the management node expect an answer."""
         self._is_stopped = False
         self._has_cloudburst_ports = tid < config.ports.threads
-        """Cloudburst programs send to `base + tid`, so other threads stay hidden from them."""
+        """Whether Cloudburst programs can reach this executor's ports.
+
+        If not, it reports to them as stopped.
+        """
         self.has_mgmt = bool(config.mgmt) and self._has_cloudburst_ports
         self._ip = ip
         self._tid = tid

@@ -84,7 +84,7 @@ def _sockets() -> Iterator[tuple[int, set[Any]]]:
 # --- functions and classes of programs ---
 
 _inherited: MutableMapping[int, Any] = WeakValueDictionary()
-"""By id: the functions and classes that the program had at the latest fork. The new process has the same."""
+"""The program's functions and classes at the latest fork, by `id`. The child has inherited them."""
 _pickles: MutableMapping[Any, bytes] = WeakKeyDictionary()
 
 

@@ -21,13 +21,13 @@ _MAPPING_MODULES: Final = ("os", "posixpath", "collections.abc", "_collections_a
 _from_imports: Final[dict[str, str]] = {}
 """The variables that installed packages have set while they were imported."""
 _chosen: set[str] = set()
-"""The variables that the present program has sent, or that its functions have set."""
+"""The environment variables that the active program has sent, or that its functions have set."""
 
 
 class SavedEnvironment(NamedTuple):
     variables: dict[bytes, bytes]
     known: set[str]
-    """The variables of imports that do not replace those in `variables`."""
+    """The names that are up to date in `variables`. Restoring adds only the others that imports have set."""
     chosen: set[str]
 
     def with_variables(self, sent: Iterable[tuple[str, str | None]]) -> SavedEnvironment:

@@ -50,7 +50,7 @@ class ProgramSettings:
         self._log_levels: Mapping[str, int] = {}
 
     def use_log_levels(self, levels: Mapping[str, int]) -> None:
-        """Give the named loggers the levels that they have in the program. It must have the process."""
+        """Give the named loggers the levels that they have in the program, which must be the active one."""
         self._log_levels = dict(levels)
         _set_log_levels(self._log_levels)
 

@@ -26,7 +26,7 @@ Change = Callable[[], object]
 
 class ThreadSettings:
     def __init__(self, local_home: nesting.Home | None = None) -> None:
-        """`local_home` is the group of a local executor. Only its threads belong to it, not the process."""
+        """`local_home` is set in local mode. It tells each thread which group its nested calls go to."""
         self._local_home = local_home
         self._changes: list[Change] = []
 

@@ -43,7 +43,7 @@ SHORTEST_RUN_S: Final = 0.0002
 WHOLE: Final = 2**60
 """The sum of the shares that fill an executor. Shares are integers, so that their sums are exact."""
 EVERY_DEPTH: Final = NO_CALLS - 2
-"""No call is deeper. `NO_CALLS` itself would tell the Ingress that the process ends."""
+"""A depth above that of any call. It is below `NO_CALLS`, which tells the Ingress that the process ends."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -69,9 +69,10 @@ class AsyncCall(RunningFunction):
 
 
 class AsyncCalls:
-    """Only the thread that holds `lock` may call its methods, unless they say otherwise.
+    """The running tasks and threaded calls.
 
-    `on_change` is called with the lock when the load has changed.
+    Only the thread that holds `lock` may call its methods, unless they say otherwise. `on_change` is called
+    with the lock when the load has changed.
     """
 
     def __init__(
@@ -98,7 +99,10 @@ class AsyncCalls:
         self._limit = limit
         self._on_change = on_change
         self._shares = defaultdict[int, int](int)
-        """By depth. Threads that wait for no call also count for `EVERY_DEPTH`."""
+        """The sum of the running calls' shares (rule 2), by nesting depth.
+
+        Threads that wait for no call also count for `EVERY_DEPTH`.
+        """
         self._abandoned: list[AsyncCall] = []
         self._extended_at = 0.0
         """Up to this time, blocked tasks have got their lost time back."""

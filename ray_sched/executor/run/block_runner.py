@@ -1,4 +1,4 @@
-"""Runs the items of a block one after the other (see `wire/blocks.py`).
+"""Runs the items of a *block*, a chunk of a map, one after the other (see `wire/blocks.py`).
 
 Each item is a run of its own: its start and its result are in the journal before the next item begins. What
 the items have in common is done once: finding the function, measuring its run time, and reporting. An error,

@@ -32,7 +32,10 @@ def is_last_failure_of_job(request: RunRequest, kind: Outcome.Kind) -> bool:
 
 
 class FailureLog:
-    """Only the thread that holds the executor's lock may use it. `unlocked` releases that lock."""
+    """Logs failed jobs. Only the thread that holds the executor's lock may use it.
+
+    `unlocked` releases that lock.
+    """
 
     def __init__(self, unlocked: AbstractContextManager[object]) -> None:
         self._unlocked = unlocked
@@ -78,6 +81,6 @@ def _log(request: RunRequest, error: BaseException) -> None:
 
 
 def _flush_sentry() -> None:
-    """Sentry's SDK sends from a thread, and flushes in an `atexit` hook. A forced exit runs no such hook."""
+    """Send Sentry's queued events now, because a forced exit skips the SDK's `atexit` hook."""
     if (sentry := sys.modules.get("sentry_sdk")) is not None:
         sentry.flush(FLUSH_S)

@@ -1,4 +1,4 @@
-"""The latest runs of an executor whose process ends to stop a function: the next process reads them."""
+"""Saves the list of recent runs before an executor exits to stop a function. The next process reads it."""
 
 from __future__ import annotations
 

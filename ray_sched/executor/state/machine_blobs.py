@@ -1,6 +1,6 @@
 """Writes, fetches, serves and removes the large values of an executor's machine.
 
-The copy of a result goes to the machine's folder, and the Ingress decides how long it stays: see
+A large result, a *blob*, goes to the machine's folder, and the Ingress decides how long it stays: see
 `core/values/blobs.py`. Copies of other values go to the machine's cache.
 """
 

@@ -79,7 +79,7 @@ class UserLibrary:
     def put(self, key: str = _NOT_GIVEN, value: Any = _NOT_GIVEN, *, ref: str = _NOT_GIVEN) -> Any:
         """Store a value, and return True; in a function of a Cloudburst client, `{key: True}`.
 
-        `ref` is the original name of `key`. Raises as `get` does, what pickling the value raises, and
+        `ref` is Cloudburst's name for `key`. Raises as `get` does, what pickling the value raises, and
         LatticeMismatchError if the store key holds a counter or a set.
         """
         if value is _NOT_GIVEN or (key is _NOT_GIVEN) == (ref is _NOT_GIVEN):

@@ -89,7 +89,7 @@ class ValueCache:
         self._small: dict[str, LWW] = {}
         """Small values are kept in the process, not in files."""
         self._read_s: dict[tuple[str, int], float] = {}
-        """How long each fetched lattice took to read, by its store key and `id`, until it is revealed."""
+        """How long each fetched lattice took to read, by its store key and `id`, until `reveal` uses it."""
         self._marks = BoundedDict[str, tuple[object, bool]](MAX_KEYS)
         self._max_age_s = max_age_s
 
@@ -197,9 +197,9 @@ class ValueCache:
         return self._files.can_hold(key, len(lattice.value))
 
     def is_marked(self, key: str) -> bool:
-        """Return whether a store key has a value.
+        """Return whether a store key has a non-empty value.
 
-        It is read again when the store counts a change. If the store counts none, it is read every second.
+        The answer is cached until the store's change counter moves, or for a second if there is no counter.
         """
         version, known = self._changes.count(key) or int(time.monotonic()), self._marks.get(key)
         if known is None or known[0] != version:
