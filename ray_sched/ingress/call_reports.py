@@ -1,4 +1,7 @@
-"""What the Ingress says about calls, all from its table: their states, and their traces (`ray-sched why`)."""
+"""What the Ingress says about calls, all from its table: their states, and their traces (`ray-sched why`).
+
+A *step* is the call of one function of a DAG. A *row* is a job's record in SQLite.
+"""
 
 from __future__ import annotations
 
@@ -259,7 +262,7 @@ def _begins(call: Call) -> Iterator[float]:
 
 
 def _has_begun(call: Call) -> bool:
-    """Return whether an attempt has begun that is not among a call's failures."""
+    """Return whether a call has begun an attempt that is not counted in `Call.failures`."""
     for each in call.history():
         if each.event not in (events.END, events.STORE, *events.MARKS):
             return each.event in _BEGINS

@@ -3,6 +3,8 @@
 Executors report their status and answer pins. The Policy sends pins, and says which executors have died.
 Peers say where functions are pinned. The sender says which executors take no more messages. Executors that
 are silent for too long are removed. The end of a Cloudburst executor shows at its port (`port_watch.py`).
+
+A *turn* is one iteration of the Ingress loop.
 """
 
 from __future__ import annotations
@@ -161,7 +163,7 @@ class ExecutorUpdates:
                 self._on_gone(address, now)
 
     def _look_for_restart(self, address: Address, message: internal_pb2.ThreadStatus, now: float) -> None:
-        """Handle an end of a Cloudburst executor's process that comes before this status."""
+        """Detect from a status that a Cloudburst executor has restarted, and fail its lost calls."""
         self.follow_ports(now)
         executor = self._table.executors.get(address)
         had_functions = executor is not None and executor.listed and not executor.unpinned
@@ -189,7 +191,7 @@ class ExecutorUpdates:
         self._out.ports.forget(address)
 
     def on_restored(self, now: float) -> None:
-        """Apply the events that had to wait until the owner had the calls of an earlier process."""
+        """Apply the executor deaths that were reported while the journal was being replayed."""
         self._reports_due_at = now + self._config.scheduler.executor_timeout_s
         for ip, number in self._owner.sessions.by_address if self.is_in_new_cluster else ():
             # It has ended with the earlier cluster. Ray does not report that, and starts no successor.

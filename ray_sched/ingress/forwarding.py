@@ -161,7 +161,7 @@ class RequestForwarding:
 
 
 class ReportForwarding:
-    """Passes the requests of commands such as `status` on. They leave no trace in what these show."""
+    """Forwards the requests of commands such as `status`. They appear in no statistics or history."""
 
     def __init__(
         self, stats: ActorClient, worker: Worker, mailbox: LoopMailbox, reply: Callable[[Peer, Reply], None]

@@ -42,7 +42,8 @@ REPLIES_TOGETHER: Final = 16
 """The most replies that are sent together.
 
 Sent one by one, each would wake ZeroMQ's thread. But a large group would keep that thread and the clients
-waiting. So a turn's first group is half of its usual number of replies, and later groups are larger.
+waiting. So in each loop iteration, the first group has half of an iteration's usual number of replies, and
+later groups are larger.
 """
 
 Drop = Callable[[str, object], None]
@@ -252,9 +253,9 @@ def count_refusal(counts: Counter[str], reply: Reply) -> None:
 
 
 class Connections:
-    """Tracks the connections of a socket.
+    """Tracks the connections of a socket by number.
 
-    Their numbers are used again: read `closed` before noting a new one.
+    Numbers are reused, so call `closed` before you record a new connection.
     """
 
     def __init__(self, events: Socket) -> None:

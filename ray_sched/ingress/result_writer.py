@@ -50,7 +50,7 @@ class ResultWriter:
         self._on_written = on_written
         self._unsent: deque[_Entry] = deque()
         self._alone: deque[_Entry] = deque()
-        """The writes of refused requests. Each may have been the reason, so each is sent again alone."""
+        """The writes of requests that the store has refused. Each is resent alone, to find the cause."""
         self._failed: list[_Entry] = []
         self._requests: set[concurrent.futures.Future[None]] = set()
         self._warnings = RateLimitedWarnings(log)

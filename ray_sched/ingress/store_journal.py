@@ -1,8 +1,8 @@
 """The Ingress's journal, which names the store that its calls belong to.
 
 Otherwise a job of the journal could run twice: with a restored copy of the store, and again from its row in
-the real one. A copy has the same content as its original, so the name is a `Stamp` that changes with each
-commit of jobs. The journal has the latest stamp before the commit's replies leave.
+the real one. A fixed id would be copied with the store, so the store is identified by a `Stamp` that changes
+with each commit of jobs. The journal has the latest stamp before the commit's replies leave.
 
 A journal of another store is kept under that store's name, until a group starts with it again.
 """

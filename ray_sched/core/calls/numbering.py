@@ -1,8 +1,8 @@
 """Numbered messages that arrive once and in order, although connections break and processes restart.
 
 Executors send their reports like this, and the Ingress its answers. A channel keeps the order of messages, so
-a gap in the numbers is a certain loss, and no time-out is needed to find it. The sender reveals a loss at the
-end with a further, empty message.
+a gap in the numbers is a certain loss, and no time-out is needed to find it. The sender follows its last
+message with an empty one, so that the loss of the last one also leaves a gap.
 """
 
 from __future__ import annotations
@@ -41,10 +41,7 @@ class Outgoing(Generic[T]):
         return [*map(deque.popleft, repeat(self.unconfirmed, count))]
 
     def begin_repeat(self, receipt: pb.Receipt) -> bool:
-        """Begin a repetition if the receiver has found a gap since the last one. Return whether it has.
-
-        The caller then sends all unconfirmed messages again.
-        """
+        """Return whether a receipt shows a new gap. The caller then resends all unconfirmed messages."""
         if receipt.seen <= max(receipt.received, self._repeated_after):
             return False
         self._repeated_after = self.last

@@ -55,7 +55,9 @@ def is_program(id: str) -> bool:
 
 
 def detached(id: str) -> str:
-    """Return the form of an id for calls that go on if their program dies. `id` begins with a program's id.
+    """Return the variant of a call id that marks the call as *detached*: it survives its program's death.
+
+    `id` must begin with a program's id.
 
     Such calls count as the calls of another program, which never reports.
     """
@@ -124,7 +126,10 @@ class Programs:
         self._connections: dict[int, str] = {}
         """The program of each open connection."""
         self.names = BoundedDict[str, str](MAX_NAMES)
-        """The names of the latest programs, also of ended ones, by their ids without the last character."""
+        """The names of recent programs, including ended ones.
+
+        The key is the id without its `DETACHED` position.
+        """
         self._goodbyes = BoundedDict[str, None](MAX_GOODBYES)
 
     def has_said_goodbye(self, id: str) -> bool:

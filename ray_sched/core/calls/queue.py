@@ -84,7 +84,7 @@ class _Priorities(dict[int, Clients]):
     """The calls of one depth, by priority."""
 
     ranking: _Ranking | None = None
-    """Only while there are several priorities."""
+    """The order of the priorities; None while there is at most one."""
 
     def descending(self) -> Iterator[int]:
         return iter(self) if self.ranking is None else (-each for each in self.ranking.negated)
@@ -157,7 +157,7 @@ class CallQueue:
         self.shares = shares
         self._lines: dict[LineKey, Line] = {}
         self._order: _Order | None = None
-        """Only while there are several lines."""
+        """The scheduling order of the lines; None while there is at most one."""
         self.deepest = -1
         """The depth of the deepest call; -1 if the queue is empty."""
         self.count = self._taken = 0
@@ -252,7 +252,7 @@ class CallQueue:
         Further calls are taken only if `call` is the first of its line, and up to `most` calls in all.
         Each item of a block counts.
 
-        Their account is charged `run_us` for each. With None, the calls have not had a turn.
+        Their account is charged `run_us` for each. If `run_us` is None, nothing is charged.
         """
         key = line_key(call)
         line, taken, call.queue = self._lines[key], [call], None

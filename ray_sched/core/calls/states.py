@@ -2,6 +2,8 @@
 
 The calls of a batch share one object for their state, so nobody may change a state. Times are seconds of the
 node's monotonic clock.
+
+A *step* is the call of one function of a DAG. A *row* is a job's record in SQLite.
 """
 
 from __future__ import annotations

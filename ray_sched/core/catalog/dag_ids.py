@@ -12,5 +12,5 @@ class DagId(NamedTuple):
 
     @property
     def when_deleted(self) -> str:
-        """The name under which the DAG keeps its pins after its deletion."""
+        """The name under which a deleted DAG keeps its pins, until its pending calls have ended."""
         return f"{self.name}~deleted-{self.generation}"

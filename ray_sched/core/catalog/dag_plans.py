@@ -2,6 +2,9 @@
 
 A plan holds the constant part of each function's schedule, already serialized. A call serializes its own part
 once and appends it to each of them, because concatenated protobufs merge into one message.
+
+In the Cloudburst protocol, a *schedule* announces one function of a DAG call to its executor, and a *trigger*
+brings the result of a preceding function.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ NO_SETTINGS: Final = FunctionSettings()
 
 
 class Traits(NamedTuple):
-    """The properties of a function that decide on which executors it gives the right answers."""
+    """The properties of a function that decide which executors can run it correctly."""
 
     is_native: bool
     """True if a native client has registered the function, so it may use what Cloudburst executors lack."""

@@ -48,7 +48,7 @@ class FunctionVersions(NamedTuple):
     starting: str = ""
     """A later version, until it is loaded."""
     owners: tuple[str, ...] = ()
-    """The programs whose calls wait for `starting`, by their ids without the last character."""
+    """The programs whose calls wait for `starting`. Their ids lack the last character, a flag for jobs."""
 
     @property
     def latest(self) -> str:

@@ -72,7 +72,7 @@ class ReleasePhase(enum.Enum):
     BROKEN = "broken"
     """The release could not be loaded."""
     FAILED = "failed"
-    """A nameless release could not be loaded. The executor takes calls, which try again."""
+    """The functions with `setup` of a program could not be loaded. Each call tries to load them again."""
     WORN = "worn"
     """The executor has reached `max_calls` or `max_memory`, and leaves."""
 

@@ -37,11 +37,11 @@ class Update:
     settings: dict[str, FunctionSettings] = field(default_factory=dict)
     """All public functions with batches or `setup`."""
     traits: dict[str, Traits] = field(default_factory=dict)
-    """The traits by function."""
+    """The `Traits` of each function, which decide on which executors it can run."""
     options: dict[str, bytes] = field(default_factory=dict)
     """All deployed functions, and the serialized `CallOptions` that their release gives their calls."""
     versions: Mapping[str, FunctionVersions] | None = None
-    """The nameless releases of functions with `setup`; None if the group runs these on any executor."""
+    """Which release serves each function with `setup` outside apps; None if they run on any executor."""
     draining: Mapping[DagId, bytes] = field(default_factory=dict)
     """All deleted DAGs that may still have calls, serialized."""
     store_id: str = ""

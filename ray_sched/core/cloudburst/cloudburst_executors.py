@@ -235,7 +235,7 @@ def _is_usable(executor: Executor) -> bool:
 
 
 def are_sole_holders(table: ExecutorTable, holders: Iterable[tuple[str, Executor]]) -> bool:
-    """Return whether each of these functions has only that executor, which can take calls."""
+    """Return whether each function in `holders` is pinned only on that executor, and it can take calls."""
     for name, executor in holders:
         pool = table.functions.get(name)
         if pool is None or pool.sizes != ONE or pool.available.items[0] is not executor or _may_end(executor):

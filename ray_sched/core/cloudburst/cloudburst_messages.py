@@ -2,6 +2,9 @@
 
 Cloudburst clients, and clients of 0.2, send a `FunctionCall` or a `DagCall`. Cloudburst schedulers take these
 from a native client. Cloudburst executors take a `FunctionCall`, or the schedules and triggers of a DAG.
+
+In the Cloudburst protocol, a *schedule* announces one function of a DAG call to its executor, and a *trigger*
+brings the result of a preceding function.
 """
 
 from __future__ import annotations
@@ -113,7 +116,7 @@ def _set_destination(header: pb.CallHeader, call: cb.DagCall) -> None:
 def continued(
     before: Header | None, continuation: cb.Continuation, result: cb.Value, plan: Plan | None
 ) -> tuple[Header, bytes]:
-    """Return the header and the arguments of the DAG call that follows another one.
+    """Return the header and the arguments of a *continuation*: a DAG call that follows another call.
 
     The result is a further argument of its first functions. `before` is the header of the other call, if this
     scheduler has it.

@@ -84,7 +84,7 @@ class BlockSplitter:
 
 
 def may_be_one_record(header: Header) -> bool:
-    """Return whether the items of a block may stay together. If not, each is a call of its own at once."""
+    """Return whether a block can be stored as one `Call`. If not, it is split into single calls at once."""
     counts_each = header.is_ruled or header.max_waiting or header.is_delayed
     is_simple = not (header.is_dag or header.has_files or header.fields.stream)
     is_for_caller = bool(header.caller) and not (header.is_kept or header.is_stored or header.to.address)

@@ -2,6 +2,9 @@
 
 `core/cloudburst/cloudburst_executors.py` says which calls may go to Cloudburst executors. For functions with
 batches or state see `core/placement/function_queues.py`.
+
+A *step* is the call of one function of a DAG. A *chain* is a DAG without branches, which one executor can run
+as a whole.
 """
 
 from __future__ import annotations

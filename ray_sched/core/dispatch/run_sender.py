@@ -1,6 +1,8 @@
 """Sends calls to native executors, in `Run` messages.
 
 A message has two parts. The constant part is the same for many messages, so it is serialized only once.
+
+A *step* is the call of one function of a DAG.
 """
 
 from __future__ import annotations

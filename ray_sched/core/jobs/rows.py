@@ -1,6 +1,8 @@
 """The rows on the disk: of jobs, of calls with idempotency keys, and of schedules.
 
 A row has Unix times, because the monotonic clock begins anew with the machine.
+
+A *shelved* job is not due soon, and exists only as a row, not in memory.
 """
 
 from __future__ import annotations

@@ -3,9 +3,9 @@
 A pause has a name. It covers the calls whose app, function, DAG, limit or Django queue has that name.
 `ALL_JOBS` covers every job. Work that has started can still finish:
 
-- A DAG continues once one of its steps has ended.
-- A nested call passes while a less deep call of the same pause runs, because that one may wait for it. A job
-  never passes this way.
+- A DAG continues once one of its functions has ended.
+- A nested call passes while a less deeply nested call under the same pause runs, because that one may wait
+  for it. A job never passes this way.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@
 - An overloaded executor is left out while others are available. It reported more than
   `policy.max_utilization` within `policy.window_s`, was sent more than `policy.max_recent_calls` within that
   time, or is suspected because messages to it could not be sent.
+
+A call's *depth* is its level of nesting: 0 if a program made it, 1 if a function of depth 0 did, and so on.
 """
 
 from __future__ import annotations

@@ -201,7 +201,10 @@ class DisplacedCalls:
         return bool(self._calls_of(executor)) or self._reviewed_at - executor.sent_at < REQUEST_S
 
     def hopeless(self, now: float) -> list[Call]:
-        """Return the nested calls whose extra executor does not start. Their callers would wait for ever."""
+        """Return the nested calls whose extra executor does not start.
+
+        They must fail, to avoid a deadlock.
+        """
         failed = {kind for kind, since in self._missing_since.items() if now - since > self._start_timeout_s}
         blocked = self._blocked_calls() if failed else ()
         return [call for kind, call in blocked if kind in failed and call.header.depth]

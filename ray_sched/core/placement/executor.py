@@ -1,4 +1,7 @@
-"""What a scheduler knows of one executor, and the status that the executor sends."""
+"""What a scheduler knows of one executor, and the status that the executor sends.
+
+A call's *depth* is its level of nesting: 0 if a program made it, 1 if a function of depth 0 did, and so on.
+"""
 
 from __future__ import annotations
 

@@ -305,7 +305,7 @@ class ExecutorTable(Availability):
         return changed
 
     def _is_outdated(self, executor: Executor, function: str, now: float) -> bool:
-        """Return whether a status that arrives now is certainly newer than what is known of the function.
+        """Return whether a status that arrives now is certainly newer than a function's unconfirmed pin.
 
         Cloudburst executors do not report restarts, so their statuses are believed sooner.
         """

@@ -55,7 +55,7 @@ class NamedLimit:
         self.waiting: dict[Call, int] = {}
         """The waiting calls, each with the serial number of its valid entry in `order`."""
         self.order: list[tuple[int, int, int, int, Call]] = []
-        """A heap: depth, priority, round, serial number."""
+        """A heap of the waiting calls, by nesting depth, priority, round-robin round and serial number."""
         self.round = 0
         self.rounds: dict[CallerId, int] = {}
         self.wakes_at = math.inf

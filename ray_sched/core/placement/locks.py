@@ -1,6 +1,8 @@
 """Locks: the calls with one lock run one at a time, in order.
 
 This module keeps that order. `rules.py` decides when a call joins its lock, takes it, and leaves it.
+
+A call's *depth* is its level of nesting: 0 if a program made it, 1 if a function of depth 0 did, and so on.
 """
 
 from __future__ import annotations

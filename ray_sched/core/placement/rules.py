@@ -18,6 +18,8 @@ follows from its state in the table, so no failure can lose a slot.
   find no executor.
 - A pause is a limit without any slot. A call that it holds is *paused*: it keeps its place in its lock, and
   does not queue for its limit. `core/lifecycle/pause_gate.py` says which calls a pause holds.
+
+A call's *depth* is its level of nesting: 0 if a program made it, 1 if a function of depth 0 did, and so on.
 """
 
 from __future__ import annotations
@@ -310,7 +312,10 @@ class Rules:
                 self._due_locks[call.header.lock] = None
 
     def _keeps_place(self, call: Call) -> bool:
-        """Return whether a call is held, or has an end that the failure of a machine could undo."""
+        """Return whether a call keeps its place in its lock.
+
+        It does while it is held, and after an end that the failure of a machine could still undo.
+        """
         if not call.has_ended:
             return isinstance(call.state, Held)
         if self._is_durable and call.header.is_kept:

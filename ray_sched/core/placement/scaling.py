@@ -76,7 +76,7 @@ def _part(run_us: float) -> float:
 
 
 def _running(executor: Executor, now: float) -> float:
-    """Return which part of an executor its present calls need."""
+    """Return the fraction of an executor that its present calls need (rule 1)."""
     if executor.others or executor.foreign_runs or executor.least_depth or executor.is_reserved:
         return 1.0
     return _part(max(executor.left_us, (now - executor.sent_at) * 1e6)) if executor.runs else 0.0

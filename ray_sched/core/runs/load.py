@@ -184,7 +184,7 @@ class ExecutorLoad:
 
     @property
     def state(self) -> tuple[object, ...]:
-        """All that `fill_state` reads. If this is unchanged, so is its result."""
+        """The values that `fill_state` reads. While they are unchanged, its last result can be reused."""
         return self.waits[:], self.required_depth, self.is_late, self.occupancy
 
     def fill_state(self, status: internal.ThreadStatus) -> None:

@@ -1,4 +1,4 @@
-"""The items of a map that have come in one message, and have not started.
+"""Holds the unstarted items of a map that have come to an executor in one message.
 
 A queue has the same `RunBlock` once for each of its items, so it counts them as it counts requests. An item
 becomes a request when it is taken. While items succeed with small results, one request serves them in turn.

@@ -50,7 +50,10 @@ MAX_ASKED: Final = 16
 
 
 class _Key(NamedTuple):
-    """What the calls of a queue have in common. Only the first has a timer, so their waits must be alike."""
+    """What the calls of a deferred queue have in common.
+
+    Only the first call has a timer, so their `wait_s` must be similar.
+    """
 
     executors: frozenset[Executor]
     reason: str

@@ -1,4 +1,4 @@
-"""Connects the steps of scheduling, and lets them learn from the calls that are sent."""
+"""Creates the four scheduling steps (order, filters, rank, batch), and reports each sent call to them."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Steps:
         self.meter.on_sent(executor, charges, now)
 
     def _note_affinity(self, call: Call, function: str, executor: Executor) -> Callable[[float], None]:
-        """Note where a call's affinity value runs. Return the function that gets the call's run time."""
+        """Record where a call's affinity value runs. Return a callback for the call's measured run time."""
         table, kind, value = self._executors, executor.kind, call.header.affinity
         before = table.affinities.executors_of(kind, value)
         table.affinities.on_sent(kind, value, executor.address, len(table.reporting[kind]))

@@ -109,6 +109,6 @@ def _minute_of(unix_s: float) -> int:
 
 
 def _ready_at(queued: Transition) -> float:
-    """Return since when a call needs only its lock, its limit and an executor."""
+    """Return the time from which a call was due and had its inputs, so that its waiting time counts."""
     before = queued.before
     return before.at if before is not None and isinstance(before.state, NeedsRules) else queued.at

@@ -142,7 +142,9 @@ class GivenValues:
         )
 
     def note_miss(self, whole: Call, call: Call, now: float) -> bool:
-        """Note that a run could not read its large arguments. Return whether they may have moved since.
+        """Note that a run could not read its large arguments.
+
+        Return whether they may have been moved since.
 
         `call` is `whole`, or a step of it. Only its first miss can be explained by a move.
         """

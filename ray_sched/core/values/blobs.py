@@ -63,7 +63,10 @@ from ray_sched.wire.message_types import BLOB_ORDERS
 BLOBS: Final = "ray_sched/blobs/"
 """Prefix of the store keys of blobs."""
 REVOKED: Final = "ray_sched/revoked/"
-"""Prefix of the store keys that void the write of a copy. Its machine counts as gone, but may come back."""
+"""Prefix of the store keys that cancel a machine's write of a result.
+
+The machine counts as failed, but it may come back and try the write.
+"""
 COPY: Final = ".copy"
 """Suffix of the name of a blob's copy."""
 STORED_S: Final = 30 * 86_400

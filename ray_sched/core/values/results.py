@@ -17,6 +17,8 @@ so the error of such a call never replaces a stored value.
 
 A job's result needs no write if its size is at most `IN_ROW_BYTES`. It stays in the job's row, and the
 embedded store reads it there (`kvs/store_file.py`).
+
+A *row* is a job's record in SQLite. A *blob* is a large result that stays on the machine that has made it.
 """
 
 from __future__ import annotations

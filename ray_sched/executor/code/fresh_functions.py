@@ -1,4 +1,4 @@
-"""Lets each call start with the objects that were sent with its function, as they were sent.
+"""Resets the objects that were pickled with a function, so that no call sees another call's changes.
 
 An executor keeps functions loaded. A call may change what its function carries: the object of a bound method,
 the arguments of `functools.partial`, default values, and variables of enclosing functions. So each call gets
@@ -179,7 +179,7 @@ class _Kept:
 
 
 class _Parts(pickle.Pickler):
-    """Pickles functions as the objects that they carry."""
+    """Pickles only the state of a function, such as its closure and defaults, and not its code."""
 
     can_change = False
     """Whether the pickle has anything that a call can change."""

@@ -99,7 +99,7 @@ class ModuleVariables:
                 self.sent[name] = value
 
     def _restore_members(self, owner: Place, variables: Mapping[str, bytes]) -> None:
-        """Restore the members of a class or function that are no longer sent.
+        """Reset those attributes of a class or function for which the program no longer sends a value.
 
         Default values have their positions only for one version of the code. So they are restored with it.
         """
@@ -139,7 +139,7 @@ class ModuleVariables:
             self._replace(place, imported if _is_equal(imported, value) else value)
 
     def _check_large(self, place: Place, sent: bytes) -> None:
-        """Warn unless a value that was too large to be sent is here: from the import, or from a function."""
+        """Warn if a variable was too large to be sent, and this process lacks an equal value."""
         known = place, sent, hash(self.sent.get(str(place)))
         if known in self._checked:
             return

@@ -1,4 +1,4 @@
-"""Finds the large containers that a function carries, and only reads. Its calls can share them.
+"""Finds the large containers in a pickled function that its code only reads. Its calls can share them.
 
 An example is the dictionary in `def transform(self, word): return self.numbers.get(word)`. The bytecode must
 prove that no call changes it:

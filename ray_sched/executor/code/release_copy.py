@@ -222,7 +222,7 @@ class ReleaseCopy:
         return str(folder)
 
     def _own_modules(self, finder: ReleaseFinder) -> None:
-        """Let this process act as a program with the release's modules, for the functions that it sends."""
+        """Declare the release's modules as this process's own code, which nested calls send along."""
         folders = [self._base + absolute(self._files, entry) for entry in self._files.path]
         reserved = {"ray_sched", "__main__", *sys.stdlib_module_names}
         modules = {found.name for found in pkgutil.iter_modules(folders)} - reserved

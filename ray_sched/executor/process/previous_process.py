@@ -49,7 +49,7 @@ class ProcessEnd(NamedTuple):
     traceback: str = ""
 
     def outcome(self) -> pb.Outcome:
-        """A call that has used up the memory is not repeated: it would end the next executor, too."""
+        """Return the calls' outcome. Out of memory allows no retry: it would kill the next executor, too."""
         kind = pb.Outcome.FAILED if self.cause == cb.RemoteError.OUT_OF_MEMORY else pb.Outcome.MAY_RETRY
         value = failure(self.reason, cause=self.cause, traceback=self.traceback)
         return pb.Outcome(kind=kind, error=self.reason, value=value)
@@ -68,7 +68,7 @@ def take_over(path: os.PathLike[str]) -> ProcessEnd:
 
 
 def _leave_file() -> None:
-    """The crash of a forked process is not the end of the executor. So it goes to the standard error."""
+    """In a forked child, send crash reports to standard error, so they do not look like the executor's."""
     faulthandler.enable(2, all_threads=False)
     faulthandler.unregister(signal.SIGALRM)
 

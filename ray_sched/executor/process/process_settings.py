@@ -70,7 +70,7 @@ class ProgramSettings:
         _set_log_levels(self._log_levels)
 
     def restore_in_context(self) -> None:
-        """Give the current thread or task the settings that each of them has for itself."""
+        """Restore the settings that are local to each thread or task, in the current one."""
         owner = _context_owner.get()
         if owner is not self:
             if owner is not None:
@@ -121,7 +121,7 @@ def has_own_log_level(logger: logging.Logger) -> bool:
 
 
 def keep_log_levels_in_imports() -> None:
-    """Let no import replace one of the program's log levels. The program has set it after that import."""
+    """Keep imports from overwriting the program's log levels, which the program has set after its imports."""
     set_level = logging.Logger.setLevel
 
     def set_unless_importing(logger: logging.Logger, level: int | str) -> None:
