@@ -91,7 +91,7 @@ class _Client:
         self.requests: dict[int, Socket] = {}
         """The sockets for requests, by port of the scheduler."""
         self.answers: list[Socket] = []
-        self.paused: set[Socket] = set()
+        self.blocked: set[Socket] = set()
         """Sockets that are not read until the client has confirmed more."""
 
 
@@ -277,10 +277,10 @@ class Relay:
 
     def _receive_for_client(self, socket: Socket) -> None:
         client, origin = self._owners[socket]
-        client.paused.discard(socket)
+        client.blocked.discard(socket)
         for _ in range(BATCH):
             if not client.session.has_capacity:
-                client.paused.add(socket)
+                client.blocked.add(socket)
                 return
             try:
                 parts = receive(socket)
@@ -308,7 +308,7 @@ class Relay:
 
     def _resume(self, client: _Client) -> None:
         """Read a client's blocked sockets again, if the client has confirmed enough messages."""
-        for socket in client.paused if client.session.has_capacity else ():
+        for socket in client.blocked if client.session.has_capacity else ():
             self._readiness.check(socket)
 
     # --- sessions ---

@@ -119,7 +119,7 @@ class World:
         self._clock.after(self._network_s, self._executors[address].receive, kind, message)
 
     def send_answer(self, id: str, answer: bytes) -> None:
-        """Record the end of a call. Simulated results are empty, and an error counts as a refusal."""
+        """Send an answer to the client. Simulated results are empty, and an error counts as a refusal."""
         if not answer.startswith(answer_forms.WATCH):
             self._clock.after(self._network_s, self._on_answer, id, answer)
 

@@ -119,7 +119,7 @@ def test_a_cloudburst_executor_gets_a_large_argument_of_a_dag_in_the_message(nei
 
 class WithoutRaySched(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        assert not module.startswith("ray_sched"), f"an original executor has no {module}"
+        assert not module.startswith("ray_sched"), f"a Cloudburst executor has no {module}"
         return super().find_class(module, name)
 
 

@@ -1,5 +1,5 @@
 """Executors for the simulation of faults. Ours have the real `Outcomes`, queue and load; this file takes the
-place of their threads. Original ones have the real queue, which joins schedules and triggers."""
+place of their threads. Cloudburst ones have the real queue, which joins schedules and triggers."""
 
 from __future__ import annotations
 

@@ -522,5 +522,5 @@ class CloudburstProgram(Process):
 
     def on_reply(self, token: bytes, reply: Reply) -> None:
         if (response := cb.GenericResponse.FromString(reply.body)).success:
-            self.world.seen["an original client's call is accepted"] += 1
+            self.world.seen["a Cloudburst client's call is accepted"] += 1
             self.accepted[response.response_id] = self.world.works[token]

@@ -67,7 +67,7 @@ RARE = (
     "an executor reads a large argument from the store",
     "a call is found by another program",
     "a program ends with open calls",
-    "an original client's call is accepted",
+    "a Cloudburst client's call is accepted",
     "a call runs with inputs",
     "a call with a key has inputs",
     "a call with a continuation has inputs",

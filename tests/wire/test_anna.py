@@ -42,7 +42,7 @@ def test_functions_are_stored_and_listed_as_by_other_schedulers(client: LegacyCl
     assert client.create_function(name, body).success
     value = stored(anna, f"funcs/{name}")
     assert value.value == body
-    # Tenths of a second, as original writers: a finer scale would always win against them.
+    # Tenths of a second, as Cloudburst writers: a finer scale would always win against them.
     assert abs(value.timestamp - time.time() * 10) < 600
 
     lattice_type, payload = anna.stored["funcs/index-allfuncs"]

@@ -105,7 +105,7 @@ def test_a_refused_continuation_has_an_error_value_as_its_result(stage: Stage, s
 
 
 def assert_error(value: m.Value, error: int) -> None:
-    """The value is the original error value: a text, and a serialized response."""
+    """The value is the Cloudburst error value: a text, and a serialized response."""
     text, response = pickle.loads(value.body)
     assert text.startswith("ERROR")
     assert m.GenericResponse.FromString(response) == m.GenericResponse(error=error)

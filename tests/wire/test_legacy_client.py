@@ -75,7 +75,7 @@ def test_results_of_calls_are_in_the_store(
     anna.put(word + "key", m.LWW, value)
     assert result(anna, client.call(incr, [reference(word + "key")])) == 8
 
-    # An exception is a result, too: the original error value.
+    # An exception is a result, too: the Cloudburst error value.
     text, _ = result(anna, client.call(incr, [pickled("text")]))
     assert text.startswith("ERROR")
 

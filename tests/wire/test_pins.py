@@ -73,7 +73,7 @@ def test_an_executor_that_does_not_answer_can_be_pinned_on_later(stage: Stage) -
     [executor] = stage.executors(1, verdict=Verdict.IGNORE)
     reply = stage.client.create_dag(stage.dag_name(), [stage.function()])
     assert (reply.success, reply.error) == (False, m.NO_RESOURCES)
-    # Original answers name neither executor nor function. The next one could be the late one, so the
+    # Cloudburst answers name neither executor nor function. The next one could be the late one, so the
     # scheduler needs another sign; and after the first DAG the executor's status does not change any more.
     executor.verdict = Verdict.ACCEPT
     function = stage.function()

@@ -67,7 +67,7 @@ class Shortage:
 
     def take_expired(self, now: float) -> Iterator[tuple[Call, RaySchedError]]:
         """Take the calls that have waited too long for an executor. Call this at each heartbeat."""
-        for call in dict.fromkeys(self._displaced.hopeless(now)):
+        for call in dict.fromkeys(self._displaced.unservable_calls(now)):
             self._waiting.remove(call)
             yield call, NoResourcesError(f"{call.header.name!r} {NO_EXTRA}")
         queues = dict.fromkeys(self._waiting.queues)
@@ -83,11 +83,11 @@ class Shortage:
                 continue
             waited_s = now - self._since.setdefault(queue, now)
             # Executors of the built-in kinds may also be started by hand.
-            is_hopeless = queue.kind not in kinds.BUILT_IN and not self._executors.may_come(queue.kind, now)
-            is_hopeless |= queue.is_pinned and self._cloudburst.hold(queue.first().header.name)
-            while (waited_s >= NO_EXECUTOR_S or is_hopeless) and queue.deepest >= 0:
+            cannot_start = queue.kind not in kinds.BUILT_IN and not self._executors.may_come(queue.kind, now)
+            cannot_start |= queue.is_pinned and self._cloudburst.hold(queue.first().header.name)
+            while (waited_s >= NO_EXECUTOR_S or cannot_start) and queue.deepest >= 0:
                 [call] = self._waiting.take(queue, queue.first(), 1)
-                when = "can start" if is_hopeless else f"was available for {NO_EXECUTOR_S:g} s"
+                when = "can start" if cannot_start else f"was available for {NO_EXECUTOR_S:g} s"
                 yield (
                     call,
                     NoResourcesError(

@@ -476,7 +476,7 @@ class Pinning:
             self._placement.may_come_free(pin)
             or self._waits_for_former(pin)
             or not pin.tried.issuperset(self._returning)
-            or (not self._capacity and bool(self._pins_awaiting_status()))  # it may turn out to be ours
+            or (not self._capacity and bool(self._pins_awaiting_status()))  # it may turn out to be native
         )
 
     def _owed(self, kind: str) -> int:

@@ -200,7 +200,7 @@ class DisplacedCalls:
     def _was_used(self, executor: Executor) -> bool:
         return bool(self._calls_of(executor)) or self._reviewed_at - executor.sent_at < REQUEST_S
 
-    def hopeless(self, now: float) -> list[Call]:
+    def unservable_calls(self, now: float) -> list[Call]:
         """Return the nested calls whose extra executor does not start.
 
         They must fail, to avoid a deadlock.

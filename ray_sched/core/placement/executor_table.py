@@ -38,7 +38,7 @@ MAX_STALL_S = 2.0
 
 RESTART_S = 10.0
 """If a Cloudburst executor still names a function this long after an unpin, the unpin was lost."""
-OURS_GRACE_S = 5.0
+NATIVE_GRACE_S = 5.0
 """How long a status of a native executor can arrive after its answer to a later pin: TCP repeats lost
 packets after up to three seconds."""
 
@@ -310,7 +310,7 @@ class ExecutorTable(Availability):
         Cloudburst executors do not report restarts, so their statuses are believed sooner.
         """
         is_own_pin = executor.is_native and function not in executor.peer_reported
-        grace_s = OURS_GRACE_S if is_own_pin else self._pin_grace_s
+        grace_s = NATIVE_GRACE_S if is_own_pin else self._pin_grace_s
         return now - executor.unconfirmed.get(function, -math.inf) >= grace_s
 
     def _add_function(self, executor: Executor, function: str) -> None:

@@ -10,7 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from ray_sched.core.placement.executor import Address, Executor, Status
-from ray_sched.core.placement.executor_table import OURS_GRACE_S, ExecutorTable
+from ray_sched.core.placement.executor_table import NATIVE_GRACE_S, ExecutorTable
 from ray_sched.wire.internal_pb2 import ThreadStatus
 from tests.core.checks import check_table
 from tests.core.tables import A, B, free, holders, status, table
@@ -18,7 +18,7 @@ from tests.core.tables import A, B, free, holders, status, table
 # --- statuses and pins ---
 
 
-@pytest.mark.parametrize(("named", "grace_s"), [(False, 1.0), (True, OURS_GRACE_S)])
+@pytest.mark.parametrize(("named", "grace_s"), [(False, 1.0), (True, NATIVE_GRACE_S)])
 def test_a_new_pin_survives_a_status_that_was_sent_before_it(named: bool, grace_s: float) -> None:
     t = table()
     t.on_status(status(A), 0.0)

@@ -90,7 +90,7 @@ def test_an_input_at_a_cloudburst_executor_is_read_from_the_store() -> None:
     group.cloudburst(6)
     group.flush()
     group.flush()
-    assert len(group.effects.to_cloudburst) == 1, "an original executor cannot take inputs"
+    assert len(group.effects.to_cloudburst) == 1, "a Cloudburst executor cannot take inputs"
     [b] = group.join(0)
     assert inputs_of(b) == {"a": answer_forms.will_be_at("a")}
 

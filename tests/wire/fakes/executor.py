@@ -196,7 +196,7 @@ class FakeExecutor:
             answer.response_id = self._name_in_answers(self, pin)
         elif accept and pin.batching:
             assert self.functions == [pin.name], (
-                "an original executor ends at a batching function beside others"
+                "a Cloudburst executor ends at a batching function beside others"
             )
         self._pusher.push(ports.tcp(pin.response_address, ports.PIN_ACCEPT), answer.SerializeToString())
         if not self._left:
