@@ -23,11 +23,12 @@ from ray_sched.cluster.actor_process import (
     was_restarted,
 )
 from ray_sched.cluster.call_trace import ActorTrace
-from ray_sched.cluster.messages import HandedOverResults, Send, Supply
+from ray_sched.cluster.messages import HandedOverResults, Supply
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.config import Config
 from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.catalog.updates import Update
+from ray_sched.core.pins.events import SendPin, SendUnpin
 from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.slices import Work
 from ray_sched.errors import TimedOutError
@@ -67,9 +68,9 @@ class IngressActor:
         self._in_loop(lambda now: self._loop.calls.learn(update, now))
 
     @ray.method(concurrency_group="events")
-    def send(self, sends: tuple[Send, ...]) -> None:
+    def send_pins(self, sends: list[SendPin | SendUnpin]) -> None:
         """From the Policy: pins and unpins to send."""
-        self._loop.mailbox.put(lambda now: self._loop.executors.send(sends, now))
+        self._loop.mailbox.put(lambda now: self._loop.executors.send_pins(sends, now))
 
     @ray.method(concurrency_group="events")
     def died(self, address: Address, will_restart: bool, pid: int = 0) -> None:

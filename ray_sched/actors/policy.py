@@ -35,7 +35,6 @@ from ray_sched.cluster.messages import (
     PinAnswered,
     PinResult,
     ReleaseSupply,
-    Send,
     SendsBlocked,
     SendsResumed,
     StatusReceived,
@@ -70,7 +69,7 @@ from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.logs import entry_logger, policy_error_logger
 from ray_sched.observe.metrics import Sample
-from ray_sched.wire import internal_pb2, kinds, shared_pb2
+from ray_sched.wire import kinds, shared_pb2
 from ray_sched.wire.codec import parse
 
 log = logging.getLogger(__name__)
@@ -365,21 +364,12 @@ class PolicyActor:
         return known is not None and at >= known.last_seen
 
     def _carry_out(self, effects: list[Effect]) -> None:
-        sends: list[Send] = []
+        sends: list[SendPin | SendUnpin] = []
         for effect in effects:
             match effect:
-                case SendPin((ip, tid), function, batching, request):
-                    self._pin_log.add((ip, tid), function)
-                    message = internal_pb2.PinFunction(
-                        name=function,
-                        response_address=self._config.address,
-                        batching=batching,
-                        request=request,
-                    )
-                    sends.append((ip, tid, "pin", message.SerializeToString()))
-                case SendUnpin((ip, tid), function):
-                    self._pin_log.add((ip, tid), function)
-                    sends.append((ip, tid, "unpin", function.encode()))
+                case SendPin(address, function) | SendUnpin(address, function):
+                    self._pin_log.add(address, function)
+                    sends.append(effect)
                 case Forget(address, function):
                     self._pin_log.discard(address, function)
                 case PinsDone(transaction):
@@ -388,7 +378,7 @@ class PolicyActor:
         if effects:
             self._reservations.compare_soon()
         if sends:
-            self._ingress.notify("send", tuple(sends))
+            self._ingress.notify("send_pins", sends)
         if (retired := self._pinning.retired()) != self._retired:
             self._retired = retired
             self._ingress.notify("set_retired", retired)

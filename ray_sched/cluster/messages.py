@@ -13,9 +13,6 @@ from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.placement.executor_table import ToAdd
 from ray_sched.core.placement.scaling import Needed
 
-Send = tuple[str, int, str, bytes]
-"""A message that the Ingress sends for the Policy: the executor's IP address and thread, kind, and bytes."""
-
 Known = tuple[list[tuple[Status, float]], dict[str, list[str]]]
 """Snapshot of the executors: their last statuses with times, and the cached store keys by IP address."""
 

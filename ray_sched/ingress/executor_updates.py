@@ -18,7 +18,6 @@ from ray_sched.cluster.messages import (
     ExecutorEnded,
     ExecutorTimedOut,
     PinAnswered,
-    Send,
     SendsBlocked,
     SendsResumed,
     StatusReceived,
@@ -28,7 +27,7 @@ from ray_sched.core.calls.destination import Destination
 from ray_sched.core.catalog.members import is_same_store
 from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE
 from ray_sched.core.lifecycle.owner import CallOwner
-from ray_sched.core.pins.events import parse_answer_name
+from ray_sched.core.pins.events import SendPin, SendUnpin, parse_answer_name
 from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Executor, Status
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.errors import BadMessageError, NoResourcesError
@@ -325,23 +324,29 @@ class ExecutorUpdates:
 
     # --- from other actors ---
 
-    def send(self, sends: tuple[Send, ...], now: float) -> None:
+    def send_pins(self, sends: list[SendPin | SendUnpin], now: float) -> None:
         """Send the Policy's pins and unpins.
 
         Executors that have left in the meantime are skipped, because their successors must not get them.
         """
-        for ip, tid, kind, message in sends:
-            address = ip, tid
+        for send in sends:
+            address = send.address
             if self._table.has_left(address):
                 continue
-            if kind == "unpin":
-                self._unpins.setdefault(address, {})[message] = None
+            if isinstance(send, SendUnpin):
+                self._unpins.setdefault(address, {})[send.function.encode()] = None
                 self._send_unpins_if_idle(address, now)
-                self._table.unpinned(address, message.decode())
+                self._table.unpinned(address, send.function)
             else:
                 self._send_unpins(address, now)
                 self._table.pin_sent(address)
-                self._out.put(address, kind, message)
+                message = internal_pb2.PinFunction(
+                    name=send.function,
+                    response_address=self._config.address,
+                    batching=send.batching,
+                    request=send.request,
+                )
+                self._out.put(address, "pin", message.SerializeToString())
 
     def _send_unpins_if_idle(self, address: Address, now: float) -> None:
         """Send the unpins of an executor, unless it may still have calls that they would end."""

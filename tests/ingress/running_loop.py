@@ -11,6 +11,7 @@ import zmq
 
 from ray_sched.config import Config
 from ray_sched.core.catalog.updates import Update
+from ray_sched.core.pins.events import SendPin
 from ray_sched.core.placement.executor import Status
 from ray_sched.ingress.loop import IngressLoop
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -76,9 +77,11 @@ class Setting:
         status = internal_pb2.ThreadStatus(**{"ip": self.host, "running": True, **fields})
         self.push(ports.STATUS, status.SerializeToString())
 
-    def send(self, kind: str, message: bytes) -> None:
-        """Send a message to the executor, as the Policy does."""
-        self.in_loop(lambda now: self.loop.executors.send(((self.host, 0, kind, message),), now))
+    def pin(self, function: str) -> None:
+        """Send a pin to the executor, as the Policy does."""
+        self.in_loop(
+            lambda now: self.loop.executors.send_pins([SendPin((self.host, 0), function, False)], now)
+        )
 
     @contextmanager
     def executor(self, kind: str) -> Iterator[zmq.Socket[bytes]]:

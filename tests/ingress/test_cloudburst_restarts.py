@@ -8,6 +8,7 @@ import pytest
 
 from ray_sched.cluster.messages import ExecutorEnded
 from ray_sched.core.catalog.function_settings import CLOUDBURST_FUNCTION, NATIVE_FUNCTION
+from ray_sched.core.pins.events import SendUnpin
 from ray_sched.core.placement.executor_table import NO_EXECUTOR_S
 from ray_sched.ingress.executor_updates import DRAIN_S
 from ray_sched.ingress.port_watch import BROKEN, GONE, OPEN, PortState
@@ -61,7 +62,7 @@ def test_calls_wait_from_an_unpin_until_their_function_is_pinned_again(traits: A
     group = CloudburstGroup()
     group.owner.known.traits["k"] = traits
     group.call("kept", "before")
-    group.handler.executors.send(((*A, "unpin", b"d"),), group.now)
+    group.handler.executors.send_pins([SendUnpin(A, "d")], group.now)
     group.call("kept", "while it drains")
     assert group.unpins == [], "the executor would read the unpin before the call"
     group.wait(2 * DRAIN_S)
@@ -84,7 +85,7 @@ def test_an_unpin_also_waits_for_the_latest_call_of_its_own_dag() -> None:
     group = CloudburstGroup()
     group.status("d")
     group.call("deleted", "with a direct response", response_address=ADDRESS)
-    group.handler.executors.send(((*A, "unpin", b"d"),), group.now)
+    group.handler.executors.send_pins([SendUnpin(A, "d")], group.now)
     assert group.unpins == []
     group.wait(2 * DRAIN_S)
     assert group.unpins == [b"d"]

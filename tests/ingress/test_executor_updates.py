@@ -10,6 +10,7 @@ import pytest
 from ray_sched.cluster.messages import StatusReceived
 from ray_sched.config import Config
 from ray_sched.core.catalog.updates import Update
+from ray_sched.core.pins.events import SendPin, SendUnpin
 from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Status
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.errors import BadMessageError, NoResourcesError
@@ -96,11 +97,11 @@ def test_the_policy_gets_only_statuses_with_changes(ingress: StatusReceiver) -> 
     for _ in range(3):
         ingress.report(functions=["f"])
     assert len(ingress.statuses) == 1
-    ingress.executors.send(((*A, "unpin", b"f"),), 1000.0)
+    ingress.executors.send_pins([SendUnpin(A, "f")], 1000.0)
     for _ in range(2):  # the first one confirms the unpin
         ingress.report()
     assert len(ingress.statuses) == 2
-    ingress.executors.send(((*A, "pin", b""),), 1000.0)
+    ingress.executors.send_pins([SendPin(A, "f", False)], 1000.0)
     for _ in range(2):  # the first one may be the answer to the pin
         ingress.report()
     assert len(ingress.statuses) == 3
@@ -124,7 +125,7 @@ def test_no_call_meets_an_unpin_at_a_cloudburst_executor(ingress: StatusReceiver
     ingress.handler.learn_executors(([], {}), ingress.around.now)
     report("f")
     call()
-    ingress.executors.send(((*A, "unpin", b"f"),), ingress.around.now)
+    ingress.executors.send_pins([SendUnpin(A, "f")], ingress.around.now)
     call()
     assert sent == ["call"]
     assert report("f") == ["call", "unpin"]

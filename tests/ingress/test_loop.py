@@ -17,6 +17,7 @@ import zmq
 from ray_sched.config import Config
 from ray_sched.core.calls.effects import Write
 from ray_sched.core.catalog.updates import Update
+from ray_sched.core.pins.events import SendPin
 from ray_sched.core.slices import finish
 from ray_sched.ingress import executor_sender
 from ray_sched.ingress.executor_updates import DEPART_FLUSH_MS
@@ -203,11 +204,11 @@ def test_messages_for_an_executor_that_left_do_not_reach_its_successor(
     ingress: Setting, reported_by: str
 ) -> None:
     ingress.begin()
-    ingress.send("pin", b"before")
+    ingress.pin("before")
     status = internal_pb2.ThreadStatus(ip=HOST, tid=0, running=False).SerializeToString()
 
     def in_one_turn(now: float) -> None:
-        ingress.loop.executors.send(((HOST, 0, "pin", b"just before"),), now)
+        ingress.loop.executors.send_pins([SendPin((HOST, 0), "just before", False)], now)
         if reported_by == "its status":
             ingress.loop.executors.on_status(status, now)
         else:
@@ -215,15 +216,15 @@ def test_messages_for_an_executor_that_left_do_not_reach_its_successor(
 
     ingress.in_loop(in_one_turn)
     ingress.until(lambda: not ingress.executors())
-    ingress.send("pin", b"too late")  # the Policy does not know yet that the executor left
+    ingress.pin("too late")  # the Policy does not know yet that the executor left
     if reported_by == "its status":
         time.sleep(10 * DEPART_FLUSH_MS / 1000)
 
     with ingress.executor("pin") as successor:
         ingress.report()
         ingress.until(lambda: len(ingress.executors()) == 1)
-        ingress.send("pin", b"in time")
-        assert successor.recv() == b"in time"
+        ingress.pin("in time")
+        assert internal_pb2.PinFunction.FromString(successor.recv()).name == "in time"
 
 
 def test_an_executor_that_says_goodbye_still_gets_earlier_messages(ingress: Setting) -> None:
@@ -232,11 +233,11 @@ def test_an_executor_that_says_goodbye_still_gets_earlier_messages(ingress: Sett
     messages = [b"%d" % number for number in range(100)]
 
     def in_one_turn(now: float) -> None:
-        ingress.loop.executors.send(tuple((HOST, 0, "schedule", message) for message in messages), now)
+        ingress.loop.out.put((HOST, 0), "schedule", *messages)
         ingress.loop.executors.on_status(status, now)
 
     with ingress.executor("schedule") as leaving:
-        ingress.send("schedule", b"hello")
+        ingress.in_loop(lambda now: ingress.loop.out.put((HOST, 0), "schedule", b"hello"))
         assert leaving.recv() == b"hello"
         ingress.in_loop(in_one_turn)
         assert [leaving.recv() for _ in messages] == messages
