@@ -277,7 +277,7 @@ def _open_with_keys(
 def _open_at(
     address: str, name: str, local_ip: str, own_keys: Keys | None, timeout_s: float
 ) -> tuple[Connection, Greeting]:
-    """Connect to the scheduler at an address, at the best address that works."""
+    """Connect to the scheduler at an address, directly or else through its relay."""
     local_ip = local_ip or local_ip_for(GroupAddress.parse(address).host)
     group_address = GroupAddress.parse(find_ports(address))
     connection = Connection(group_address.host, local_ip, own_keys, group_address.relay_port, name=name)

@@ -223,7 +223,7 @@ class CloudburstConnection:
             time.sleep(response.retry_after_ms / 1000)
         reason = b"".join(reasons).decode(errors="replace") or f"error {response.error}"
         if not response.success and response.error != cb.DAG_ALREADY_EXISTS:
-            log.warning("%s was refused: %s", what, reason)  # the return values have no capacity for it
+            log.warning("%s was refused: %s", what, reason)  # the return values have no field for it
         return response, reason
 
 

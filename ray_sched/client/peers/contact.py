@@ -39,7 +39,7 @@ class Contact:
     open_other: Callable[[Contact, str, GroupAddress | None], Contact] | None = None
     """Returns a contact with the scheduler at an address, or with the primary for "".
 
-    It uses the address if there is one. Raises NotRunningError.
+    It uses the `GroupAddress` if one is given. Raises NotRunningError.
     """
 
     def reopen(self, timeout_s: float) -> Contact:

@@ -136,7 +136,7 @@ class Executor:
     foreign_runs: int = 0
     """The number of unfinished runs from other schedulers.
 
-    They leave capacity: see `core/runs/sharing.py`.
+    They do not count against its capacity: see `core/runs/sharing.py`.
     """
     least_depth: int = 0
     """The executor runs only calls of this depth or deeper, because a function there waits for a call."""

@@ -60,7 +60,7 @@ class NamedLimit:
         self.rounds: dict[CallerId, int] = {}
         self.wakes_at = math.inf
         self.opens_at = -math.inf
-        """After a restart: until then, starts that were not recorded may use up the rate."""
+        """After a restart, no call starts before this time. Unrecorded starts may have used up the rate."""
 
     def capacity(self, now: float) -> float:
         """Drop the starts that have left the window, and return how many further calls may take a slot."""

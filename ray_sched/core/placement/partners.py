@@ -2,9 +2,9 @@
 
 Outside apps, these functions run in a *nameless release* (`core/catalog/nameless_releases.py`).
 
-Such an executor asks Ray for nothing. It shares the node, the GPUs and the other resources of a *partner*: an
-ordinary executor of its kind. So it always finds capacity, even if one GPU has several models, or an old and
-a new version. A partner stays for as long as it is one.
+Each of its executors asks Ray for nothing. It shares the node, the GPUs and the other resources of a
+*partner*: an ordinary executor of its kind. So it always finds capacity, even if one GPU has several models,
+or an old and a new version. An executor is not removed while it is a partner.
 
 1. The executors of one release have different partners.
 2. The next partner is the one with the fewest such executors.

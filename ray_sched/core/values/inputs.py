@@ -134,7 +134,7 @@ class Inputs:
         return not missing
 
     def _first_with_rule_of(self, dag: Call, missing: list[Call]) -> Call | None:
-        """Return a call that has to run for the `missing` inputs, and needs the DAG's limit or lock."""
+        """Return a call that the `missing` inputs need, and that would wait for the DAG's limit or lock."""
         known, to_run, seen = self._table.calls, [*missing], {*missing}
         while to_run:
             if _share_a_rule(call := to_run.pop(), dag):

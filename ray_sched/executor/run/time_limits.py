@@ -209,7 +209,7 @@ class TimeLimits:
 
 
 def _raise_in(thread: int) -> bool:
-    """Raise `Abandoned` in a thread. Return False instead if it is in our code, which other calls share."""
+    """Raise `Abandoned` in a thread. Return False instead if it is in ray_sched's code, which calls share."""
     frame = sys._current_frames().get(thread)
     if frame is None or is_internal_frame(frame.f_code.co_filename, frame.f_code.co_name):
         return False
