@@ -288,7 +288,7 @@ class DeclaredFunction(RemoteFunction[P, R]):
 
 
 def _declared(function: Any, settings: dict[str, Any], options: Options) -> DeclaredFunction[..., Any]:
-    """Unpickle a function. Its code may be of any age."""
+    """Unpickle a declared function. Its import time is unknown, so it counts as the oldest version."""
     return DeclaredFunction(_Declaration(function, settings, options, 0.0))
 
 
@@ -300,7 +300,7 @@ class _Version(NamedTuple):
 
 
 class _Bound(NamedTuple):
-    """A function with a client."""
+    """A declared function that is bound to a client, with the data to tell when to register it again."""
 
     client: Client
     remote: Any
@@ -361,7 +361,10 @@ class _Declaration:
         return bound.remote
 
     def _bind_or_keep(self, client: Client) -> _Bound:
-        """While the store is down, nobody can replace the function, so the periodic check can wait."""
+        """Bind the function to a client. If the store is down, keep the current binding.
+
+        That is safe, because no program can replace the function without the store.
+        """
         try:
             return self._bind(client)
         except StoreDownError:

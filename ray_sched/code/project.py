@@ -7,8 +7,8 @@ Frameworks find code through strings and `sys.path`, so a guess from imports wou
 2. Ignored code is sent if it lies beside other code: a module, or the modules of a package.
 3. A link stays a link. If its target is outside of the folder, the target is sent, too. Ignored data in
    the folder is not, because it may be private. `Project.broken_links` names its links.
-4. So are the user's own modules in other folders that the project imports.
-5. Secret keys and tokens of ray_sched never are, unless they are written into code (`secret_files.py`).
+4. The user's own modules in other folders are sent if the project imports them.
+5. Secret keys and tokens of ray_sched are never sent, unless they are written into code (`secret_files.py`).
 6. Whatever is left out has a reason in `Project.left_out`.
 """
 

@@ -1,7 +1,7 @@
 """The source files of the program's own modules, which executors import.
 
-They travel once for each content, as a function that expires: a ZIP archive with the files and a `Manifest`.
-`executor/code/program_modules.py` unpacks it.
+They are sent once for each content, as a function that expires: a ZIP archive with the files and a
+`Manifest`. `executor/code/program_modules.py` unpacks it.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.versions import PYTHON
 
 MAX_OTHER_BYTES: Final = 10_000_000
-"""The files of a package that are not Python travel, too, up to this sum."""
+"""The files of a package that are not Python are sent, too, up to this sum."""
 SMALL_BYTES: Final = 1_000_000
-"""Files up to this size, such as templates, still travel if larger ones exceed that sum."""
+"""Files up to this size, such as templates, are still sent if larger ones exceed that sum."""
 MAX_BYTES: Final = 100_000_000
 MAX_ARCHIVES: Final = 100
 
@@ -182,7 +182,7 @@ def need(names: Iterable[str]) -> None:
 
 
 def place_of(top: str) -> Path | None:
-    """Return the place of one of the program's modules; None if there is none, or if it is installed."""
+    """Return the file or folder of a top-level module of the program; None if missing or installed."""
     if top == "__main__":  # the script's code is sent with its functions
         return None
     if (module := sys.modules.get(top)) is None:
@@ -198,7 +198,7 @@ def _spec_of(top: str) -> ModuleSpec | None:
 
 
 def _missing_place(top: str) -> Path | None:
-    """Return the place of one of the program's modules that is not loaded; None if it is no such module."""
+    """Like `place_of`, for a module that has not been imported."""
     spec = _spec_of(top)
     if spec is None or spec.origin in ("built-in", "frozen"):
         return None
@@ -264,7 +264,7 @@ def _files_of(place: Path) -> list[Path]:
 
 
 def _excess_data(files: dict[str, Path]) -> list[str]:
-    """Return the names of a package's files that do not travel: see `MAX_OTHER_BYTES`."""
+    """Return the names of a package's files that are not sent: see `MAX_OTHER_BYTES`."""
     sizes = {name: file.stat().st_size for name, file in files.items() if file.suffix != ".py"}
     for most in MAX_OTHER_BYTES, SMALL_BYTES:
         if sum(size for size in sizes.values() if size <= most) <= MAX_OTHER_BYTES:

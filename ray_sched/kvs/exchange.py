@@ -73,7 +73,7 @@ class Operation:
     tuples: dict[str, anna.KeyTuple]
     """What to send for each key, without addresses."""
     wait_ms: int = 0
-    """How long our server may wait for a key that does not exist. Anna answers at once."""
+    """How long the embedded store may wait for a key that does not exist. Anna answers at once."""
 
     only_locates: bool = False
     """True if the operation is done when the servers are known."""
@@ -107,7 +107,7 @@ class Operation:
 
     @classmethod
     def find(cls, keys: Iterable[str]) -> Operation:
-        """Ask whether keys exist. Anna and earlier versions of our store answer as they do to `get`."""
+        """Ask whether keys exist. Anna and earlier versions of the embedded store treat this as a `get`."""
         return cls(anna.GET, {key: anna.KeyTuple(key=key, without_value=True) for key in keys})
 
     @classmethod
@@ -134,7 +134,7 @@ class Operation:
 
     @classmethod
     def get_part(cls, offer: anna.KeyTuple, part: int) -> Operation:
-        """Read a part of a value from an answer's offer."""
+        """Read one part of a large value. `offer` is the store's answer that has announced the parts."""
         return cls(anna.GET, {offer.key: anna.KeyTuple(key=offer.key, transfer=offer.transfer, part=part)})
 
     @classmethod
@@ -204,7 +204,7 @@ class Exchange:
         self._servers = BoundedDict[str, tuple[str, ...]](MAX_CACHED_KEYS)
         """The known servers by key; the key that was used last is at the end."""
         self._servers_of_all: tuple[str, ...] = ()
-        """Servers that hold every key, as our own server does."""
+        """Servers that hold every key, as the embedded store does."""
         self._operations: dict[int, Operation] = {}
         self._requests: dict[str, tuple[Operation, int]] = {}
         """The operation of each request, and its try."""
@@ -476,7 +476,11 @@ class Exchange:
 
 
 def _error_in(operation: Operation, result: anna.KeyTuple) -> int:
-    """Return the error of an answer. For two cases, Anna shows it only in the lattice type."""
+    """Return the error code of an answer, corrected for two quirks of Anna.
+
+    A GET that reports a missing key but has a lattice type has succeeded. A PUT that reports another lattice
+    type than the written one has failed.
+    """
     if operation.type == anna.GET and result.error == anna.KEY_DNE and result.lattice_type:
         return anna.NO_ERROR  # the key exists, and its value is empty
     if operation.type == anna.PUT and not result.error:

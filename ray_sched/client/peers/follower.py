@@ -122,8 +122,6 @@ class Follower:
 
         This follower's scheduler has just replied at `group_address`.
 
-        The scheduler has just greeted at `group_address`.
-
         Raises RaySchedError.
         """
         if group_address != self._connection.group_address:

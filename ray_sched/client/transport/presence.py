@@ -1,8 +1,6 @@
 """Sends this program's heartbeats to the scheduler, which cancels the calls of programs that die.
 
 `core/calls/programs.py` has the rule.
-
-`core/calls/programs.py` has the rule.
 """
 
 from __future__ import annotations

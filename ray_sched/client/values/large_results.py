@@ -43,7 +43,7 @@ from ray_sched.wire.codec import parse
 from ray_sched.wire.message_types import LOCATE, RELEASE
 
 REQUEST_S: Final = 60.0
-"""Enough for a restart of the scheduler."""
+"""The request timeout. It is long enough for a restart of the scheduler."""
 LAST_REQUEST_S: Final = 1.0
 BACKOFF: Final = Backoff(0.005, 0.25, factor=1.5)
 """The backoffs between requests for a result that is being copied or made again."""
@@ -97,7 +97,7 @@ class LargeResults:
         self._callbacks: ThreadPoolExecutor | None = None
 
     def add(self, id: str, answer: bytes) -> LargeResult:
-        """Return what stands for a result in its future. Raises BadMessageError."""
+        """Track the large result that an answer refers to, and return its handle. Raises BadMessageError."""
         ref = answer_forms.blob_in(answer)
         result = self.held[id] = LargeResult(partial(self._read, id, ref), partial(self._mark_read, id))
         if self._is_joined:
@@ -299,7 +299,9 @@ def _remove_all(kvs: KvsClient, keys: dict[str, str]) -> None:
 
 
 def stored_or(reply: bytes, id: str, kvs: KvsClient) -> bytes:
-    """Return the result for a reply that names no blob, from the store if necessary.
+    """Return the serialized result in a reply, or read it from the store.
+
+    The store is read if the reply names a store key, or says that the result is lost.
 
     The store keeps a job's result for longer than the scheduler knows the job. Raises RaySchedError.
     """

@@ -21,7 +21,7 @@ from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.wire.answer_forms import stored_key
 
 STORE_WAIT_S: Final = 1.0
-"""Our key-value store answers when there is a result, or after this time."""
+"""The embedded store answers when there is a result, or after this time."""
 POLLS: Final = Backoff(0.0005, 0.02, factor=1.5)
 """Anna answers at once, so the store is asked again at these intervals."""
 
