@@ -6,14 +6,13 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from itertools import repeat
+from itertools import chain, repeat
 from typing import Any, Final
 
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.blobs.reader import Ref
 from ray_sched.code.hashes import short_hash_of
 from ray_sched.core.calls.destination import SHARED_VALUES
-from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_log import CANCELLED
 from ray_sched.errors import ExecutionError, KvsError, RaySchedError, TimedOutError
@@ -26,7 +25,6 @@ from ray_sched.executor.state.loaded_objects import LoadedObjects
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.value_cache import CachedValue, ValueCache, clock_of
 from ray_sched.kvs.client import KvsClient
-from ray_sched.kvs.lattices import Lattice
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import shared_value_gone
@@ -92,17 +90,19 @@ class ArgumentReader:
             keys, self._cached = [*self._cached], {}
             self._cache.prepare(keys)
 
-    def read(self, run: Run, spreads: bool) -> list[Prepared]:
-        """Return the arguments of each request as objects, with the values of references.
+    def read(self, request: RunRequest, spreads: bool) -> Prepared:
+        """Return the arguments of a request as objects, with the values of references.
 
         With `spreads`, the items of a tuple are arguments of their own. Raises CannotShareError.
         """
-        prepared = [*map(self._read, run.requests, repeat(spreads))]
-        for each in prepared:
-            if not isinstance(each, Failed) and any(map(isinstance, each[0], _MAY_REFER)):
-                self._resolve(prepared, run)
-                break
-        return prepared
+        given = self._read(request, spreads)
+        if isinstance(given, Failed) or not any(map(isinstance, given[0], _MAY_REFER)):
+            return given
+        return self._resolved([request], [given], in_lists=self._functions.is_cloudburst(request.function))[0]
+
+    def read_batch(self, requests: Sequence[RunRequest]) -> list[Prepared]:
+        """Return what `read` does for each request. They share one read of the store."""
+        return self._resolved(requests, [self._read(each, False) for each in requests], in_lists=False)
 
     def of_item(self, request: RunRequest) -> list[Any]:
         """Return the arguments of a map's item, which has neither keywords, files, inputs nor references.
@@ -192,17 +192,6 @@ class ArgumentReader:
             raise self._missing_keys.error_for(request, [key])
         return lambda: _unless_error(key, self._cache.reveal(key, lattice, deserialize=True))
 
-    def _referred(
-        self, reference: CloudburstReference, lattice: Lattice | CachedValue, is_cloudburst: bool
-    ) -> Any:
-        """Return the value that was read for a reference. Raises ExecutionError if it is a failed call's."""
-        key = reference.key
-        if not reference.deserialize:
-            return self._cache.reveal(key, lattice, deserialize=False, as_cloudburst=is_cloudburst)
-        copies_by_default = self._copies_for_cloudburst or not is_cloudburst
-        copy = copies_by_default and reference.copy and not is_shared_without_copy(key)
-        return _unless_error(key, self._loaded.get(key, lattice, copy=copy))
-
     def _objects(self, values: Sequence[cb.Value], request: RunRequest) -> list[Any]:
         objects: list[Any] = []
         joined: dict[int, Any] = {}
@@ -252,42 +241,58 @@ class ArgumentReader:
         except (OSError, ValueError) as error:
             raise NotSharedError from error
 
-    def _resolve(self, prepared: list[Prepared], run: Run) -> None:
-        """Replace references by their stored values. Equal references get the same object.
+    # --- references ---
 
-        A function of a Cloudburst client also gets the values of references that are items of a list.
+    def _resolved(
+        self, requests: Sequence[RunRequest], prepared: list[Prepared], *, in_lists: bool
+    ) -> list[Prepared]:
+        """Replace references by their stored values.
+
+        With `in_lists`, that includes the items of lists, as the functions of Cloudburst clients expect.
         """
-        is_cloudburst = self._functions.is_cloudburst(run.requests[0].function)
-        in_lists = is_cloudburst and not run.batched
-        wanted = [[] if isinstance(each, Failed) else references_in(each[0], in_lists) for each in prepared]
+        wanted = [[] if isinstance(each, Failed) else _references_in(each[0], in_lists) for each in prepared]
         keys: dict[str, bool] = {}
-        for references in wanted:
-            for each in references:
-                keys[each.key] = each.deserialize and keys.get(each.key, True)
+        for each in chain.from_iterable(wanted):
+            keys[each.key] = each.deserialize and keys.get(each.key, True)
         if not keys:
-            return
+            return prepared
         found = self._cache.get_many(keys)
         self._cached.update({key: value for key, value in found.items() if isinstance(value, CachedValue)})
-        for index, (arguments, references) in enumerate(zip(prepared, wanted, strict=True)):
-            if isinstance(arguments, Failed):
-                continue
+        for index, (request, given, references) in enumerate(zip(requests, prepared, wanted, strict=True)):
             try:
                 if missing := [each.key for each in references if found[each.key] is None]:
                     if any(key.startswith(SHARED_VALUES) for key in missing):
                         raise shared_value_gone()
-                    raise self._missing_keys.error_for(run.requests[index], missing)
-                values: dict[tuple[str, bool, bool], Any] = {}
-                for each in references:
-                    place, lattice = (each.key, each.deserialize, each.copy), found[each.key]
-                    if place not in values:
-                        assert lattice is not None
-                        with self._unlocked:
-                            values[place] = self._referred(each, lattice, is_cloudburst)
-                        if (dependencies := run.requests[index].dependencies) is not None:
-                            dependencies.read(each.key, clock_of(lattice))
-                prepared[index] = _replaced(arguments[0], values, in_lists), arguments[1]
+                    raise self._missing_keys.error_for(request, missing)
+                if not isinstance(given, Failed):
+                    value_of = partial(self._referred, request, found, {})
+                    prepared[index] = _replaced(given[0], value_of, in_lists), given[1]
             except BaseException as error:
                 prepared[index] = Failed(error)
+        return prepared
+
+    def _referred(
+        self, request: RunRequest, found: Mapping[str, Any], known: dict[tuple[str, bool, bool], Any],
+        reference: CloudburstReference,
+    ) -> Any:  # fmt: skip
+        """Return the object for a reference. Equal references get the same one, from `known`.
+
+        Raises ExecutionError if the value is that of a failed call.
+        """
+        key, is_cloudburst = reference.key, self._functions.is_cloudburst(request.function)
+        if (place := (key, reference.deserialize, reference.copy)) not in known:
+            copies_by_default = self._copies_for_cloudburst or not is_cloudburst
+            copy = copies_by_default and reference.copy and not is_shared_without_copy(key)
+            with self._unlocked:
+                if reference.deserialize:
+                    known[place] = _unless_error(key, self._loaded.get(key, found[key], copy=copy))
+                else:
+                    known[place] = self._cache.reveal(
+                        key, found[key], deserialize=False, as_cloudburst=is_cloudburst
+                    )
+            if request.dependencies is not None:
+                request.dependencies.read(key, clock_of(found[key]))
+        return known[place]
 
 
 def _unless_error(key: str, value: Any) -> Any:
@@ -304,29 +309,22 @@ def _name_of(value: cb.Value) -> str:
     return shared_files.digest(value.SerializeToString()) if value.parts else value.shared
 
 
-def references_in(arguments: Sequence[Any], in_lists: bool) -> list[CloudburstReference]:
-    """Return the arguments that are references; with `in_lists`, also those in arguments that are lists."""
-    references = []
-    for argument in arguments:
-        if isinstance(argument, CloudburstReference):
-            references.append(argument)
-        elif in_lists and type(argument) is list and CloudburstReference in map(type, argument):
-            references += references_in(argument, False)
+def _references_in(arguments: list[Any], in_lists: bool) -> list[CloudburstReference]:
+    references: list[CloudburstReference] = []
+    _replaced(arguments, references.append, in_lists)
     return references
 
 
 def _replaced(
-    arguments: list[Any], values: Mapping[tuple[str, bool, bool], Any], in_lists: bool
+    arguments: list[Any], value_of: Callable[[CloudburstReference], Any], in_lists: bool
 ) -> list[Any]:
-    """Return the arguments with values in place of what `references_in` finds."""
-    replaced = []
-    for argument in arguments:
+    """Return the arguments with values for references; with `in_lists`, also for those that are in lists."""
+    replaced = arguments.copy()
+    for place, argument in enumerate(arguments):
         if isinstance(argument, CloudburstReference):
-            replaced.append(values[argument.key, argument.deserialize, argument.copy])
+            replaced[place] = value_of(argument)
         elif in_lists and type(argument) is list and CloudburstReference in map(type, argument):
-            replaced.append(_replaced(argument, values, False))
-        else:
-            replaced.append(argument)
+            replaced[place] = _replaced(argument, value_of, False)
     return replaced
 
 

@@ -82,7 +82,7 @@ class BlockRunner:
             is_changed = running.waits or (
                 len(request.raw_arguments) > PLAIN_BYTES and not self.function_of(request)
             )
-            if (following := self._start_next(request, value, is_last=must_stop() or is_changed)) is None:
+            if (following := self._start_next(request, value, must_stop() or is_changed)) is None:
                 break
             request, is_logged = following, run_s >= LOGGED_S
             running.began, running.has_returned = now, False
@@ -111,17 +111,17 @@ class BlockRunner:
 
     def _start_next(self, request: RunRequest, value: bytes | None, is_last: object) -> RunRequest | None:
         """Report an item's small result if it has one. Start the next item, and return its request."""
-        queue, reports = self._parts.queue, self._parts.reports
+        parts = self._parts
         if (
             value
             and not is_last
-            and (block := queue.next_block(request))
-            and reports.move_on(request, value, block)
+            and (block := parts.queue.next_block(request))
+            and parts.reports.move_on(request, value, block)
         ):
-            queue.ready.popleft()
+            parts.queue.ready.popleft()
             return request
-        following = None if is_last else queue.next_item(request)
-        reports.go_on(request, value, following)
+        following = None if is_last else parts.queue.next_item(request)
+        parts.reports.go_on(request, value, following)
         return following
 
     def _end(self, request: RunRequest, result: Any, run_s: float) -> None:

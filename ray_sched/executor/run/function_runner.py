@@ -57,27 +57,27 @@ class FunctionRunner:
 
     def run(self, run: Run, running: RunningFunction) -> list[bool]:
         """Run a function, or the rest of a chain. Return whether each request is done (see `Finished`)."""
-        parts, first, started = self._parts, run.requests[0], running.began
+        if run.batched:
+            return self._run_batch(run, running)
+        parts, [request], started = self._parts, run.requests, running.began
         while True:
-            for request in run.requests:
-                parts.history.add((running.began, request.names, "{} runs", (request.function,)))
-            results = self._results(run, running)
+            parts.history.add((running.began, request.names, "{} runs", (request.function,)))
+            result = self._result(request, running)
             if running.is_abandoned:
-                return [True] * len(results)
+                return [True]
             now = time.monotonic()
-            run_s = (now - running.began) / len(results)
-            if first.position == first.header.last_position or run.batched or type(results[0]) is Failed:
-                break
-            parts.load.ran(first.function, run_s, now)
-            parts.endings.log_run(first, run_s)
-            first.follow(results[0])
-            facts = running.function, first.function
-            parts.history.add((now, first.names, "{} is done, and {} follows", facts))
-            running.function, running.began = first.function, now
-        running.on_return()
-        return [*map(partial(self._end, run_s, now - started, now), run.requests, results)]
+            if request.position == request.header.last_position or type(result) is Failed:
+                running.on_return()
+                return [self._end(request, result, now - running.began, now - started, now)]
+            parts.load.ran(request.function, now - running.began, now)
+            parts.endings.log_run(request, now - running.began)
+            request.follow(result)
+            parts.history.add(
+                (now, request.names, "{} is done, and {} follows", (running.function, request.function))
+            )
+            running.function, running.began = request.function, now
 
-    def _end(self, run_s: float, call_s: float, now: float, request: RunRequest, result: Any) -> bool:
+    def _end(self, request: RunRequest, result: Any, run_s: float, call_s: float, now: float) -> bool:
         """End a run, unless it is `STARTED` or has to wait. Return whether it is done."""
         if result is STARTED:
             return True
@@ -91,39 +91,78 @@ class FunctionRunner:
         self._parts.load.ran(request.function, run_s, now)
         return is_done
 
-    # --- before the call ---
-
-    def _results(self, run: Run, running: RunningFunction) -> list[Any]:
-        """Return for each request the function's result, a `Failed`, or `STARTED`."""
-        parts, first = self._parts, run.requests[0]
+    def _result(self, request: RunRequest, running: RunningFunction) -> Any:
+        """Return the function's result for a request, a `Failed`, or `STARTED`."""
+        parts, header = self._parts, request.header
         try:
-            function, library = self._load_function(first)
-            if run.batched and not _takes_batches(function, first):  # it was registered again without them
-                return [self._result_alone(request, running) for request in run.requests]
-            prepared = parts.argument_reader.read(run, spreads=not (run.batched or is_plain(function)))
-            if first.header.as_json or run.batched:
-                self._convert(run, running, function, prepared)
+            function, library = self._load_function(request)
+            given = parts.argument_reader.read(request, not is_plain(function))
+            if header.as_json:
+                given = self._converted(request, given, running, is_of_dag=False)
         except CannotShareError:
             raise
         except BaseException as error:
-            return [Failed(error)] * len(run.requests)
+            return Failed(error)
         if running.is_abandoned:
-            return [None] * len(run.requests)
+            return None
+        if header.has_limit and not request.position:
+            parts.reports.progress(request, cb.Progress(is_start=True))
+        parts.prints.set_level(header.prints)
+        if isinstance(given, Failed):
+            return given
+        work = partial(self._call, request, function, library, given)
+        if header.traceparent and not _runs_in_loop(request, function):
+            work = partial(_in_span, request, work)
+        if (header.threads or self.deployed_threads) and (threads := self.threads_of(request, function)) > 1:
+            return self._start_in_thread(request, work, threads)
+        return self.run_unlocked(request, work)
+
+    # --- batches. They have their own path, so that a single call does not pay for lists. ---
+
+    def _run_batch(self, run: Run, running: RunningFunction) -> list[bool]:
         for request in run.requests:
-            if request.header.has_limit and not request.position:
+            self._parts.history.request(request, "{} runs")
+        results = self._results_of_batch(run.requests, running)
+        if running.is_abandoned:
+            return [True] * len(run.requests)
+        now = time.monotonic()
+        running.on_return()
+        batch_s = now - running.began
+        pairs = zip(run.requests, results, strict=True)
+        return [self._end(request, result, batch_s / len(results), batch_s, now) for request, result in pairs]
+
+    def _results_of_batch(self, requests: Sequence[RunRequest], running: RunningFunction) -> list[Any]:
+        """Return what `_result` does for each request."""
+        parts, first = self._parts, requests[0]
+        try:
+            function, library = self._load_function(first)
+            if not _takes_batches(function, first):  # it was registered again without them
+                return [self._result_alone(request, running) for request in requests]
+            convert = partial(self._converted, running=running, is_of_dag=not served_of(function))
+            prepared = [*map(convert, requests, parts.argument_reader.read_batch(requests))]
+        except CannotShareError:
+            raise
+        except BaseException as error:
+            return [Failed(error)] * len(requests)
+        if running.is_abandoned:
+            return []
+        for request in requests:
+            if request.header.has_limit:
                 parts.reports.progress(request, cb.Progress(is_start=True))
         parts.prints.set_level(first.header.prints)
-        if run.batched:
-            return self._call_batch(run.requests, function, library, prepared)
-        if isinstance(prepared[0], Failed):
-            return prepared
-        return [self._call_or_start(first, function, library, prepared[0])]
+        with parts.unlocked:
+            for request, each in zip(requests, prepared, strict=True):
+                if self.shows_arguments and not isinstance(each, Failed):
+                    parts.prints.note_arguments(request, in_short(*each, request.header.is_for_job))
+            return call_batch(function, library, prepared, [each.header.as_json for each in requests])
 
     def _result_alone(self, request: RunRequest, running: RunningFunction) -> Any:
         try:
-            return self._results(Run((request,), False), running)[0]
+            return self._result(request, running)
         except CannotShareError as error:  # the batch cannot start again, because earlier requests have run
             return Failed(error)
+
+    # --- before the call ---
 
     def _load_function(self, request: RunRequest) -> tuple[Callable[..., Any], object]:
         """Return a request's function, and its library."""
@@ -143,19 +182,21 @@ class FunctionRunner:
             parts.occupancy.check_start(request, is_async=is_async)
         return function, parts.functions.library_of(request.function)
 
-    def _convert(
-        self, run: Run, running: RunningFunction, function: Callable[..., Any], prepared: list[Prepared]
-    ) -> None:
-        """Give the arguments of each HTTP call the types of the function's annotations."""
-        for place, request in enumerate(run.requests):
-            if not request.header.as_json or isinstance(prepared[place], Failed):
-                continue
-            name, is_of_dag = request.function, run.batched and not served_of(function)
-            request.types = self._parts.functions.types_of(name, is_of_dag, partial(self._untimed, running))
+    def _converted(
+        self, request: RunRequest, given: Prepared, running: RunningFunction, *, is_of_dag: bool
+    ) -> Prepared:
+        """Give the arguments of an HTTP call the types of the function's annotations.
+
+        `is_of_dag` is True for the batching function of a DAG, whose annotations describe lists.
+        """
+        if request.header.as_json and not isinstance(given, Failed):
+            request.types = self._parts.functions.types_of(
+                request.function, is_of_dag, partial(self._untimed, running)
+            )
             if request.types is not None:
                 with self._parts.unlocked:
-                    values = request.arguments().values
-                    prepared[place] = request.types.arguments(prepared[place], values, request.stored_json)
+                    given = request.types.arguments(given, request.arguments().values, request.stored_json)
+        return given
 
     @contextmanager
     def _untimed(self, running: RunningFunction) -> Iterator[None]:
@@ -176,31 +217,12 @@ class FunctionRunner:
             return 1
         return request.header.threads or self.deployed_threads.get(request.function, 1)
 
-    def _call_batch(
-        self, requests: Sequence[RunRequest], function: Callable[..., Any], library: object,
-        prepared: list[Prepared],
-    ) -> list[Any]:  # fmt: skip
-        with self._parts.unlocked:
-            for request, each in zip(requests, prepared, strict=True):
-                if self.shows_arguments and not isinstance(each, Failed):
-                    self._parts.prints.note_arguments(request, in_short(*each, request.header.is_for_job))
-            return call_batch(function, library, prepared, [each.header.as_json for each in requests])
-
-    def _call_or_start(
-        self, request: RunRequest, function: Callable[..., Any], library: object, given: Arguments
-    ) -> Any:
-        """Call a function in this thread, or let it go on in another thread or in the event loop."""
-        header = request.header
-        work = partial(self._call, request, function, library, given)
-        if header.traceparent and not _runs_in_loop(request, function):
-            work = partial(_in_span, request, work)
-        if (header.threads or self.deployed_threads) and (threads := self.threads_of(request, function)) > 1:
-            try:
-                self._parts.async_calls.start_in_thread(request, partial(self._in_thread, work), threads)
-            except RuntimeError as error:
-                return Failed(RuntimeError(f"{error}: use fewer than threads={threads}, or raise ulimit -u"))
-            return STARTED
-        return self.run_unlocked(request, work)
+    def _start_in_thread(self, request: RunRequest, work: Callable[[], Any], threads: int) -> object:
+        try:
+            self._parts.async_calls.start_in_thread(request, partial(self._in_thread, work), threads)
+        except RuntimeError as error:
+            return Failed(RuntimeError(f"{error}: use fewer than threads={threads}, or raise ulimit -u"))
+        return STARTED
 
     def run_unlocked(self, request: RunRequest, work: Callable[[], Any]) -> Any:
         """Return the result of `work`. If that is a coroutine, start its task, and return `STARTED`."""

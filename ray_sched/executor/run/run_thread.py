@@ -452,10 +452,10 @@ class RunThread:
 
     def _ends_block(self, run: Run) -> object:
         """Return whether something else is due before the next item of a block."""
-        parts = self._parts
-        needs_recycling = self._release is not None and self._count_calls(self._release, run)
-        is_crowded = self._events or parts.inbox or parts.async_calls.all
-        return needs_recycling or is_crowded or self._load.is_due or parts.stopping.is_set()
+        if self._release is not None and self._count_calls(self._release, run):
+            return True
+        has_other_work = self._events or self._parts.inbox or self._parts.async_calls.all
+        return has_other_work or self._load.is_due or self._parts.stopping.is_set()
 
     def load_pins(self) -> None:
         """Load pinned functions while another function runs, because the creation of a DAG waits for them."""
