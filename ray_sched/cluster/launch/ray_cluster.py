@@ -36,15 +36,15 @@ def start_helpers() -> None:
         _helpers.pop()()
 
 
-def start_local_cluster(folder: str, show_logs: bool = False, *, helpers_later: bool = True) -> str:
+def start_local_cluster(folder: str, show_logs: bool = False) -> str:
     """Start a Ray cluster of one node that listens on loopback only, and connect this process to it. It ends
     with this process.
 
     Return its address, `LOCALHOST:PORT`, which Ray's own commands accept, too. Raises NotRunningError.
 
     The variables of `ray_environment.OWN_CLUSTER` must have been set before this process imported Ray. The
-    path of `folder`, for Ray's files, must be short: Unix sockets allow 107 characters. With
-    `helpers_later`, Ray's processes for logs and `ray status` wait for `start_helpers`.
+    path of `folder`, for Ray's files, must be short: Unix sockets allow 107 characters.
+    Ray's processes for logs and `ray status` wait for `start_helpers`.
     """
     import ray
 
@@ -53,7 +53,7 @@ def start_local_cluster(folder: str, show_logs: bool = False, *, helpers_later: 
     try:
         with (
             ray_environment.variables(_files_in(folder) | hook_variables()),
-            ray_internals.without_helpers(_helpers) if helpers_later else contextlib.nullcontext(),
+            ray_internals.without_helpers(_helpers),
         ):
             context = ray.init(log_to_driver=show_logs, **_local_options())
     except Exception as error:  # Ray has no class for it

@@ -319,7 +319,7 @@ def _start_ray(config: Config, entry: RunningGroup, undo: contextlib.ExitStack, 
                     raise KeyboardInterrupt from error
                 log.warning("%s; retrying once", error)
                 processes.end(entry.mark, grace_s=0.0)
-                address = ray_cluster.start_local_cluster(entry.folder, show_logs=True, helpers_later=False)
+                address = ray_cluster.start_local_cluster(entry.folder, show_logs=True)
     running_groups.set_ray_address(entry, address)
     return address
 

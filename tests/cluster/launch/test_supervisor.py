@@ -21,7 +21,7 @@ def test_ray_is_started_once_more_after_the_processes_of_the_first_try_have_ende
 ) -> None:
     done: list[str] = []
 
-    def start(folder: str, show_logs: bool, helpers_later: bool = True) -> str:
+    def start(folder: str, show_logs: bool) -> str:
         done.append("start")
         if len(done) == 1:
             raise NotRunningError("Ray did not start: The current node timed out during startup.")
