@@ -32,7 +32,7 @@ VARIABLES: Final = {
     "RAY_raylet_start_wait_time_s": "200",
     "RAY_SCHED_START_TIMEOUT_S": "200",
 }
-START_RAY: Final = "ray start --node-ip-address"
+START_RAY: Final = "ray start --include-log-monitor false --node-ip-address"
 SMALL_STORE: Final = "--object-store-memory 100000000"
 COMMAND_S: Final = 240.0
 TUNSETIFF: Final = 0x400454CA

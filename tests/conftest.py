@@ -18,6 +18,8 @@ from tests.namespaces import keep_clone_readable
 from tests.without_extras import extras_hidden
 
 os.environ.update(OWN_CLUSTER)  # before a test imports Ray
+# Ray then lists its log files twice a second. Ten times take 3 % of a core for each node.
+os.environ["RAY_LOG_MONITOR_MANY_FILES_THRESHOLD"] = "0"
 keep_clone_readable()
 
 # A shell ignores SIGINT in a background job. Programs that tests interrupt would inherit that.

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import ray_sched
+from ray_sched.cli import group_status
 from ray_sched.cluster import names
+from ray_sched.cluster.group import Group
+from ray_sched.config import Config
 from tests.addresses import module_address
 from tests.commands import PATIENCE_S, Up, run
 from tests.waiting import eventually
@@ -38,7 +40,7 @@ class Only(Policy):
 
 
 @pytest.fixture
-def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Group]:
     monkeypatch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path / "state"))
     (tmp_path / "only.py").write_text(POLICY)
     with monkeypatch.context() as patch:
@@ -46,16 +48,13 @@ def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         policy = "--policy", "only:Only", "--policy-option", "number=1"
         up = Up("--host", HOST, "--executors", "2", "--no-web", "--detach", *policy)
     assert up.wait() == 0, up.lines
-    yield
+    with group_status.attached(Config(host=HOST)) as attached:
+        yield attached
     assert run("down", "--now", "--host", HOST).returncode == 0
 
 
-def status() -> Any:
-    return json.loads(run("status", "--json", "--host", HOST).stdout)
-
-
-@pytest.mark.usefixtures("group")
-def test_the_policy_places_calls_and_pins_also_after_an_error_and_a_restart() -> None:
+def test_the_policy_places_calls_and_pins_also_after_an_error_and_a_restart(group: Group) -> None:
+    status = partial(group_status.of_group, group)
     eventually(lambda: len(status()["executors"]) == 2, "both executors report")
     actors = status()["actors"]
     chosen = actors[names.executor_role(HOST, 1)]["pid"]

@@ -13,3 +13,9 @@ class WithoutExtras(PathFinder):
 
 
 sys.meta_path[sys.meta_path.index(PathFinder)] = WithoutExtras
+
+# Nodes that a test starts with Ray's own commands lack the hook of a group's own cluster.
+if any(word.endswith("/bin/ray") or "/site-packages/ray/" in word for word in sys.orig_argv[1:3]):
+    from ray_sched.cluster.launch.import_hook.sitecustomize import import_ray
+
+    import_ray()
