@@ -4,12 +4,12 @@
 #   make docs          build the documentation: build/site/index.html
 #   make test-unit     run the tests that need no group, in about a minute
 #   make test          run the tests that are not marked `slow`, and test-local (ARGS="-k name" selects tests, slow or not)
-#   make test-slow     run the tests that are marked `slow`, and test-metrics (`make test SLOW=1` runs both sets at once)
+#   make test-slow     run the tests that are marked `slow`, and test-metrics (`make test SLOW=1` includes the former)
 #   make test-local    run the black-box tests on a local group, and the tests of Ray's own local mode with Ray 2.53
 #   make test-metrics  run the tests of metrics and `ray list`, with ray[default]
 #   make test-deploy   run the commands of the deployment files in simulated containers
 #   make test-cluster  run `ray up` on simulated machines, and reboot them (QUICK=1 for a subset)
-#   make prepare       install what all these tests need, for example at the same time as make check
+#   make prepare       install what check, test and test-metrics need (prepare-platforms: what the other tests need)
 #   make test-lowest   run the version-sensitive tests on the wheel, with the lowest Python and dependencies
 #   make test-latest   the same with the newest Python and dependencies (UNBOUNDED=1: beyond our upper bounds)
 #   make test-released run the black-box tests and examples of the last release (or of RELEASE=0.3.0) on this code
@@ -109,16 +109,16 @@ PARALLEL := $(PLUGINS) -n $(JOBS) --maxfail=10 --durations=25
 SUITE := $(PARALLEL) $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED) $(CLUSTER_TESTS) $(BUDGET_TESTS))
 
 # What tests need besides the environment.
-FOR_TESTS := $(PACKAGES)/.installed $(LOCAL_VENV)/.installed
-FOR_SLOW_TESTS := $(PACKAGES)/.installed $(METRICS_VENV)/.installed
 FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
 FOR_MACHINES := $(if $(and $(shell command -v debootstrap),$(filter 0,$(shell id -u))),$(MACHINE))
 
-.PHONY: prepare demo test-unit test test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
+.PHONY: prepare prepare-platforms demo test-unit test test-suite test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
 
 # Collecting the tests caches their bytecode. Otherwise all JOBS processes would compile them at the same time.
-prepare: $(VENV)/.installed-dev $(LOWEST_VENV)/.installed $(WHEEL)/.built $(FOR_TESTS) $(FOR_SLOW_TESTS) $(FOR_CONTAINERS) $(FOR_MACHINES)
+prepare: $(VENV)/.installed-dev $(VENV)/.installed-docs $(PACKAGES)/.installed $(METRICS_VENV)/.installed
 	$(BIN)/python -m pytest -qq $(PLUGINS) --collect-only > build/collected || { cat build/collected; exit 1; }
+
+prepare-platforms: $(FOR_MACHINES) $(FOR_CONTAINERS) $(WHEEL)/.built $(LOWEST_VENV)/.installed $(LATEST_VENV)/bin/python
 
 demo: $(VENV)/.installed
 	$(BIN)/python examples/demo.py
@@ -126,18 +126,13 @@ demo: $(VENV)/.installed
 test-unit: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -q $(PLUGINS) -n 2 -m "not slow and not nightly and not cluster" $(UNIT_TESTS)
 
-# The tests with other versions of Ray follow those that use JOBS processes (tests/conftest.py). Beside these, two slow
-# cores cannot start a node within Ray's fixed 30 s.
-test: $(VENV)/.installed-dev $(if $(ARGS),$(PACKAGES)/.installed,$(FOR_TESTS))
-ifeq ($(ARGS),)
-	$(BIN)/python -m pytest $(SUITE) -m "$(if $(SLOW),,not slow and )not nightly"
-	$(BIN)/python -m pytest -q $(PLUGINS) $(BUDGET_TESTS)
-	$(MAKE) --no-print-directory test-local $(if $(SLOW),test-metrics)
-else
-	$(BIN)/python -m pytest $(ARGS)
-endif
+test: $(VENV)/.installed-dev $(PACKAGES)/.installed $(if $(ARGS),,test-suite test-local)
+	$(BIN)/python -m pytest $(or $(ARGS),-q $(PLUGINS) $(BUDGET_TESTS))
 
-test-slow: $(VENV)/.installed-dev $(FOR_SLOW_TESTS)
+test-suite: $(VENV)/.installed-dev $(PACKAGES)/.installed
+	$(BIN)/python -m pytest $(SUITE) -m "$(if $(SLOW),,not slow and )not nightly"
+
+test-slow: $(VENV)/.installed-dev $(PACKAGES)/.installed
 	$(BIN)/python -m pytest $(SUITE) -m "slow and not nightly"
 	$(MAKE) --no-print-directory test-metrics
 
@@ -147,7 +142,7 @@ test-local: $(LOCAL_VENV)/.installed $(VENV)/.installed-dev
 	LOCAL_GROUP=1 $(BIN)/python -m pytest -q $(PLUGINS) -m "not slow and not nightly" $(IN_BOTH_MODES)
 
 test-metrics: $(METRICS_VENV)/.installed
-	$(METRICS_VENV)/bin/python -m pytest -q $(METRICS_TESTS)
+	$(METRICS_VENV)/bin/python -m pytest -q $(PLUGINS) $(METRICS_TESTS)
 
 # The tests say what is missing.
 test-deploy: $(VENV)/.installed-dev $(FOR_CONTAINERS)
