@@ -44,7 +44,7 @@ def double(x: int) -> int:
     return 2 * x
 
 
-def add(x: int, y: int) -> int:
+def add(x: Any, y: Any) -> Any:
     return x + y
 
 

@@ -120,9 +120,9 @@ class SimulatedExecutor:
         now = self._clock.now
         if kind == RUN:
             for request in self._outcomes.on_run(pb.Run.FromString(message), now):
-                self._queue.add(request)
+                self._queue.ready.append(request)
         elif kind == CALL:
-            self._queue.add(CloudburstRequest.of_call(cb.FunctionCall.FromString(message), 0))
+            self._queue.ready.append(CloudburstRequest.of_call(cb.FunctionCall.FromString(message), 0))
         elif kind == TRIGGER:
             self._queue.handle(TriggerArrived(cb.DagTrigger.FromString(message)), now)
         else:
