@@ -42,7 +42,7 @@ from tests.faults import simulated_arguments, simulated_clocks
 from tests.faults import simulated_table as table
 from tests.faults.simulated_clocks import Clocks
 from tests.faults.simulated_executors import CloudburstExecutor, Executor
-from tests.faults.simulated_ingress import Ingress
+from tests.faults.simulated_ingress import SimulatedIngress
 from tests.faults.simulated_jobs import Jobs
 from tests.faults.simulated_limits import Limits
 from tests.faults.simulated_maps import send_block
@@ -91,7 +91,7 @@ class Simulation:
         config = rng.choice([CONFIG] * 6 + [PATIENT] * 3 + [SMALL_QUEUE])
         if features.has_erratic_policy:
             config = config.replace(**{"policy.name": "tests.policies:Erratic"})
-        self.ingress = Ingress(world, config.replace(**DURABLE) if features.is_durable else config)
+        self.ingress = SimulatedIngress(world, config.replace(**DURABLE) if features.is_durable else config)
         has_pipelines = seed % 4 < 2
         machines = rng.choice(MACHINES) if has_pipelines else range(rng.randint(1, 3))
         self.executors = [Executor(world, number, rng.random() < 0.5) for number in machines]

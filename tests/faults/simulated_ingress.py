@@ -44,7 +44,7 @@ SWEEP_S: Final = 0.05
 _SETTINGS: Final = {BATCHED: FunctionSettings(BATCH_SIZE, 0.05)}
 
 
-class Ingress(Process, ingress.HandlerHarness):
+class SimulatedIngress(Process, ingress.HandlerHarness):
     """What the handler sends goes over the network, and its writes go to the store."""
 
     def __init__(self, world: World, config: Config) -> None:

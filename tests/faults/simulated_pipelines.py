@@ -14,7 +14,7 @@ from ray_sched.core.values.blobs import BLOBS
 from ray_sched.wire import blocks
 from tests.faults import simulated_table as table
 from tests.faults.simulated_executors import Executor
-from tests.faults.simulated_ingress import Ingress
+from tests.faults.simulated_ingress import SimulatedIngress
 from tests.faults.simulated_machines import Machine
 from tests.faults.simulated_programs import Program
 from tests.faults.simulated_world import Work, World, require
@@ -52,7 +52,7 @@ SMALL_BACKLOG: Final = (
 class Pipelines:
     def __init__(self, world: World, executors: list[Executor], programs: list[Program]) -> None:
         self._world = world
-        self._ingress: Ingress = world.ingress
+        self._ingress: SimulatedIngress = world.ingress
         self._executors = executors
         self._programs = programs
         self._planned: dict[Program, dict[Work, float]] = {program: {} for program in programs}

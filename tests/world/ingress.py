@@ -69,7 +69,7 @@ class PlayedLinks:
 
 
 class _Sender:
-    """Passes each message to the `Ingress` at once, so no channel is ever full."""
+    """Passes each message to the harness at once, so no channel is ever full."""
 
     has_work = False
 

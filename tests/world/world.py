@@ -1,4 +1,4 @@
-"""An `Ingress` with played executors, store and clock. Nothing happens until a test says so."""
+"""A `HandlerHarness` with played executors, store and clock. Nothing happens until a test says so."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ import pytest
 
 from ray_sched.core.backoff import retry_delay_s
 from ray_sched.errors import RaySchedError
-from tests.core.jobs.test_clock_steps import YEAR, both_ways, step
+from tests.core.jobs.actions import YEAR, both_ways, step
 from tests.world.head import DAY, HOUR, Head
 from tests.world.messages import DIAMOND
 

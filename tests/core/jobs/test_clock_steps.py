@@ -7,28 +7,12 @@ from unittest import mock
 import pytest
 
 from ray_sched.core.backoff import JOB_BACKOFF
-from ray_sched.core.clock import SETTLE_S
 from ray_sched.core.placement.limits import Start
 from ray_sched.wire import jobs_pb2
-from tests.core.jobs.test_schedules import listed, schedule
+from tests.core.jobs.actions import YEAR, both_ways, listed, schedule, step
 from tests.world.head import DAY, HOUR, Head
 from tests.world.messages import ADDRESS, given
 from tests.world.world import START
-
-YEAR = 365 * DAY
-
-
-def step(head: Head, seconds: float, how: str = "while it runs") -> None:
-    """Set the clock for good."""
-    if how == "while it is down":
-        head.lose_power(seconds)
-    else:
-        head.unix_s += seconds
-        head.later(0)
-        head.later(SETTLE_S)
-
-
-both_ways = pytest.mark.parametrize("how", ["while it runs", "while it is down"])
 
 
 def test_a_clock_that_is_a_year_ahead_for_two_seconds_changes_nothing(head: Head) -> None:

@@ -14,7 +14,7 @@ from ray_sched.ingress.job_handler import SETTLE_S
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2
-from tests.core.jobs.test_clock_steps import step
+from tests.core.jobs.actions import step
 from tests.world.head import HOUR, Head
 from tests.world.messages import PEER, header
 

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-from typing import Any
 from unittest import mock
 
 import pytest
@@ -11,25 +10,10 @@ from ray_sched.errors import RaySchedError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2 as pb
 from ray_sched.wire.calls_pb2 import CallOptions
+from tests.core.jobs.actions import listed, schedule
 from tests.world.head import DAY, HOUR, Head
-from tests.world.messages import arguments, given, header
+from tests.world.messages import given
 from tests.world.world import START
-
-
-def schedule(
-    head: Head, cron: str = "0 * * * *", argument: int = 1, timezone: str = "", **fields: Any
-) -> None:
-    message = pb.Schedule(name="report", cron=cron, timezone=timezone, header=header(**fields).raw)
-    message.arguments = arguments(argument).SerializeToString()
-    head.ask(head.handler.jobs.on_schedule, message)
-
-
-def listed(head: Head) -> list[pb.Schedule]:
-    return [
-        *pb.ScheduleList.FromString(
-            head.ask(head.handler.jobs.on_list_schedules, pb.ListSchedules())
-        ).schedules
-    ]
 
 
 def test_each_time_makes_a_job_in_one_commit_with_the_advance(head: Head) -> None:

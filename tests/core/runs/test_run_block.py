@@ -7,7 +7,7 @@ import pytest
 from ray_sched.core.runs.run_block import RunBlock
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.wire import calls_pb2 as pb
-from tests.core.runs.test_outcomes import MISSED, Process, values_in
+from tests.core.runs.processes import MISSED, Process, values_in
 
 HEADER = pb.CallHeader(name="f", caller="c", reply_to="tcp://127.0.0.1:1", chunk_size=0).SerializeToString()
 
