@@ -9,21 +9,26 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from ray_sched.config import Config
+from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call, Header
-from ray_sched.core.calls.notices import Notices, Unsendable
+from ray_sched.core.calls.notices import Unsendable
 from ray_sched.core.calls.queue import CallQueue, FunctionQueue
+from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
 from ray_sched.core.cloudburst.handover import Handover
-from ray_sched.core.dispatch.pacing import Pacing
 from ray_sched.core.dispatch.queue_selector import QueueSelector
 from ray_sched.core.dispatch.run_sender import RunSender
-from ray_sched.core.dispatch.targets import ResolvedTarget
+from ray_sched.core.dispatch.shortage import Shortage
+from ray_sched.core.dispatch.targets import ResolvedTarget, ResolvedTargets
 from ray_sched.core.placement import release_switch
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.policies import Rng
+from ray_sched.core.policies.guard import GuardedPolicy
 from ray_sched.core.scheduling.order import Offer
+from ray_sched.core.scheduling.preferences import Preferences
 from ray_sched.core.scheduling.rank import Assignment
 from ray_sched.core.scheduling.steps import Steps
-from ray_sched.core.values.inputs import Inputs
 from ray_sched.errors import RaySchedError
 
 MAX_DECISIONS: Final = 200
@@ -31,38 +36,43 @@ MAX_DECISIONS: Final = 200
 
 
 class Dispatcher:
+    """Builds the parts that choose queues and executors, and takes calls through them."""
+
     def __init__(
-        self,
-        executors: ExecutorTable,
-        inputs: Inputs,
-        selector: QueueSelector,
-        steps: Steps,
-        pacing: Pacing,
-        sender: RunSender,
-        handover: Handover,
-        notices: Notices,
+        self, config: Config, data: CallData, executors: ExecutorTable, policy: GuardedPolicy, rng: Rng
     ) -> None:
+        self._executors = executors
+        self._inputs = inputs = data.inputs
+        self._pacing = data.pacing
+        self._notices = data.notices
+        self.sender = sender = RunSender(data.table, executors, data.sessions, data.dag_runs, inputs)
+        self.preferences = Preferences(executors, inputs, data.rules, data.dag_runs, sender.arguments_of)
+        self.steps = steps = Steps(
+            config, data.table, executors, data.sessions, data.plans, sender, self.preferences, policy, rng
+        )
         self.waiting = steps.waiting
         self.splitter = steps.splitter
-        self.targets = selector.targets
-        self.functions = steps.functions
+        self.functions = functions = steps.functions
         self.displaced = steps.filters.displaced
         self._reserves = steps.filters.reserves
-        self._executors = executors
-        self._inputs = inputs
-        self._selector = selector
-        self._steps = steps
-        self._pacing = pacing
-        self._sender = sender
-        self._handover = handover
-        self._notices = notices
+        self.targets = ResolvedTargets(data.plans, functions)
+        cloudburst = CloudburstExecutors(executors, functions.known.traits, functions.has_settings)
+        self.handover = Handover(
+            data.table, executors, cloudburst, data.sessions, data.handed_over, inputs, data.effects, policy,
+            rng,
+        )  # fmt: skip
+        self.shortage = Shortage(config, executors, self.waiting, functions, self.displaced, cloudburst)
+        self.selector = QueueSelector(
+            config, executors, self.waiting, self.targets, cloudburst, self.shortage, self.handover,
+            data.dag_runs, data.notices,
+        )  # fmt: skip
 
     def tick(self, now: float) -> None:
         """Do what is due at each heartbeat."""
         for kind in release_switch.forget_ended(self.waiting, self._executors, self.functions.known):
             self._reserves.pop(kind, None)
-        self._handover.forget_ways()
-        self._steps.tick(now)
+        self.handover.forget_ways()
+        self.steps.tick(now)
 
     # --- into the queue ---
 
@@ -92,8 +102,8 @@ class Dispatcher:
         resolved = self.targets[header.target]
         queue: CallQueue | None
         if resolved.plan is None:
-            queue = self._selector.for_function(call, resolved, now, is_new=is_new)
-        elif (queue := self._selector.for_dag(call, resolved, now, is_new=is_new, again=again)) is None:
+            queue = self.selector.for_function(call, resolved, now, is_new=is_new)
+        elif (queue := self.selector.for_dag(call, resolved, now, is_new=is_new, again=again)) is None:
             return
         run_us = self._executors.work_us(resolved.functions)
         if not header.depth:  # first, because this may reserve an executor, which then has no capacity
@@ -122,16 +132,16 @@ class Dispatcher:
     def _send_alone(
         self, queue: CallQueue, call: Call, resolved: ResolvedTarget, run_us: int, now: float
     ) -> None:
-        steps = self._steps
+        steps = self.steps
         try:
             if not steps.meter.executors and (obvious := steps.ranker.obvious(queue.kind, call)):
-                self._sender.send([call], resolved, *obvious, run_us, now)
+                self.sender.send([call], resolved, *obvious, run_us, now)
                 return
             offer = Offer(queue, call, steps.filters.free(queue, call, now))
             if not offer.free:  # the reservation has just moved to the last free executor
                 self.waiting.add(queue, [call])
             elif assignment := steps.ranker.place(offer, resolved.functions[0], now):
-                self._sender.send([call], resolved, assignment.executor, assignment.rule, run_us, now)
+                self.sender.send([call], resolved, assignment.executor, assignment.rule, run_us, now)
                 steps.on_sent_alone(call, resolved.functions[0], assignment.executor, now)
         except RaySchedError as error:
             self._notices.append(Unsendable(call, error))
@@ -140,8 +150,8 @@ class Dispatcher:
 
     def due_at(self) -> float:
         """Return when a waiting call may be sent, even if no event comes."""
-        due_at = self._steps.order.batch_due_at
-        for heap in self._executors.ahead, self._steps.deferrals.timers:
+        due_at = self.steps.order.batch_due_at
+        for heap in self._executors.ahead, self.steps.deferrals.timers:
             if heap and heap[0][0] < due_at:
                 due_at = heap[0][0]
         return min(due_at, self.displaced.due_at) if self._executors.restricted else due_at
@@ -154,8 +164,8 @@ class Dispatcher:
             self._executors.look_ahead(now, self.waiting.count)
         if self._executors.restricted and now >= self.displaced.due_at:
             self.displaced.review(now)
-        if self._steps.deferrals.timers:
-            self._steps.deferrals.wake(now)
+        if self.steps.deferrals.timers:
+            self.steps.deferrals.wake(now)
         decisions = 0
         while decisions < MAX_DECISIONS and self.waiting.count and self._decide(now):
             decisions += 1
@@ -163,7 +173,7 @@ class Dispatcher:
 
     def _decide(self, now: float) -> bool:
         """Send one message, or defer one call. Return False if no executor can take any call."""
-        steps = self._steps
+        steps = self.steps
         offer = steps.order.next(now)  # 1. order, and 2. filter: the first call that has free candidates
         if offer is None:
             return False
@@ -202,7 +212,7 @@ class Dispatcher:
             self.place([call], now)
             return None
         if call.count > 1:
-            self._steps.batcher.separate(offer, now)
+            self.steps.batcher.separate(offer, now)
         return resolved
 
     def _expected_us(self, resolved: ResolvedTarget, executor: Executor, is_producer: bool) -> int:
@@ -226,12 +236,10 @@ class Dispatcher:
         queue, executor = offer.queue, assignment.executor
         if executor.reports:
             is_batch = self.functions.batch_size(queue) > 0
-            self._sender.send(calls, resolved, executor, assignment.rule, run_us, now, is_batch=is_batch)
-            self._steps.on_sent(calls, offer, resolved.functions[0], executor, run_us, now)
-        elif type(queue.home) is FunctionQueue or self._selector.cloudburst.may_run(
-            calls[0], queue.kind, now
-        ):
-            self._handover.send_call(calls[0], executor, now)
+            self.sender.send(calls, resolved, executor, assignment.rule, run_us, now, is_batch=is_batch)
+            self.steps.on_sent(calls, offer, resolved.functions[0], executor, run_us, now)
+        elif type(queue.home) is FunctionQueue or self.selector.cloudburst.may_run(calls[0], queue.kind, now):
+            self.handover.send_call(calls[0], executor, now)
             queue.shares.of(calls[0]).on_used(run_us)  # it reports no times, so the estimate stays
         else:  # native executors have joined since the call was queued
             self.place(calls, now)

@@ -1,7 +1,7 @@
 """The life of a call, from its acceptance to its end. `owner.py` connects the parts.
 
-A part uses only those below it in this list, and `core/dispatch`. To reach a part above it, it leaves a
-notice (`core/calls/notices.py`).
+A part uses only those below it in this list, `core/dispatch`, and the objects of `core/call_data.py`. To
+reach a part above it, it leaves a notice (`core/calls/notices.py`).
 
 | part | subject |
 | --- | --- |
@@ -12,6 +12,8 @@ notice (`core/calls/notices.py`).
 | `store_failures` | results that are lost on their way to the store, or pile up before it |
 | `step_ends` | what follows the end of a DAG's function |
 | `admission` | what a call waits for before it is queued |
+| `dependencies` | calls that wait for other calls |
+| `queue_entry` | what keeps a ready call out of its queue |
 | `cancellation` | ending a call from outside |
 | `attempts` | how an attempt ends, and whether another one follows |
 | `options`, `delays`, `mode` | what these parts look up |

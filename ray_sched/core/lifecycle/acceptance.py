@@ -16,9 +16,10 @@ from collections.abc import Sequence
 
 from ray_sched.core.calls.call import CallerId, Header
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.lifecycle.admission import Admission, Refusals
+from ray_sched.core.lifecycle.admission import Admission
 from ray_sched.core.lifecycle.amendments import Amendments
 from ray_sched.core.lifecycle.mode import STOPS, GroupMode
+from ray_sched.core.lifecycle.queue_entry import Refusals
 from ray_sched.core.lifecycle.queue_limits import QueueLimits
 from ray_sched.core.lifecycle.validation import Validation
 from ray_sched.core.values.arguments import GivenValues

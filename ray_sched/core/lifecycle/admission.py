@@ -1,8 +1,6 @@
 """The way of a call to its queue: it waits for its time, then for its inputs, then for its lock and limit.
 
-Every way into the queue checks the pauses first: see `pause_gate.py`.
-
-A call for which a more deeply nested one waits gets the same depth: see `core/placement/depths.py`.
+`queue_entry.py` comes next.
 """
 
 from __future__ import annotations
@@ -11,76 +9,59 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
-from ray_sched.config import Config
-from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.states import (
-    END,
-    FORGET,
-    GONE,
     HOLD,
     IN_QUEUE,
     RELEASE,
     REMAKE,
     Delayed,
-    Ended,
     Held,
     NeedsInputs,
     NeedsRules,
-    Queued,
-    Sent,
 )
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.cloudburst.cloudburst_executors import SharedArgumentError
-from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.dispatch.dispatcher import Dispatcher
 from ray_sched.core.dispatch.pacing import Pacing
 from ray_sched.core.lifecycle.attempts import Attempts
-from ray_sched.core.lifecycle.cancellation import Cancellations
 from ray_sched.core.lifecycle.delays import Delays
-from ray_sched.core.lifecycle.mode import STORE_DELAY_S, GroupMode
-from ray_sched.core.lifecycle.pause_gate import PauseGate, paused_error
-from ray_sched.core.placement.depths import Depths
+from ray_sched.core.lifecycle.dependencies import Dependencies
+from ray_sched.core.lifecycle.mode import GroupMode
+from ray_sched.core.lifecycle.queue_entry import QueueEntry, Refusals
 from ray_sched.core.placement.rules import Rules
-from ray_sched.core.slices import SLICE, Work
-from ray_sched.core.values.inputs import InputError, Inputs
-from ray_sched.errors import BadMessageError, RaySchedError
-from ray_sched.wire import calls_pb2 as pb
-
-Refusals = list[tuple[str, RaySchedError]]
-"""The ids of calls that were not accepted, and why."""
+from ray_sched.core.slices import SLICE
+from ray_sched.core.values.inputs import Inputs
+from ray_sched.errors import RaySchedError
 
 
 class Admission:
     def __init__(
         self,
-        config: Config,
         mode: GroupMode,
         table: CallTable,
         delays: Delays,
         inputs: Inputs,
         pacing: Pacing,
         rules: Rules,
-        depths: Depths,
-        dag_runs: DagRuns,
-        dispatcher: Dispatcher,
         attempts: Attempts,
-        cancellations: Cancellations,
-        gate: PauseGate,
+        dependencies: Dependencies,
+        entry: QueueEntry,
     ) -> None:
-        self._max_message_bytes = config.scheduler.max_message_bytes
         self._mode = mode
         self._table = table
         self._delays = delays
         self._inputs = inputs
         self._pacing = pacing
         self._rules = rules
-        self._depths = depths
-        self._dag_runs = dag_runs
-        self._dispatcher = dispatcher
         self._attempts = attempts
-        self._cancellations = cancellations
-        self._gate = gate
-        self.pending: Final = table.held.calls, *inputs.pending, depths.needed, pacing.lines, pacing.early
+        self._dependencies = dependencies
+        self._entry = entry
+        self.pending: Final = (
+            table.held.calls,
+            *inputs.pending,
+            dependencies.depths.needed,
+            pacing.lines,
+            pacing.early,
+        )
         """Collections of waiting calls. While all of them are empty, `release_due` has nothing to do."""
 
     def admit_new(self, calls: list[Call], now: float, *, may_send: bool) -> Refusals:
@@ -89,30 +70,21 @@ class Admission:
         For `may_send` see `Dispatcher.place`.
         """
         header = calls[0].header
-        # While the group stops, a job with inputs has to take them, so it is turned away only in `place`.
+        # While the group stops, a job with inputs has to take them, so only `QueueEntry` turns it away.
         is_stopped = self._mode.is_draining and not self._mode.may_start(header) and not calls[0].inputs
         if header.is_delayed or is_stopped:
             for call in calls:
                 self._inputs_of(call)  # the call holds them while it waits
                 self._delays.delay(call, self._delays.first_attempt_at(header, now), now)
-        elif header.is_ruled or calls[0].inputs or (self._rules.paused and self._gate.covering(header)):
+        elif header.is_ruled or calls[0].inputs or (self._rules.paused and self._entry.gate.covering(header)):
             for call in calls:
                 self.admit(call, now)
         elif header.is_dag and len(calls) > 1:
-            return [refusal for call in calls for refusal in self._place_new([call], now, may_send=False)]
+            return [
+                refusal for call in calls for refusal in self._entry.place_new([call], now, may_send=False)
+            ]
         else:
-            return self._place_new(calls, now, may_send=may_send)
-        return []
-
-    def _place_new(self, calls: list[Call], now: float, *, may_send: bool) -> Refusals:
-        try:
-            self._dispatcher.place(calls, now, is_new=True, may_send=may_send)
-        except SharedArgumentError:
-            self._attempts.ask_for_arguments(calls[0], now, into_message=True)
-        except RaySchedError as error:
-            self._table.transition(calls, END, now, Ended(pb.Outcome.NOT_RUN, str(error)))
-            self._table.transition(calls, FORGET, now, GONE)
-            return [(call.id, error) for call in calls]
+            return self._entry.place_new(calls, now, may_send=may_send)
         return []
 
     def admit(self, call: Call, now: float, *, first: bool = False) -> None:
@@ -122,13 +94,13 @@ class Admission:
             # inputs there.
             if call.latest_event != REMAKE:
                 self._rules.join(call, self._inputs_of)
-            if call.inputs and not self._await_inputs(call, now):
+            if call.inputs and not self._dependencies.await_inputs(call, now):
                 return
             self._inputs.forget(call)
             self._pacing.on_ready(call)
             if call.header.is_ruled:
                 self._rules.join(call, self._inputs_of)
-            if self._rules.paused and self._hold_if_paused(call, now):
+            if self._rules.paused and self._entry.hold_if_paused(call, now):
                 return
             if call.header.is_ruled:
                 self._wait_for_rules(call, now)
@@ -138,65 +110,14 @@ class Admission:
             return
         if isinstance(call.state, Held):
             self._table.transition([call], RELEASE, now, IN_QUEUE)
-        self.place(call, now, first=first)
+        self._entry.place(call, now, first=first)
 
     def resume(self, call: Call, now: float) -> None:
         """Admit a call after a delay. Only a job that is due for the first time goes behind the others."""
         self.admit(call, now, first=bool(call.failures) or not call.header.is_job)
 
-    def place(
-        self, call: Call, now: float, *, first: bool = False, again: bool = True, has_begun: bool = False
-    ) -> None:
-        """Put a `Queued` call into its queue, as `Dispatcher.place` does.
-
-        A call that `has_begun` goes on although the group stops.
-        """
-        if self._mode.is_draining and not has_begun:
-            if self._mode.drain.returns(call) and self._cancellations.return_to_client(call, now):
-                return
-            if not self._mode.may_start(call.header):
-                self._cancellations.turn_away(call, now)
-                return
-        if self._rules.paused and not has_begun and self._hold_if_paused(call, now):
-            return
-        if self._mode.waits_for_store(call.header):
-            self._delays.delay(call, now + STORE_DELAY_S, now)
-            return
-        if call.header.is_step and call.header.depth < (depth := self._dag_runs.of_step(call).depth):
-            self._table.rewrite(call, call.header.with_depth(depth), call.arguments, now)
-        try:
-            self._dispatcher.place([call], now, first=first, again=again)
-        except RaySchedError as error:
-            self._attempts.on_unsendable(call, error, now)
-
-    def rewrite(self, call: Call, header: Header, arguments: bytes, now: float) -> None:
-        """Give a pending call a new header and arguments, and move it to the queue where it then belongs."""
-        was_in_queue = call.queue is not None
-        self._dispatcher.waiting.remove(call, may_return=True)
-        self._table.rewrite(call, header, arguments, now)
-        if was_in_queue:
-            self.place(call, now)
-
     def _inputs_of(self, call: Call) -> Sequence[Call]:
         return self._inputs.take(call) if call.inputs else ()
-
-    def _await_inputs(self, call: Call, now: float) -> bool:
-        """Hold a call that lacks inputs, or fail it with one. Return True if all are there instead.
-
-        Raises BadMessageError.
-        """
-        whole = self._dag_runs.whole(call)
-        verdict = self._inputs.check(call, whole, now)
-        if isinstance(verdict, InputError):
-            self._attempts.fail(call, verdict.kind, verdict.text, verdict.value, now)
-            return False
-        if not verdict:
-            self._deepen_inputs(call, call.header.depth)
-        size = len(whole.arguments) + call.input_bytes
-        if verdict and size > self._max_message_bytes:
-            hint = "raise scheduler.max_message_bytes, or combine the inputs in several steps"
-            raise BadMessageError(f"its arguments and inputs have {size} bytes: {hint}")
-        return verdict
 
     def _wait_for_rules(self, call: Call, now: float) -> None:
         """Hold a call until it gets its lock and its limit. Raises NoSuchLimitError."""
@@ -206,42 +127,14 @@ class Admission:
             self._table.transition([call], HOLD, now, NeedsRules())
         self._rules.hold(call)
 
-    # --- pauses ---
-
-    def pause_waiting(self, now: float) -> Work[None]:
-        """Hold the paused calls among those that wait for an executor, a lock or a limit."""
-        self._mode.queue_sweeps += 1
-        try:
-            for call in [*self._dispatcher.waiting, *self._rules.waiting]:
-                if call.queue is not None or call in self._rules.waiting:
-                    self._hold_if_paused(call, now)
-                yield call.count
-        finally:
-            self._mode.queue_sweeps -= 1
-
-    def _hold_if_paused(self, call: Call, now: float) -> bool:
-        """Hold a call if a pause says so, and return whether one does. A waiting HTTP request fails."""
-        if not (pause := self._gate.holding(call)):
-            return False
-        self._dispatcher.waiting.remove(call, may_return=True)
-        if call.header.fields.is_awaited_over_http and not call.header.is_kept:
-            self._attempts.on_unsendable(call, paused_error(pause), now)
-            return True
-        items = self._dispatcher.splitter.into_items(call, now)
-        if not isinstance(call.state, NeedsRules):
-            self._table.transition(items, HOLD, now, NeedsRules())
-        for item in items:
-            self._rules.pause_call(item, pause)
-        return True
-
     # --- held calls that can go on ---
 
     @property
     def due_at(self) -> float:
         """When `release_due` has something to do."""
-        if any(self._inputs.pending) or self._depths.needed:
+        if any(self._inputs.pending) or self._dependencies.depths.needed:
             return -math.inf
-        if not self._table.held.calls:  # no call waits for a pause, a lock or a limit
+        if not self._table.held.calls:  # no call waits for a time, a lock or a limit
             return self._pacing.due_at
         return min(self._delays.due_at, self._rules.due_at, self._pacing.due_at)
 
@@ -260,9 +153,9 @@ class Admission:
             self.admit(call, now)
         for call in self._rules.grant(now):
             self._table.transition([call], RELEASE, now, IN_QUEUE)
-            self.place(call, now)
-        for call, depth in self._depths.take(SLICE):
-            self._set_depth(call, depth, now)
+            self._entry.place(call, now)
+        for call, depth in self._dependencies.depths.take(SLICE):
+            self._dependencies.set_depth(call, depth, now)
 
     def _admit_in_front(self, calls: list[Call], now: float) -> None:
         """Admit calls at the front of their queues, in order. Calls with a limit go to the limit's end."""
@@ -276,21 +169,3 @@ class Admission:
             self.resume(call, now)
         else:
             self._attempts.fail_without_arguments(call, now)
-
-    # --- calls for which nested ones wait ---
-
-    def _deepen_inputs(self, call: Call, depth: int) -> None:
-        inputs = self._inputs.of.get(call, ()) if depth else ()
-        for each in sorted(reversed(inputs), key=lambda each: bool(each.inputs)):  # depth first
-            self._depths.require(each, depth)
-
-    def _set_depth(self, call: Call, depth: int, now: float) -> None:
-        if (run := self._dag_runs.latest.get(call)) is not None:  # it may outlast its call
-            run.depth = max(run.depth, depth)
-            for step in reversed(run.steps.values()):
-                self._depths.require(step, depth)
-        # An executor may return a call that it has.
-        if isinstance(call.state, (Queued, Held, Sent)) and call.header.depth < depth:
-            self.rewrite(call, call.header.with_depth(depth), call.arguments, now)
-            self._deepen_inputs(call, depth)
-            self._rules.on_deepened(call)

@@ -17,6 +17,7 @@ from ray_sched.core.cloudburst import cloudburst_messages
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.lifecycle.admission import Admission
+from ray_sched.core.lifecycle.queue_entry import QueueEntry
 from ray_sched.core.placement.depths import Depths
 from ray_sched.core.values.arguments import GivenValues, given_in
 from ray_sched.core.values.results import Results
@@ -40,6 +41,7 @@ class Amendments:
         plans: Plans,
         dag_runs: DagRuns,
         admission: Admission,
+        entry: QueueEntry,
     ) -> None:
         self._table = table
         self._waiting = waiting
@@ -50,6 +52,7 @@ class Amendments:
         self._plans = plans
         self._dag_runs = dag_runs
         self._admission = admission
+        self._entry = entry
 
     def join(self, header: Header, id: str, arguments: bytes, now: float) -> bool:
         """Let a new call share the result of the call with its idempotency key. Return False if none has.
@@ -87,7 +90,7 @@ class Amendments:
             _drop_files(fields, has_stored=job.has_files)
         else:
             arguments = call.arguments
-        self._admission.rewrite(call, header_of(fields.SerializeToString()), arguments, now)
+        self._entry.rewrite(call, header_of(fields.SerializeToString()), arguments, now)
 
     def replace_arguments(self, header: Header, id: str, arguments: bytes, now: float) -> None:
         """Give a call arguments that need no files of its program. See `CallOwner.replace_arguments`."""
@@ -128,7 +131,7 @@ class Amendments:
             plan = self._plans.of_continuation(None, continuation.name)
             header, arguments = cloudburst_messages.continued(None, continuation, result, plan)
             [call] = self._table.add(self._plans.bound(header), [id], [arguments], now)
-        self._admission.place(call, now, again=False, has_begun=True)
+        self._entry.place(call, now, again=False, has_begun=True)
 
 
 def _drop_files(fields: pb.CallHeader, *, has_stored: bool) -> None:

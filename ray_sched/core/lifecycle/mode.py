@@ -15,7 +15,7 @@ STORE_DELAY_S: Final = 5.0
 
 @dataclass
 class GroupMode:
-    """The state of the group as a whole. Only `Shutdown`, `Admission` and `StoreFailures` change it."""
+    """The state of the group as a whole. Only `Shutdown`, `QueueEntry` and `StoreFailures` change it."""
 
     is_durable: bool
     """True if jobs outlive the group."""

@@ -11,34 +11,24 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from ray_sched.config import Config
+from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call, CallerId, Header, Holder
-from ray_sched.core.calls.effects import Effects
-from ray_sched.core.calls.notices import Notices, StepEnded, ToAdmit, ToDelay, ToPlace, Unsendable
-from ray_sched.core.calls.sessions import ExecutorSession, Sessions
+from ray_sched.core.calls.notices import StepEnded, ToAdmit, ToDelay, ToPlace, Unsendable
+from ray_sched.core.calls.sessions import ExecutorSession
 from ray_sched.core.calls.states import NeedsArguments, Queued
-from ray_sched.core.calls.table import CallTable
-from ray_sched.core.catalog.plans import Plans
-from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
-from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
-from ray_sched.core.cloudburst.handover import Handover
 from ray_sched.core.dispatch.blocks import may_be_one_record
-from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.dispatch.dispatcher import Dispatcher
-from ray_sched.core.dispatch.pacing import Pacing
-from ray_sched.core.dispatch.queue_selector import QueueSelector
-from ray_sched.core.dispatch.run_sender import RunSender
-from ray_sched.core.dispatch.shortage import Shortage
-from ray_sched.core.dispatch.targets import ResolvedTargets
 from ray_sched.core.lifecycle.acceptance import Acceptance
-from ray_sched.core.lifecycle.admission import Admission, Refusals
+from ray_sched.core.lifecycle.admission import Admission
 from ray_sched.core.lifecycle.amendments import Amendments
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
-from ray_sched.core.lifecycle.delays import Delays
+from ray_sched.core.lifecycle.dependencies import Dependencies
 from ray_sched.core.lifecycle.drain import DrainRules
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.options import with_release
 from ray_sched.core.lifecycle.pause_gate import PauseGate
+from ray_sched.core.lifecycle.queue_entry import QueueEntry, Refusals
 from ray_sched.core.lifecycle.queue_limits import QueueLimits
 from ray_sched.core.lifecycle.recovery import Recovery
 from ray_sched.core.lifecycle.reports import RunReports
@@ -46,22 +36,12 @@ from ray_sched.core.lifecycle.shutdown import Shutdown
 from ray_sched.core.lifecycle.step_ends import StepEnds
 from ray_sched.core.lifecycle.store_failures import StoreFailures
 from ray_sched.core.lifecycle.validation import Validation
-from ray_sched.core.placement.depths import Depths
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.limits import Start
-from ray_sched.core.placement.rules import Rules
 from ray_sched.core.policies import Rng
 from ray_sched.core.policies.guard import GuardedPolicy
-from ray_sched.core.scheduling.preferences import Preferences
-from ray_sched.core.scheduling.steps import Steps
 from ray_sched.core.slices import Work, finish
-from ray_sched.core.stats.call_stats import CallStats
-from ray_sched.core.values.arguments import GivenValues
-from ray_sched.core.values.blobs import Blobs
-from ray_sched.core.values.holds import Holds
-from ray_sched.core.values.inputs import Inputs
-from ray_sched.core.values.results import Results
 from ray_sched.errors import BadMessageError, NoSuchDagError
 from ray_sched.wire import blocks
 from ray_sched.wire import calls_pb2 as pb
@@ -69,8 +49,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 
 
-class CallOwner:
-    """Connects the parts of this folder, and passes their notices on.
+class CallOwner(CallData):
+    """Adds the dispatcher and the parts of this folder to `CallData`, and passes their notices on.
 
     `nonce` is a random number of 63 bits for each process. `unix_offset_s` is the Unix time minus the
     monotonic time. All other times are monotonic. `shelved_s` is given if a `Ledger` follows the table: it
@@ -87,99 +67,96 @@ class CallOwner:
         unix_offset_s: float,
         shelved_s: float = math.inf,
     ) -> None:
-        has_ledger = shelved_s < math.inf
+        super().__init__(config, executors, nonce, unix_offset_s, shelved_s)
         self._rng = rng
         self._nonce = nonce
         self._has_more = False
-        self._notices = notices = Notices()
         self.deployed_options: Mapping[str, bytes] = {}
         """The serialized `CallOptions` of each deployed function: see `Update.options`."""
-        self.effects = effects = Effects()
-        self.depths = depths = Depths()
-        self.rules = rules = Rules(depths, is_durable=bool(config.kvs.path))
-        self.table = table = CallTable(
-            config.constants.remembered, rules.on_changed, held_by_rules=rules.waiting, has_ledger=has_ledger
-        )
-        self.sessions = sessions = Sessions(config, effects, unix_offset_s)
-        self.blobs = blobs = Blobs(config, table, sessions, effects)
-        self.holds = holds = Holds(table, blobs)
-        self.results = results = Results(config, table, effects, holds, blobs, nonce + 1)
-        self.given = given = GivenValues(table, results.callers, effects)
-        self.inputs = inputs = Inputs(table, blobs, holds, has_ledger=has_ledger)
-        self.pacing = pacing = Pacing(config, executors, sessions, blobs, inputs)
-        self.handed_over = handed_over = HandedOverCalls(config, table, holds, results, effects)
-        self.delays = delays = Delays(table, sessions, shelved_s)
-        self.dag_runs = dag_runs = DagRuns(table, holds, rules, notices, nonce >> 32)
-        self.plans = plans = Plans()
-        self.stats = stats = CallStats(table.log, plans)
-        self._executors = executors
-
         self.policy = policy
-        self.sender = sender = RunSender(table, executors, sessions, dag_runs, inputs)
-        preferences = Preferences(executors, inputs, rules, dag_runs, sender.arguments_of)
-        steps = Steps(config, table, executors, sessions, plans, sender, preferences, policy, rng)
-        waiting, functions = steps.waiting, steps.functions
-        self._splitter = splitter = steps.splitter
-        self.known = known = functions.known
-        drain = DrainRules(executors, sessions, plans, known)
-        self.mode = mode = GroupMode(
-            is_durable=bool(config.kvs.path), is_joined=bool(config.join), drain=drain
-        )
-        targets = ResolvedTargets(plans, functions)
-        cloudburst = CloudburstExecutors(executors, known.traits, functions.has_settings)
-        self.handover = handover = Handover(
-            table, executors, cloudburst, sessions, handed_over, inputs, effects, policy, rng
-        )
-        self._shortage = Shortage(config, executors, waiting, functions, steps.filters.displaced, cloudburst)
-        selector = QueueSelector(
-            config, executors, waiting, targets, cloudburst, self._shortage, handover, dag_runs, notices
-        )
-        self.dispatcher = dispatcher = Dispatcher(
-            executors, inputs, selector, steps, pacing, sender, handover, notices
-        )
-
-        self.attempts = attempts = Attempts(
-            mode, table, results, given, inputs, delays, dag_runs, plans, stats, notices, rng
-        )
-        self._cancellations = cancellations = Cancellations(
-            table, waiting, sessions, results.keys, delays, dag_runs, attempts, splitter
-        )
-        self._gate = gate = PauseGate(rules, known, plans, sessions, dag_runs)
-        self._admission = admission = Admission(
-            config, mode, table, delays, inputs, pacing, rules, depths, dag_runs, dispatcher, attempts,
-            cancellations, gate,
-        )  # fmt: skip
-        self._step_ends = StepEnds(blobs, dag_runs, attempts, cancellations, results)
-        self._queue_limits = QueueLimits(config, mode, waiting, selector, inputs, rules, delays, gate)
-        self._amendments = Amendments(
-            table, waiting, results, given, depths, handed_over, plans, dag_runs, admission
-        )
-        validation = Validation(targets, cloudburst, rules, gate, results.keys, dag_runs, inputs)
-        self._acceptance = Acceptance(
-            mode, table, results.keys, given, validation, self._queue_limits, self._amendments, admission
-        )
-        self._reports = RunReports(
-            table, executors, sessions, results.callers, blobs, inputs, rules, stats, dag_runs, attempts,
-            splitter, preferences, steps.meter, selector.leave_to_cloudburst,
-        )  # fmt: skip
-        self._store_failures = StoreFailures(mode, blobs, results, inputs, waiting, delays, attempts)
-        self._shutdown = Shutdown(mode, table, waiting, sessions, blobs, dag_runs, delays, cancellations)
-        self._recovery = Recovery(
-            table, sessions, handed_over, results, blobs, given, inputs, delays, dag_runs, admission
-        )
-        self.pending: Final = *admission.pending, blobs.written, notices, executors.ahead
+        self.dispatcher = dispatcher = Dispatcher(config, self, executors, policy, rng)
+        self.known = dispatcher.functions.known
+        self.sender = dispatcher.sender
+        self.handover = dispatcher.handover
+        drain = DrainRules(executors, self.sessions, self.plans, self.known)
+        self.mode = GroupMode(is_durable=bool(config.kvs.path), is_joined=bool(config.join), drain=drain)
+        self._build_ways_out(executors)
+        self._build_ways_in(config)
+        self.pending: Final = *self._admission.pending, self.blobs.written, self.notices, executors.ahead
         """While all of these are empty and no call waits, there is nothing to decide."""
+
+    def _build_ways_out(self, executors: ExecutorTable) -> None:
+        """Build the parts that end attempts and calls."""
+        steps = self.dispatcher.steps
+        self.attempts = attempts = Attempts(
+            self.mode, self.table, self.results, self.given, self.inputs, self.delays, self.dag_runs,
+            self.plans, self.stats, self.notices, self._rng,
+        )  # fmt: skip
+        self._cancellations = cancellations = Cancellations(
+            self.table, steps.waiting, self.sessions, self.results.keys, self.delays, self.dag_runs, attempts,
+            steps.splitter,
+        )  # fmt: skip
+        self._step_ends = StepEnds(self.blobs, self.dag_runs, attempts, cancellations, self.results)
+        self._reports = RunReports(
+            self.table, executors, self.sessions, self.results.callers, self.blobs, self.inputs, self.rules,
+            self.stats, self.dag_runs, attempts, steps.splitter, self.dispatcher.preferences, steps.meter,
+            self.dispatcher.selector.leave_to_cloudburst,
+        )  # fmt: skip
+        self._store_failures = StoreFailures(
+            self.mode, self.blobs, self.results, self.inputs, steps.waiting, self.delays, attempts
+        )
+        self._shutdown = Shutdown(
+            self.mode, self.table, steps.waiting, self.sessions, self.blobs, self.dag_runs, self.delays,
+            cancellations,
+        )  # fmt: skip
+
+    def _build_ways_in(self, config: Config) -> None:
+        """Build the parts that take new and restored calls to their queues."""
+        dispatcher = self.dispatcher
+        gate = PauseGate(self.rules, self.known, self.plans, self.sessions, self.dag_runs)
+        self._entry = entry = QueueEntry(
+            self.mode, self.table, self.delays, self.rules, self.dag_runs, dispatcher, self.attempts,
+            self._cancellations, gate,
+        )  # fmt: skip
+        dependencies = Dependencies(
+            config.scheduler.max_message_bytes, self.inputs, self.depths, self.rules, self.dag_runs,
+            self.attempts, entry,
+        )  # fmt: skip
+        self._admission: Admission = Admission(
+            self.mode, self.table, self.delays, self.inputs, self.pacing, self.rules, self.attempts,
+            dependencies, entry,
+        )  # fmt: skip
+        self._queue_limits = QueueLimits(
+            config, self.mode, dispatcher.waiting, dispatcher.selector, self.inputs, self.rules, self.delays,
+            gate,
+        )  # fmt: skip
+        self._amendments = Amendments(
+            self.table, dispatcher.waiting, self.results, self.given, self.depths, self.handed_over,
+            self.plans, self.dag_runs, self._admission, entry,
+        )  # fmt: skip
+        validation = Validation(
+            dispatcher.targets, dispatcher.selector.cloudburst, self.rules, gate, self.results.keys,
+            self.dag_runs, self.inputs,
+        )  # fmt: skip
+        self._acceptance = Acceptance(
+            self.mode, self.table, self.results.keys, self.given, validation, self._queue_limits,
+            self._amendments, self._admission,
+        )  # fmt: skip
+        self._recovery = Recovery(
+            self.table, self.sessions, self.handed_over, self.results, self.blobs, self.given, self.inputs,
+            self.delays, self.dag_runs, self._admission,
+        )  # fmt: skip
 
     def _pass_on(self, now: float) -> None:
         """Deliver each notice (`core/calls/notices.py`). Every method that may cause one ends with this."""
         if self.blobs.written:
             self._store_failures.end_writes(now)
-        while self._notices:
-            match self._notices.popleft():
+        while self.notices:
+            match self.notices.popleft():
                 case StepEnded(step):
                     self._step_ends.on_ended(step, now)
                 case ToPlace(call, first, has_begun) if isinstance(call.state, Queued):
-                    self._admission.place(call, now, first=first, has_begun=has_begun)
+                    self._entry.place(call, now, first=first, has_begun=has_begun)
                 case ToAdmit(step) if isinstance(step.state, Queued):
                     self._admission.admit(step, now)
                 case ToDelay(call, until) if isinstance(call.state, Queued):
@@ -192,17 +169,11 @@ class CallOwner:
             self._pass_on(now)
             yield cost
 
-    def find(self, name: str) -> Call | None:
-        """Return the call with this id, or the latest one with this idempotency key.
-
-        For an item of a map, this may be the block that has it. `Ledger.find` also reads rows.
-        """
-        table = self.table
-        return table.calls.get(name) or self.results.keys.latest.get(name) or table.blocks.with_item(name)
-
     def alone(self, call: Call, name: str, now: float) -> Call:
         """Return `call`, or if it is a pending block of a map, split off and return its item `name`."""
-        return call if call.count == 1 or call.has_ended else self._splitter.take_item(call, name, now)
+        return (
+            call if call.count == 1 or call.has_ended else self.dispatcher.splitter.take_item(call, name, now)
+        )
 
     def new_id(self) -> str:
         """Return a random UUID (version 4).
@@ -336,8 +307,10 @@ class CallOwner:
         """
         for session in self.sessions.by_address.values():
             single = {run: call for run, call in session.calls.items() if not call.header.is_of_map}
-            self.sessions.recall(session, [run for run, call in single.items() if self._gate.holding(call)])
-        return self._passing_on(self._admission.pause_waiting(now), now)
+            self.sessions.recall(
+                session, [run for run, call in single.items() if self._entry.gate.holding(call)]
+            )
+        return self._passing_on(self._entry.pause_waiting(now), now)
 
     # --- from executors ---
 
@@ -415,7 +388,7 @@ class CallOwner:
         """Send waiting calls to the executors that have capacity. Return whether there may be more."""
         if self.mode.queue_sweeps:
             return False
-        has_more = self.dispatcher.send_waiting(now) or bool(self._notices)
+        has_more = self.dispatcher.send_waiting(now) or bool(self.notices)
         self._pass_on(now)
         return has_more
 
@@ -426,7 +399,7 @@ class CallOwner:
         self._reports.tick(now)
         self._pass_on(now)
         self.dispatcher.tick(now)
-        for call, error in self._shortage.take_expired(now):
+        for call, error in self.dispatcher.shortage.take_expired(now):
             self.attempts.on_unsendable(call, error, now)
             self._pass_on(now)
         self.delays.drop_outdated()

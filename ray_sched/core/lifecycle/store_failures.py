@@ -61,7 +61,7 @@ class StoreFailures:
         )
 
     def tick(self, now: float) -> None:
-        """Delay the queued calls that have to wait for the store. `Admission` keeps them out of the queue."""
+        """Delay the queued calls that have to wait for the store. `QueueEntry` keeps further ones out."""
         mode, was_stuck = self._mode, self._mode.is_store_stuck
         mode.is_store_stuck = self._results.backlog.is_stuck(now)
         if was_stuck or not mode.is_store_stuck:
