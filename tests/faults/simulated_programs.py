@@ -387,7 +387,7 @@ class Program(Process):
             self.calls.channel.deepen(name, depth)
         future = Future(self, work, name, False)
         call = self.calls.table.sent[name] = self._open(future, b"", b"")
-        call.apply("accept")
+        call.apply("watch")
         self.calls.finder._resume([name])
         self.calls.channel.answers.on_sent(self.world.now)
         return future

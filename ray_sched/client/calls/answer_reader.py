@@ -139,7 +139,7 @@ class AnswerReader:
         return []
 
     def _on_answer(self, call: PendingCall, answer: bytes) -> None:
-        call.apply("accept")
+        call.apply("report")
         if answer_forms.is_result(answer):
             self.deliver(call, answer)
         elif answer_forms.is_blob(answer):
@@ -235,7 +235,7 @@ class AnswerReader:
 
 
 def _on_progress(call: PendingCall, progress: cb.Progress) -> None:
-    call.apply("accept")  # or a group that has lost the call would get it again
+    call.apply("report")  # or a group that has lost the call would get it again
     if progress.HasField("item"):
         if call.items is not None:
             call.items.add(progress)

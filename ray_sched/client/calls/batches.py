@@ -16,7 +16,7 @@ from itertools import groupby, starmap
 from operator import attrgetter
 from typing import Final
 
-from ray_sched.client.calls.pending_call import PendingCall, SentArguments
+from ray_sched.client.calls.pending_call import PendingCall, SentArguments, event_of
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
@@ -34,7 +34,7 @@ MAX_UNACCEPTED: Final = 10_000
 SLOWED_S: Final = 0.01
 """How long back-pressure delays a call at most. Its thread may hold a lock that the receiver needs."""
 _header: Final = attrgetter("header")
-_sending: Final = attrgetter("future.id", "sent_at")
+_sends: Final = attrgetter("sends")
 _inputs: Final = attrgetter("dependencies.inputs")
 _BATCHES: Final = pb.Submit.BATCHES_FIELD_NUMBER
 _HEADER: Final = pb.Batch.HEADER_FIELD_NUMBER
@@ -142,7 +142,7 @@ class Batches:
             # Only now: another thread must not find the list empty, and overtake them.
             self._calls, self._bytes, self._may_be_sent = [], 0, False
         if failure is not None:
-            self._on_reply(calls, [*map(_sending, calls)], failure)
+            self._on_reply(calls, [*map(_sends, calls)], failure)
 
     def send_alone(self, call: PendingCall, on_reply: Callable[[list[bytes] | RaySchedError], None]) -> None:
         """Send a call in a message of its own. `on_reply` gets its acceptance or refusal."""
@@ -188,7 +188,7 @@ class Batches:
         self._unaccepted.update(calls)
         try:
             self._request(
-                message, first.timeout_s, what, partial(self._on_reply, calls, [*map(_sending, calls)])
+                message, first.timeout_s, what, partial(self._on_reply, calls, [*map(_sends, calls)])
             )
         except BaseException:
             self._unaccepted.difference_update(calls)
@@ -205,22 +205,19 @@ class Batches:
         self._connection.send_request(ports.FUNCTION_CALL, [body, SUBMIT], what, timeout_s, on_reply)
 
     def _on_reply(
-        self, calls: list[PendingCall], sendings: list[tuple[str, float]], reply: list[bytes] | RaySchedError
+        self, calls: list[PendingCall], sends: list[int], reply: list[bytes] | RaySchedError
     ) -> None:
         self._unaccepted.difference_update(calls)
         if self._is_slowed and len(self._unaccepted) < MAX_UNACCEPTED:
             self._is_slowed = False
             self._has_capacity.set()
         refusals, joined = _NO_VERDICTS if reply == _ALL_ACCEPTED else _verdicts(reply)
-        for call, (id, sent_at) in zip(calls, sendings, strict=True):
-            if call.future.id != id or call.sent_at != sent_at:  # it is sent again, and that reply decides
-                continue
-            if refusals and (refusal := refusals.get(id) or refusals.get("")):
-                self._on_refused(call, refusal)
-            else:
-                call.apply("accept")
-                if joined:
-                    call.joined = joined.get(id, "")
+        for call, number in zip(calls, sends, strict=True):
+            if refusals and (refusal := refusals.get(call.future.id) or refusals.get("")):
+                if call.apply(event_of(refusal), number):
+                    self._on_refused(call, refusal)
+            elif call.apply("accept", number) and joined:
+                call.joined = joined.get(call.future.id, "")
 
 
 _Verdicts = tuple[Mapping[str, "list[bytes] | RaySchedError"], Mapping[str, str]]

@@ -78,6 +78,7 @@ class Finder:
         future: Future[Any] = Future(f"call {name!r}", name, None, *self._futures.links)
         future.source_id = name
         call = PendingCall(future, b"", b"", timeout_s, None)
+        call.apply("watch")
         if (known := self._table.sent.setdefault(name, call)) is not call:
             return known.future
         try:
@@ -87,7 +88,6 @@ class Finder:
         except BaseException:
             self._table.remove(call)
             raise
-        call.apply("accept")
         if state:
             self._channel.answers.on_sent(time.monotonic())
         if state == DONE and not self._connection.is_in_callback():
@@ -180,7 +180,7 @@ class Finder:
             )
             return
         call = PendingCall(future, b"", b"", timeout_s, None)
-        call.apply("accept")
+        call.apply("watch")
         call.check = check
         if (known := self._table.sent.setdefault(future.id, call)).future is not future:
             known.future.add_done_callback(partial(self._pass_on, call))
@@ -223,7 +223,7 @@ class Finder:
     def _resume(self, names: Sequence[str]) -> None:
         sent = self._table.sent
         # Calls that are not accepted yet may be on their way behind this request.
-        calls = {name: (call, call.is_accepted, call.sent_at) for name in names if (call := sent.get(name))}
+        calls = {name: (call, call.is_accepted, call.sends) for name in names if (call := sent.get(name))}
 
         def on_reply(reply: list[bytes] | RaySchedError) -> None:
             if isinstance(reply, RaySchedError) or any(reply[1:]):
@@ -231,17 +231,17 @@ class Finder:
                 return
             found = parse(pb.CallStates, reply[0])
             unsure = []
-            for name, (call, was_accepted, sent_at) in calls.items():
-                if sent.get(name) is not call or call.sent_at != sent_at:
+            for name, (call, was_accepted, sends) in calls.items():
+                # A lookup lists the items of a block, so `all_but` has to find out which ones are missing.
+                is_found = name in found.states and not isinstance(call, PendingBlock)
+                if sent.get(name) is not call or not call.apply("report" if is_found else "miss", sends):
                     continue
                 if call.is_accepted and not was_accepted and name not in found.states:
                     unsure.append(name)  # either it came after this request, or it was accepted and lost
                 elif isinstance(call, PendingBlock):
                     for item in call.all_but(found.items):
                         self._on_unknown(item.future.id, item, was_accepted)
-                elif name in found.states:
-                    call.apply("accept")
-                else:
+                elif not is_found:
                     self._on_unknown(name, call, was_accepted)
             self._resume(unsure)
 

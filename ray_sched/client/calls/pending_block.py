@@ -85,7 +85,7 @@ class PendingBlock(PendingCall):
 
         Returns the answers of the items that have become separate calls. The caller has to deliver these.
         """
-        self.apply("accept")
+        self.apply("report")
         answers, others = blocks.items_in(answer), []
         stop = first + len(answers)
         is_plain = (len(answers) > 1 or answer_forms.is_result(answer)) and b"ERROR" not in answer
@@ -141,7 +141,7 @@ class PendingBlock(PendingCall):
             if root == self.future.id:
                 others.difference_update(range(first, first + count))
         calls = [call for position in sorted(others) if (call := self.as_call(position))]
-        self.apply("accept")
+        self.apply("report")
         return calls
 
     def _count(self, ended: int) -> None:
@@ -178,6 +178,6 @@ def call_of(id: str, table: PendingCalls) -> PendingCall | None:
     """Return an accepted call by its id. An item of a block becomes a call of its own."""
     if id not in table.sent and (found := block_with(id, table)) is not None:
         block, position = found
-        block.apply("accept")
+        block.apply("report")
         block.as_call(position)
     return table.sent.get(id)

@@ -1,10 +1,10 @@
 """The client's record of a call that has no result yet, its state machine, and the table of these calls.
 
-    WAITING --send--> SENT --accept--> ACCEPTED
-                      |  ^                |
-             back off |  | send           | back off
-                      v  |                |
-                     BACKOFF <------------+
+    NEW --send--> SENT --accept--> ACCEPTED
+                  |  ^                |
+         back off |  | send           | back off
+                  v  |                |
+                 BACKOFF <------------+
 
 That is the usual path, and a retry. `TRANSITIONS` is complete. The state says who is responsible for the
 call: the scheduler while it is ACCEPTED, and the client in all other states. So a program does not exit while
@@ -13,10 +13,9 @@ a call is in another state (`shutdown.py`).
 There is no final state. A result, an error or a cancellation can end a call in any state, and removes it from
 `PendingCalls`. From then on, only its future exists.
 
-Events come from several threads: the caller's, the one that receives, and timers. An event that is not legal
-in the current state is stale, and is ignored. Transitions take no lock, because each reply or timer belongs
-to an attempt, and a call has only one attempt at a time. Whoever handles a reply compares `sent_at` to
-recognize that of an earlier attempt. A *reply* accepts or refuses a call; an *answer* has its outcome.
+A *reply* accepts or refuses a call; an *answer* has its outcome. They race with each other and with timers,
+in several threads, so an event may come too late. The table marks these cases as STALE, and `apply` tells its
+caller to drop the event. A case that the table lacks is a bug, and raises an error.
 """
 
 from __future__ import annotations
@@ -33,16 +32,19 @@ from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.streams import Items
 from ray_sched.client.values.argument_routes import FILES, MESSAGE, ArgumentRoute
 from ray_sched.client.values.arguments import NO_DEPENDENCIES, ArgumentDependencies
-from ray_sched.errors import NotRunningError
+from ray_sched.core.calls.table import IllegalTransitionError
+from ray_sched.errors import NotRunningError, TimedOutError
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.wire import calls_pb2 as pb
 
 # States and events are strings, because hashing an enum member would cost each call Python instructions.
-State = Literal["waiting", "sent", "accepted", "backoff"]
-Event = Literal["send", "accept", "back off", "defer"]
+State = Literal["new", "waiting", "sent", "accepted", "backoff", "superseded"]
+Event = Literal["send", "watch", "back off", "defer", "accept", "refuse", "time out", "report", "miss"]
 
+NEW: Final = "new"
+"""No scheduler has heard of the call from this client."""
 WAITING: Final = "waiting"
-"""The call is new, or waits in the client: for the futures among its arguments, or for another session."""
+"""The call waits in the client: for the futures among its arguments, or for another session."""
 SENT: Final = "sent"
 """The call is in a batch or in flight. The scheduler may have it, but has not replied."""
 ACCEPTED: Final = "accepted"
@@ -51,29 +53,45 @@ BACKOFF: Final = "backoff"
 """The call was refused or has failed. It is sent again after a delay, or when its function is registered.
 
 `Resend` has the reasons that apply only a limited number of times. A full queue is not one of them."""
+SUPERSEDED: Final = "superseded"
+"""The state that a reply finds if the call was sent again after its request. No call stays in this state."""
+STALE: Final = None
+"""The event has lost a race, and must have no effect."""
 
+# The call has been sent again, or will be. The reply to that message decides.
+_TOO_LATE: Final[dict[State, None]] = {SUPERSEDED: STALE, WAITING: STALE, BACKOFF: STALE}
 
-class CallTransition(NamedTuple):
-    """The states in which an event is legal, and the state that follows."""
-
-    before: tuple[State, ...]
-    after: State
-
-
-TRANSITIONS: Final[dict[Event, CallTransition]] = {
+TRANSITIONS: Final[dict[Event, dict[State, State | None]]] = {
+    # --- what the client does ---
     # From SENT: it is resent at once, after a fail-over or with what a refusal has asked for.
     # From ACCEPTED: a restarted scheduler has lost it, and its idempotency key makes a resend safe.
-    "send": CallTransition((WAITING, SENT, ACCEPTED, BACKOFF), SENT),
-    # The scheduler has replied, sent progress or an answer, or listed the call in a lookup.
-    # From WAITING: the client has looked up an existing call, so it has nothing to send.
-    # Not from BACKOFF: that reply is for an attempt that is over.
-    "accept": CallTransition((WAITING, SENT), ACCEPTED),
+    "send": {NEW: SENT, WAITING: SENT, SENT: SENT, ACCEPTED: SENT, BACKOFF: SENT},
+    # The client wants the result of an existing call, so it has nothing to send.
+    "watch": {NEW: ACCEPTED},
     # From SENT: the queue is full, or the scheduler lacks the DAG or an input.
     # From ACCEPTED: the answer was an error after which the client retries (see `Resend`).
-    "back off": CallTransition((SENT, ACCEPTED), BACKOFF),
+    # From BACKOFF: its function is registered now. From WAITING: there is no other session for it.
+    "back off": {SENT: BACKOFF, ACCEPTED: BACKOFF, BACKOFF: BACKOFF, WAITING: WAITING},
     # The scheduler cannot get an input, so the client waits for that. Or the call changes its session.
-    "defer": CallTransition((SENT, ACCEPTED, BACKOFF), WAITING),
+    "defer": {NEW: WAITING, WAITING: WAITING, SENT: WAITING, ACCEPTED: WAITING, BACKOFF: WAITING},
+    # --- the reply to a "send". In ACCEPTED, a "report" has overtaken it. ---
+    "accept": {SENT: ACCEPTED, ACCEPTED: ACCEPTED, **_TOO_LATE},
+    # This includes a connection that has moved or closed. `Sender.on_refused` resends the call, or fails it.
+    "refuse": {SENT: SENT, ACCEPTED: ACCEPTED, **_TOO_LATE},
+    "time out": {SENT: SENT, ACCEPTED: STALE, **_TOO_LATE},
+    # --- other news from the scheduler ---
+    # It has sent progress or an answer, or has listed the call in a lookup.
+    # From WAITING: a resend waits for its inputs, but the first message has arrived after all.
+    "report": {SENT: ACCEPTED, ACCEPTED: ACCEPTED, WAITING: ACCEPTED, BACKOFF: STALE, SUPERSEDED: STALE},
+    # A lookup has not listed the call. `Finder` resends it, or reads its result from the store.
+    "miss": {SENT: SENT, ACCEPTED: ACCEPTED, **_TOO_LATE},
 }
+"""For each event: the states in which it may happen, and the state that follows."""
+
+
+def event_of(refusal: object) -> Event:
+    """Return the event for a reply that does not accept a call, or for the error in place of a reply."""
+    return "time out" if type(refusal) is TimedOutError else "refuse"
 
 
 class Resend(enum.Enum):
@@ -131,10 +149,12 @@ class PendingCall:
     """Set when the call is sent, if it has large arguments."""
 
     # --- its progress ---
-    state: State = WAITING
-    """Only `apply` changes it. An item that leaves a `PendingBlock` starts in the state of its block."""
+    state: State = NEW
+    """It follows `TRANSITIONS`. An item that leaves a `PendingBlock` starts in the state of its block."""
+    sends = 0
+    """How often the call was sent."""
     sent_at = 0.0
-    """The monotonic time of the current attempt's "send", or 0. A reply for another time is stale."""
+    """The monotonic time of the latest "send"."""
     resends: tuple[Resend, ...] = ()
     cancel_buffer: list[bytes | Lattice | LargeResult] | None = None
     """A list while `cancel` waits for the scheduler. It collects results, for the case that this fails."""
@@ -170,11 +190,29 @@ class PendingCall:
         self.register = register
         """Registers its function or DAG if that is due; None if its name is all that is known."""
 
-    def apply(self, event: Event) -> None:
-        """Make the transition for an event, unless the event is stale."""
-        before, after = TRANSITIONS[event]
-        if self.state in before:
-            self.state = after
+    def on_send(self, now: float) -> None:
+        """Apply "send", which supersedes all earlier requests about the call."""
+        self.sends += 1
+        self.sent_at = now
+        self.state = TRANSITIONS["send"][self.state]  # type: ignore[assignment]  # never STALE
+
+    def apply(self, event: Event, sends: int | None = None) -> bool:
+        """Make the transition for an event. Return False if the event is stale.
+
+        For a reply, `sends` is the value of `self.sends` at the time of its request.
+        Raises IllegalTransitionError if the event is illegal. The call is then unchanged, and still pending.
+        """
+        state = self.state if sends == self.sends or sends is None else SUPERSEDED
+        try:
+            after = TRANSITIONS[event][state]
+        except KeyError:
+            raise IllegalTransitionError(
+                f"call {self.future.id} is {state}, so {event!r} is illegal"
+            ) from None
+        if after is None:
+            return False
+        self.state = after
+        return True
 
     @property
     def is_accepted(self) -> bool:
@@ -245,7 +283,6 @@ class PendingCalls:
     def withdraw(self, call: PendingCall, event: Literal["back off", "defer"]) -> None:
         """Take a call back from the scheduler, to send it again later. Answers no longer reach it."""
         self.sent.pop(call.future.id, None)
-        call.sent_at = 0.0
         call.apply(event)
 
     def finish(self, call: PendingCall, result: Outcome) -> None:

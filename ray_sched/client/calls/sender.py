@@ -36,7 +36,6 @@ from ray_sched.errors import (
     QueueFullError,
     RaySchedError,
     StoppingError,
-    TimedOutError,
     UnknownInputError,
 )
 from ray_sched.runtime.remote_errors import title
@@ -81,8 +80,8 @@ class Sender:
         self._channel = channel
         self._renewals = renewals
         self._large_arguments = large_arguments
-        self._offers: dict[PendingCall, object] = {}
-        """The calls of `_hand_over` that have no reply, each with a token of its latest request."""
+        self._offers: dict[PendingCall, int] = {}
+        """The calls of `_hand_over` that have no reply, each with the `sends` of its latest request."""
         self._is_watching = threading.Lock()
         self._awaiting_code: dict[str, list[PendingCall]] = {}
         """The calls that wait for `_send_code`, by the name of the missing code."""
@@ -102,8 +101,7 @@ class Sender:
                 return
             call.arguments += results
         self._large_arguments.prepare(call)
-        call.sent_at = time.monotonic()
-        call.apply("send")
+        call.on_send(time.monotonic())
         if not call.mode.wants_result:
             self._hand_over(call)
             return
@@ -124,8 +122,7 @@ class Sender:
                 self.send(call)
             return
         for call in calls:
-            call.sent_at = now
-            call.apply("send")
+            call.on_send(now)
             table.unfinished[call.future] = table.sent[call.future.id] = call
         try:
             self._channel.send_many(calls, now)
@@ -136,7 +133,6 @@ class Sender:
 
     def _defer(self, call: PendingCall) -> None:
         """Let a call wait in the client until its futures are done."""
-        call.sent_at = 0.0
         call.apply("defer")
         fail = partial(self._table.fail, call)
         inputs.when_done(call.dependencies, call.future.what, partial(self._resolve, call), fail)
@@ -152,10 +148,10 @@ class Sender:
         The call's future gets the id under which the result can be found. That is the id of an earlier call
         if both have the same idempotency key.
         """
-        token = object()
+        sends = call.sends
 
         def on_reply(reply: list[bytes] | RaySchedError) -> None:
-            if self._offers.get(call) is not token:
+            if self._offers.get(call) != sends:
                 return
             del self._offers[call]
             if isinstance(reply, MovedError):
@@ -172,7 +168,7 @@ class Sender:
 
         if call.dependencies.inputs:  # they may still be in a batch, which this call must not overtake
             self._channel.batches.send()
-        self._offers[call] = token
+        self._offers[call] = sends
         try:
             self._channel.batches.send_alone(call, on_reply)
         except BaseException:
@@ -203,8 +199,6 @@ class Sender:
     def on_refused(self, call: PendingCall, reply: list[bytes] | RaySchedError) -> None:
         """Handle a refusal or a missing reply: send the call again, or fail it."""
         if self._table.sent.get(call.future.id) is not call:
-            return
-        if type(reply) is TimedOutError and _was_resumed(call):
             return
         if isinstance(call, PendingBlock):
             for item in call.all_but({}):
@@ -407,8 +401,3 @@ class Sender:
         self._channel.set_limit(message)
         self.send_again(call)
         return True
-
-
-def _was_resumed(call: PendingCall) -> bool:
-    """Return whether a call without a reply was found, or sent again, after a restart of the scheduler."""
-    return call.is_accepted or time.monotonic() < call.sent_at + call.timeout_s

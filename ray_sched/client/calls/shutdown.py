@@ -15,6 +15,7 @@ from typing import Final
 from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.pending_call import (
     BACKOFF,
+    NEW,
     SENT,
     WAITING,
     PendingCall,
@@ -112,7 +113,7 @@ class ClientShutdown:
     def _wait_for_unsent(self) -> None:
         """Wait until the calls are sent that wait here for their inputs."""
         for call in [*self._table.unfinished.values()]:
-            while call.state == WAITING and not call.future.done(POLL_S):
+            while call.state in (NEW, WAITING) and not call.future.done(POLL_S):
                 pass
 
     @property

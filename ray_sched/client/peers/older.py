@@ -7,7 +7,7 @@ from typing import Final
 
 from ray_sched.client.calls.answer_stream import AnswerStream
 from ray_sched.client.calls.channel import Channel, Events
-from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
+from ray_sched.client.calls.pending_call import PendingCall, PendingCalls, event_of
 from ray_sched.client.peers import in_program
 from ray_sched.client.peers.peer import Feature, Peer
 from ray_sched.client.transport.connection import Connection
@@ -143,7 +143,8 @@ class CloudburstChannel(Channel):
             try:
                 response_in(reply, what)
             except RaySchedError:
-                self._events.on_refused(call, reply)
+                if call.apply(event_of(reply)):
+                    self._events.on_refused(call, reply)
             else:
                 call.apply("accept")
                 self._events.on_stored(call, key)

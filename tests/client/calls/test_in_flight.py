@@ -90,6 +90,7 @@ def test_a_lost_stream_is_not_sent_again_after_an_item_has_come(ingress: FakeIng
 def test_a_call_that_is_accepted_and_lost_during_a_look_up_is_not_sent_again() -> None:
     table, channel, sender, other = mock.Mock(), mock.Mock(), mock.Mock(), mock.Mock(held={})
     call = PendingCall(mock.Mock(), b"header", b"", WAIT_S, None)
+    call.on_send(1.0)
     table.sent = {"1": call}
 
     def reply(names: list[str], on_reply: Any) -> None:

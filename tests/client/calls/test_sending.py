@@ -319,9 +319,8 @@ def test_only_the_latest_reply_counts_for_a_call_that_was_sent_again(reply: Any)
     connection, on_refused = mock.Mock(), mock.Mock()
     call = PendingCall(mock.Mock(id="again"), b"header", b"", WAIT_S, None)
     waiting = batches.Batches(connection, on_refused, is_for_server=False)
-    for sent_at in 1.0, 2.0:
-        call.sent_at = sent_at
-        call.apply("send")
+    for _ in range(2):
+        call.on_send(1.0)  # the clock need not advance
         waiting.add(call, in_flight=1)
     on_first, on_second = (request.args[-1] for request in connection.send_request.call_args_list)
     on_first(reply)
