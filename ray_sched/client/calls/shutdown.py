@@ -81,34 +81,32 @@ class ClientShutdown:
 
     def _on_exit(self) -> None:
         unanswered: list[BaseException] = []
-
-        def on_failure(call: PendingCall, error: BaseException) -> None:  # nobody will read its future
-            if call.is_own and not call.is_accepted and isinstance(error, (TimedOutError, NotRunningError)):
-                unanswered.append(error)
-
-        first = sessions = self.of_client()
-        for each in sessions:
-            each._table.on_failure = on_failure
-        is_normal = ends_normally() and not all(each._connection.is_closed for each in sessions)
-        if is_normal:
+        first = self.of_client()
+        for each in first:
+            each._table.on_failure = functools.partial(_note_unanswered, unanswered)
+        if ends_normally() and not all(each._connection.is_closed for each in first):
             self._before_exit()
-        while True:
-            for each in sessions:
-                if is_normal:
-                    each.close_streams()
-                    each._wait_for_unsent()
+            self._leave_all_calls()
+        else:
+            for each in first:
                 each.leave(waits_for_capacity=True)
-            before, sessions = sessions, self.of_client()
-            # A scheduler may have refused a call, which now waits here or in another session.
-            if not is_normal or (sessions == before and not any(each._has_unaccepted for each in sessions)):
-                break
-        for each in sessions:
+        for each in self.of_client():
             each._large_arguments.close()  # a transfer that is still under way would read freed memory
             if each not in first:  # it is too late for an exit handler of its own
                 each._channel.say_goodbye()
         self.has_left, self.is_planned = True, False
         if unanswered:
             warnings.warn(f"{UNACCEPTED}: {unanswered[0]}", RuntimeWarning, stacklevel=1)
+
+    def _leave_all_calls(self) -> None:
+        """Leave in rounds: a scheduler may refuse a call, which then waits here or in another session."""
+        sessions: list[ClientShutdown] = []
+        while sessions != self.of_client() or any(each._has_unaccepted for each in sessions):
+            sessions = self.of_client()
+            for each in sessions:
+                each.close_streams()
+                each._wait_for_unsent()
+                each.leave(waits_for_capacity=True)
 
     def _wait_for_unsent(self) -> None:
         """Wait until the calls are sent that wait here for their inputs."""
@@ -169,6 +167,12 @@ class ClientShutdown:
             self._channel.answers.confirm(min(wait_s, max(0.0, deadline - time.monotonic())))
             if not all(call.is_accepted or call.future.has_ended() for call in unaccepted):
                 time.sleep(POLL_S)
+
+
+def _note_unanswered(errors: list[BaseException], call: PendingCall, error: BaseException) -> None:
+    """Collect the error of a call without a reply. The program is exiting, and will not read its future."""
+    if call.is_own and not call.is_accepted and isinstance(error, (TimedOutError, NotRunningError)):
+        errors.append(error)
 
 
 def _awaits_acceptance(call: PendingCall) -> bool:
