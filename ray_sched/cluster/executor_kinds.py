@@ -16,6 +16,7 @@ from ray_sched.cluster.app_packages import Installation, with_requirements
 from ray_sched.cluster.messages import WantedRelease
 from ray_sched.config import Config, KindConfig
 from ray_sched.config.cores import usable_cores
+from ray_sched.core.backoff import Backoff
 from ray_sched.core.placement.scaling import Scaling
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.wire.kinds import CPU, GPU, is_nameless
@@ -24,16 +25,11 @@ MAX_CRASHES: Final = 2
 """If so many executors in a row end while they load a nameless release, its waiting calls fail."""
 CRASH_BACKOFF_S: Final = 5.0
 """How long the calls of a nameless release fail after `MAX_CRASHES`. The next call tries again."""
-LONGEST_BACKOFF_S: Final = 30.0
 EXTRA: Final = "extra"
 """The name for the `Scaling` of extra executors (see `core/placement/displaced_calls.py`)."""
 EXTRA_IDLE_S: Final = 30.0
-FIRST_RETRY_S: Final = 0.2
-"""The first backoff before a retry. It doubles with each try.
-
-It applies before an executor that Ray restarts is called again, and before an executor that did not start is
-replaced.
-"""
+START_BACKOFF: Final = Backoff(0.2, 30.0)
+"""The delays before an executor that did not start is replaced."""
 
 
 @dataclass
@@ -50,7 +46,7 @@ class KindState:
     """Whether the kind's settings were the reason, so that calls need not wait for the next try."""
     start_at: float = 0.0
     """When the next executor may start."""
-    backoff_s: float = FIRST_RETRY_S
+    backoff_s: float = START_BACKOFF.first_s
     release: WantedRelease | None = None
     crashes: int = 0
     """How many executors in a row have ended, or have run out of time, while they loaded the release."""
@@ -69,13 +65,13 @@ class KindState:
         return self.release is not None and self.release.is_spare
 
     def on_ready(self) -> None:
-        self.backoff_s, self.error, self.crashes = FIRST_RETRY_S, "", 0
+        self.backoff_s, self.error, self.crashes = START_BACKOFF.first_s, "", 0
 
     def on_failed(self, error: str, now: float, *, is_broken: bool = False) -> None:
         """Note that an executor could not start, and delay the next one."""
         self.error, self.is_broken = error, is_broken
-        self.start_at = now + (LONGEST_BACKOFF_S if is_broken else self.backoff_s)
-        self.backoff_s = min(2 * self.backoff_s, LONGEST_BACKOFF_S)
+        self.start_at = now + (START_BACKOFF.longest_s if is_broken else self.backoff_s)
+        self.backoff_s = START_BACKOFF.next_s(self.backoff_s)
 
     def on_crashed(self, now: float) -> None:
         """Count an executor that crashed or timed out in a function's `setup`.

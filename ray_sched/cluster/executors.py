@@ -36,10 +36,11 @@ from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayTaskError
 
 from ray_sched.cluster import actor_runtime, app_packages, names, ray_internals, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
-from ray_sched.cluster.executor_kinds import EXTRA, FIRST_RETRY_S, state_of_kind, state_of_release
+from ray_sched.cluster.executor_kinds import EXTRA, state_of_kind, state_of_release
 from ray_sched.cluster.messages import ExecutorInfo, ReleaseSupply, Supply, SupplyOfKind, WantedRelease
 from ray_sched.cluster.watched_executors import Watched, WatchedExecutors
 from ray_sched.config import Config
+from ray_sched.core.backoff import Backoff
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.partners import needed_with_releases
@@ -54,7 +55,8 @@ log = logging.getLogger(__name__)
 EXECUTOR_CLASS: Final = "ray_sched.actors.executor:ExecutorActor"
 WATCH_S: Final = 30.0
 """How long a call waits in an executor. If it never returned, the actor could not end."""
-MAX_RETRY_S: Final = 5.0
+RESTART_BACKOFF: Final = Backoff(0.2, 5.0)
+"""The delays before an executor that Ray restarts is called again."""
 START_S: Final = 60.0
 """Time that an executor on its group's host has to start before another one is started for it."""
 SLOW_S: Final = 10.0
@@ -191,7 +193,7 @@ class Executors:
                 continue
             except Exception:  # Ray's control store may be away for a while
                 log.exception("failed to check the executors of the Ray cluster")
-                self._stopping.wait(FIRST_RETRY_S)
+                self._stopping.wait(RESTART_BACKOFF.first_s)
 
     def _look(self, now: float) -> None:
         """Find the executors that others have started, and those from before a restart."""
@@ -602,7 +604,7 @@ class Executors:
                 log.info("executor=%s:%d has died: %s", *watched.info.address, type(error).__name__)
                 self._on_died(watched.info.address, True, watched.info.pid)
                 watched.info, watched.since = None, time.monotonic()
-            watched.backoff_s = min(2 * watched.backoff_s, MAX_RETRY_S)
+            watched.backoff_s = RESTART_BACKOFF.next_s(watched.backoff_s)
             timer = threading.Timer(
                 watched.backoff_s, lambda: self._calls.put(lambda: self._call(name, watched, 0.0))
             )
@@ -650,7 +652,7 @@ class Executors:
         watched.since = time.monotonic() if info.release else watched.since
         if watched.address not in (None, info.address):  # Ray has restarted it on another node
             self._on_died(watched.address, False, 0)
-        watched.address, watched.kind, watched.backoff_s = info.address, info.kind, FIRST_RETRY_S / 2
+        watched.address, watched.kind, watched.backoff_s = info.address, info.kind, 0.0
         watched.is_leaving, watched.partner, watched.told = False, info.partner, None
         watched.is_extra = info.is_extra
         self._on_started(info)

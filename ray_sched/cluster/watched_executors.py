@@ -12,7 +12,6 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
-from ray_sched.cluster.executor_kinds import FIRST_RETRY_S
 from ray_sched.cluster.messages import ExecutorInfo, Partner
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.placement.executor import Address
@@ -35,7 +34,7 @@ class Watched:
     has_begun: bool = False
     """Whether the present process of a placed executor was told to begin."""
     is_leaving: bool = False
-    backoff_s: float = FIRST_RETRY_S / 2
+    backoff_s: float = 0.0
     """Time before the last retry."""
     asked_at: float = -math.inf
     """When the Ingress was last asked whether the executor may leave."""

@@ -10,15 +10,14 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
+from ray_sched.core.backoff import Backoff
 from ray_sched.core.runs.events import KeysExist, TriggerArrived
 from ray_sched.core.runs.requests import DagRequest, RunRequest
 from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 
-FIRST_BACKOFF_S: Final = 0.002
-"""The first backoff between two reads of the missing store keys. Each further one is twice as long."""
-LONGEST_BACKOFF_S: Final = 0.1
-"""The longest backoff between two reads, unless a read itself takes longer."""
+BACKOFF: Final = Backoff(0.002, 0.1)
+"""The delays between reads of the missing store keys. A slow read makes the next delay as long as itself."""
 
 MAX_WAITING: Final = 100_000
 
@@ -53,7 +52,7 @@ class MissingKeys:
         self._lock = threading.Lock()
         self._requests: list[tuple[RunRequest, frozenset[str]]] = []
         """The waiting requests, each with its missing store keys. A thread runs while there are any."""
-        self._backoff_s = FIRST_BACKOFF_S
+        self._backoff_s = BACKOFF.first_s
 
     def error_for(self, request: RunRequest, keys: Sequence[str]) -> Exception:
         """Return KeysMissingError if a request may wait for these store keys, and otherwise why it fails."""
@@ -72,7 +71,7 @@ class MissingKeys:
     def wait(self, request: RunRequest, keys: Collection[str]) -> None:
         """Let a request go on when these store keys exist, when it is cancelled, or after the time-out."""
         with self._lock:
-            self._backoff_s = FIRST_BACKOFF_S
+            self._backoff_s = BACKOFF.first_s
             if not self._requests:
                 threading.Thread(target=self._work, name="executor-keys", daemon=True).start()
             self._requests.append((request, frozenset(keys)))
@@ -82,7 +81,7 @@ class MissingKeys:
             began = time.monotonic()
             found = self._found({key for _, keys in self._requests.copy() for key in keys})
             now = time.monotonic()
-            self._backoff_s = max(min(2 * self._backoff_s, LONGEST_BACKOFF_S), now - began)
+            self._backoff_s = max(BACKOFF.next_s(self._backoff_s), now - began)
             with self._lock:
                 requests, self._requests = self._requests, []
                 for request, keys in requests:
