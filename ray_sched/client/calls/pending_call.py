@@ -11,7 +11,8 @@ call: the scheduler while it is ACCEPTED, and the client in all other states. So
 a call is in another state (`shutdown.py`).
 
 There is no final state. A result, an error or a cancellation can end a call in any state, and removes it from
-`PendingCalls`. From then on, only its future exists.
+`PendingCalls`. From then on, only its future exists. A call that wants no result ends with the reply to its
+latest send, so that reply is no event (`Sender._hand_over`).
 
 A *reply* accepts or refuses a call; an *answer* has its outcome. They race with each other and with timers,
 in several threads, so an event may come too late. The table marks these cases as STALE, and `apply` tells its
