@@ -268,7 +268,7 @@ class SchedulerActor:
 
     def whole_update(self) -> Update | None:
         """Return all that the Ingress needs after a restart or a lost update; None until that is loaded."""
-        return self._catalog.full_update()
+        return self._catalog.whole_update()
 
     def held_code(self, name: str) -> bytes | None:
         """From an executor: return code that it cannot read, because the store is down."""

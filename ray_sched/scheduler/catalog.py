@@ -9,9 +9,8 @@ import logging
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future, wait
-from functools import partial
 from typing import Any
 
 from ray_sched.cluster import names
@@ -87,23 +86,17 @@ class Catalog:
                 sent = self.ingress.ask("learn", self.updates.snapshot())
             sent.add_done_callback(self._on_sent)
 
-    def full_update(self) -> Update | None:
+    def whole_update(self) -> Update | None:
         """Return everything that the Ingress needs, or None if the catalog is not loaded yet."""
         with self.lock:
             return self.updates.snapshot() if self.is_loaded.is_set() else None
 
-    def publish(self, pins: tuple[Pin, ...] = ()) -> None:
-        """Send the changes since the last update, and wait until the Ingress has applied them."""
-        self._send(partial(self.updates.next_update, pins))
-
-    def publish_snapshot(self) -> None:
-        """Send the Ingress a snapshot, and wait until it is applied."""
-        self._send(self.updates.snapshot)
-
-    def _send(self, make_update: Callable[[], Update]) -> None:
+    def publish(self, pins: tuple[Pin, ...] = (), *, as_snapshot: bool = False) -> None:
+        """Send the changes since the last update, or everything. Wait until the Ingress has applied that."""
         if self.is_loaded.is_set():
             with self.lock:
-                sent = self.ingress.ask("learn", make_update())
+                update = self.updates.snapshot() if as_snapshot else self.updates.next_update(pins)
+                sent = self.ingress.ask("learn", update)
             wait([sent], self._answer_timeout_s)
             self._on_sent(sent)
 

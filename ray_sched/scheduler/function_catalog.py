@@ -236,7 +236,7 @@ class FunctionCatalog:
     def _publish_all(self) -> None:
         """Send the Ingress a snapshot, with the present kinds and settings. Wait until it is applied."""
         self.read_settings()
-        self._catalog.publish_snapshot()
+        self._catalog.publish(as_snapshot=True)
 
     # --- deployed functions ---
 
