@@ -1,11 +1,11 @@
 """The Scheduler actor, which owns the functions, DAGs and apps of a group.
 
-The Ingress forwards the requests of clients to it (`request`). The parts in `scheduler/` do the
-work. They wait in the caller's thread. Python programs can also call the actor through its handle: see
-`scheduler/handle_methods.py`.
+Each request of a client has a method here, such as `on_create_dag`. `IngressLoop._request_table` maps the
+wire messages to these methods. The parts in `scheduler/` do the work, and block the calling thread.
 
-Those methods make it an async actor. They have an event loop of their own, so other requests do not queue
-behind them. All other methods share the default loop. Requests do their blocking work in `Threads`.
+Python programs can also call the actor through its handle: see `scheduler/handle_methods.py`. The handle's
+methods have an event loop of their own, so other requests do not queue behind them. All other methods share
+the default loop. Requests do their blocking work in `Threads`.
 
 Do not add a second concurrency group. In Ray 2.61, a group's thread that begins late runs the event loop of
 the next group, and its own group never answers.
@@ -17,14 +17,13 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import ray
-import zmq
 
 from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Threads, Worker
@@ -38,35 +37,57 @@ from ray_sched.config import Config
 from ray_sched.core.catalog.members import Roster
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.stats.history import serving
-from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
+from ray_sched.errors import NoResourcesError, RaySchedError
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.apps_pb2 import AppRequest
-from ray_sched.wire.codec import OK, WANTS_REASON, Reply, check_texts, parse, parse_text, refusal
-from ray_sched.wire.curve import Keys
-from ray_sched.wire.message_types import CATCH_UP
-from ray_sched.wire.sockets import new_context
+from ray_sched.wire.codec import OK, Reply, check_texts, parse, parse_text, refusal
+from ray_sched.wire.shared_pb2 import StringSet
 
 if TYPE_CHECKING:
     from ray_sched.scheduler.handle_methods import HandleMethods
 
 log = logging.getLogger(__name__)
 
+M = TypeVar("M")
+
 LOAD_RETRY_S: Final = 1.0
 _THREADS: Final = {"functions": 8, "lists": 8, "dags": 32, "deletes": 8, "peers": 8, "apps": 8}
 """The number of threads for each kind of request, so that slow ones do not delay other kinds."""
-_KIND_OF_PORT: Final = {
-    ports.FUNCTION_CREATE: "functions",
-    ports.LIST: "lists",
-    ports.DAG_CREATE: "dags",
-    ports.DAG_DELETE: "deletes",
-    ports.FUNCTION_CALL: "apps",
-}
 MAX_OPEN: Final = 1_000_000
 """The most open calls of methods in each event loop. Further ones wait in Ray."""
-CATCH_UP_S: Final = 1.0
-"""A dead member delays each change by this time, until it has missed its gossip."""
+
+
+def _request(
+    threads: str, read: Callable[[bytes], M]
+) -> Callable[[Callable[[SchedulerActor, M], Reply]], Callable[..., Awaitable[Reply]]]:
+    """Make a method answer a client's request, in these `_THREADS`. An error becomes a refusal.
+
+    The Ingress calls the method with `(body, deadline, request_id)`. `read` parses the body in this process:
+    in any thread of the Ingress, parsing and pickling a large message would hold the GIL and delay all calls.
+    After `deadline` (monotonic seconds) the Ingress has refused the request, so the method is not run.
+    """
+
+    def decorate(method: Callable[[SchedulerActor, M], Reply]) -> Callable[..., Awaitable[Reply]]:
+        def answer(self: SchedulerActor, body: bytes, deadline: float, request_id: str) -> Reply:
+            with serving(request_id):
+                try:
+                    if time.monotonic() > deadline:
+                        raise NoResourcesError("the request reached the scheduler too late: try again")
+                    return method(self, read(body))
+                except RaySchedError as error:
+                    return refusal(error)
+                except Exception as error:
+                    log.exception("a request failed")
+                    return refusal(error)
+
+        async def call(self: SchedulerActor, body: bytes, deadline: float, request_id: str = "") -> Reply:
+            return await self._requests.run(threads, answer, self, body, deadline, request_id)
+
+        call.__name__ = method.__name__  # with `wraps`, Ray would expect the arguments of `method`
+        return call
+
+    return decorate
 
 
 def _direct(method: str) -> Any:
@@ -99,7 +120,7 @@ class SchedulerActor:
         self._catalog = Catalog(config, self._kvs)
         self._functions = FunctionCatalog(config, self._kvs, self._catalog)
         self._dags = DagCatalog(config, self._catalog, self._functions)
-        self._sync = CatalogSync(self._kvs, self._catalog, self._functions, self._dags)
+        self._sync = CatalogSync(config, self._kvs, self._catalog, self._functions, self._dags)
         self._gossip = ActorClient(config.group_name, names.GOSSIP)
         self._catalog.versions.on_changed = self._announce
         self._apps = Apps(config, self._kvs, self._catalog, self._functions)
@@ -164,77 +185,51 @@ class SchedulerActor:
 
     # --- requests from clients, forwarded by the Ingress ---
 
-    async def request(self, port: int, body: bytes, deadline: float, request: str = "") -> Reply:
-        """Answer a client's request that the Ingress has forwarded."""
-        return await self._requests.run(
-            _KIND_OF_PORT[port], self._handle_request, port, body, deadline, request
-        )
-
-    def _handle_request(self, port: int, body: bytes, deadline: float, request: str) -> Reply:
-        """Carry out a request, and return its reply. `request` is its id.
-
-        After `deadline` (monotonic seconds) the Ingress has already refused the request, so it must have no
-        effect.
-        """
-        with serving(request):
-            try:
-                if time.monotonic() > deadline:
-                    raise NoResourcesError("the request reached the scheduler too late: try again")
-                return self._reply_to(port, body)
-            except RaySchedError as error:
-                return refusal(error)
-            except Exception as error:
-                log.exception("a request failed")
-                return refusal(error)
-
-    def _reply_to(self, port: int, body: bytes) -> Reply:
-        if port == ports.FUNCTION_CREATE:
-            function = parse(cb.Function, body)
-            check_texts(function, self._config.constants.max_name_bytes)
-            if function.is_resent:
-                self._functions.hold(function)
-                return OK
-            if not function.expires:
-                self._sync.catch_up()
-                self._dags.draining.wait_until_replaceable(function.name)
+    @_request("functions", partial(parse, cb.Function))
+    def on_create_function(self, function: cb.Function) -> Reply:
+        """Register a function. Code that expires, or is resent for an executor, changes no catalog."""
+        check_texts(function, self._config.constants.max_name_bytes)
+        if function.is_resent:
+            self._functions.hold(function)
+        elif function.expires:
             self._functions.create_function(function)
-            if not function.expires:
-                self._await_members()
-            return OK._replace(registered="" if function.expires else function.name)
-        elif port == ports.LIST and body == CATCH_UP:
-            self._sync.catch_up()
-            self._apps.follow_primary()
-            return Reply(b"")
-        elif port == ports.LIST:
-            prefix = parse_text("prefix", body)
-            listed = self._functions.list_functions(prefix)
-            return Reply(shared_pb2.StringSet(keys=listed).SerializeToString())
-        elif port == ports.DAG_CREATE:
-            dag = parse(cb.Dag, body)
-            replicas, replace = dag.num_replicas, dag.replace
-            dag.ClearField("num_replicas")
-            dag.ClearField("replace")
-            self._sync.catch_up()
-            self._dags.create_dag(dag, replicas, replace)
-            self._await_members()
-        elif port == ports.DAG_DELETE:
-            self._sync.catch_up()
-            self._dags.delete_dag(parse_text("DAG name", body))
-            self._await_members()
-        elif port == ports.FUNCTION_CALL:
-            request = parse(AppRequest, body)
-            if request.action == AppRequest.REMOVE:  # it may name a function that another group's DAG needs
-                self._sync.catch_up()
-            releases = self._apps.carry_out(request)
-            if request.action == AppRequest.REMOVE:
-                self._await_members()
-            return Reply(releases.SerializeToString())
         else:
-            raise BadMessageError(f"port {port} does not accept requests")
+            with self._sync.synchronized():
+                self._dags.draining.wait_until_replaceable(function.name)
+                self._functions.create_function(function)
+            return OK._replace(registered=function.name)
         return OK
 
-    def _await_members(self) -> None:
-        _await_catch_up(self._catalog.roster.members, Keys.of_group(self._config.security.curve))
+    @_request("lists", partial(parse_text, "prefix"))
+    def on_list_functions(self, prefix: str) -> Reply:
+        return Reply(StringSet(keys=self._functions.list_functions(prefix)).SerializeToString())
+
+    @_request("dags", partial(parse, cb.Dag))
+    def on_create_dag(self, dag: cb.Dag) -> Reply:
+        """Create a DAG. Reply when its functions are pinned, and the Ingress accepts its calls."""
+        with self._sync.synchronized():
+            self._dags.create_dag(dag, dag.num_replicas, dag.replace)
+        return OK
+
+    @_request("deletes", partial(parse_text, "DAG name"))
+    def on_delete_dag(self, name: str) -> Reply:
+        with self._sync.synchronized():
+            self._dags.delete_dag(name)
+        return OK
+
+    @_request("apps", partial(parse, AppRequest))
+    def on_app_request(self, request: AppRequest) -> Reply:
+        """Deploy, roll back, remove or list apps. Reply with `AppReleases`."""
+        # A removal may name a function that another group's DAG needs.
+        with self._sync.synchronized() if request.action == AppRequest.REMOVE else nullcontext():
+            return Reply(self._apps.carry_out(request).SerializeToString())
+
+    @_request("lists", lambda body: None)
+    def on_catch_up(self, _: None) -> Reply:
+        """Reply when the functions, DAGs and apps that other groups have changed are known here."""
+        self._sync.catch_up()
+        self._apps.follow_primary()
+        return Reply(b"")
 
     # --- for Python programs that have the actor handle ---
 
@@ -348,24 +343,3 @@ def _logged_if_failed() -> Iterator[None]:
         yield
     except RaySchedError as error:
         log.warning("the functions and DAGs may be out of date: %s", error)
-
-
-def _await_catch_up(members: Sequence[str], keys: Keys | None) -> None:
-    """Return when each of these members has read the store's changes, or after `CATCH_UP_S`.
-
-    So a program can register a function at one member, and another one can call it at any member right away,
-    as behind a load balancer. A member that does not answer in time catches up later, through Gossip.
-    """
-    if not members:
-        return
-    deadline = time.monotonic() + CATCH_UP_S
-    with new_context() as context, ExitStack() as opened, suppress(zmq.ZMQError):
-        sockets = [opened.enter_context(context.socket(zmq.REQ)) for _ in members]
-        for member, socket in zip(members, sockets, strict=True):
-            socket.linger = 0
-            if keys is not None:
-                keys.connect(socket, ports.LIST)
-            socket.connect(ports.tcp(member, ports.LIST))
-            socket.send_multipart([CATCH_UP, WANTS_REASON])
-        for socket in sockets:
-            socket.poll(max(0, int(1000 * (deadline - time.monotonic()))))

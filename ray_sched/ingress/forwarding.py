@@ -24,9 +24,9 @@ from ray_sched.wire import ports
 from ray_sched.wire.codec import Reply, error_name, refusal
 
 MAX_FORWARDED: Final = 512
-"""The most unanswered requests of each kind. Further ones are refused at once."""
+"""The most unanswered requests of each port. Further ones are refused at once."""
 MAX_FORWARDED_BYTES: Final = 512 * 2**20
-"""The limit for the size of the unanswered requests of each kind."""
+"""The limit for the size of the unanswered requests of each port."""
 MAX_REPORTS: Final = 64
 """The most unanswered requests for reports."""
 FLUSH_S: Final = 0.01
@@ -36,9 +36,7 @@ RETRY_S: Final = 0.2
 MAX_EVENTS: Final = 50_000
 """The most events that wait while the Policy does not answer. The oldest are dropped."""
 REQUEST_THREADS: Final = 32
-"""Threads for each kind of request, so that slow ones do not delay other kinds."""
-PORTS: Final = (ports.FUNCTION_CREATE, ports.LIST, ports.DAG_CREATE, ports.DAG_DELETE, ports.FUNCTION_CALL)
-"""The ports whose requests the Scheduler answers."""
+"""Threads for each port, so that slow requests do not delay those of other ports."""
 
 LoopMailbox = Mailbox[Callable[[float], None]]
 
@@ -85,7 +83,7 @@ class RequestForwarding:
         self._mailbox = mailbox
         self._counts = counts
         self._answer = answer
-        self._kinds = {port: _PortRequests(port) for port in PORTS}
+        self._by_port = {port: _PortRequests(port) for port in ports.REQUEST_PORTS}
         self._history = history
         self._on_registered = on_registered
         self._ids = RequestIds()
@@ -96,25 +94,28 @@ class RequestForwarding:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def forward(self, port: int, body: bytes, peer: Peer, now: float) -> None:
-        """Forward a request; the reply goes out later. Raises NoResourcesError if too many are unanswered."""
-        kind, size = self._kinds[port], len(body)
-        if not kind.has_capacity(size):
+    def forward(self, method: str, port: int, body: bytes, peer: Peer, now: float) -> None:
+        """Call a method of the Scheduler with a request's unparsed body. The reply goes out later.
+
+        Raises NoResourcesError if too many requests of this port are unanswered.
+        """
+        pending, size = self._by_port[port], len(body)
+        if not pending.has_capacity(size):
             raise NoResourcesError(
-                f"the scheduler has {kind.unanswered} pending requests of this type: try again"
+                f"the scheduler has {pending.unanswered} pending requests of this type: try again"
             )
         request = Forwarded(peer, now + self._timeout_s, self._ids.next())
         self._note(request.id, now, "a request arrived on port {}, and was forwarded to the Scheduler", port)
         self._counts["forwarded"] += 1
         self._waiting[request.id] = request
-        kind.unanswered += 1
-        kind.bytes += size
+        pending.unanswered += 1
+        pending.bytes += size
 
         def answered(reply: Reply | None, error: BaseException | None) -> None:
-            self._mailbox.put(lambda now: self._answered(request, kind, size, reply, error, now))
+            self._mailbox.put(lambda now: self._answered(request, pending, size, reply, error, now))
 
         # The worker always has capacity, because `MAX_FORWARDED` is smaller than its limit.
-        kind.worker.ask(self._scheduler, "request", (port, body, request.deadline, request.id), answered)
+        pending.worker.ask(self._scheduler, method, (body, request.deadline, request.id), answered)
 
     def sweep(self, now: float) -> None:
         """Refuse the requests that have waited too long."""
@@ -124,20 +125,20 @@ class RequestForwarding:
             self._reply(request, refusal(NoResourcesError(reason)), now)
 
     def close(self) -> None:
-        for kind in self._kinds.values():
-            kind.worker.close()
+        for pending in self._by_port.values():
+            pending.worker.close()
 
     def _answered(
         self,
         request: Forwarded,
-        kind: _PortRequests,
+        pending: _PortRequests,
         size: int,
         reply: Reply | None,
         error: BaseException | None,
         now: float,
     ) -> None:
-        kind.unanswered -= 1
-        kind.bytes -= size
+        pending.unanswered -= 1
+        pending.bytes -= size
         if reply is not None and reply.registered:
             self._on_registered(reply.registered)
         if self._waiting.pop(request.id, None) is None:  # it timed out before

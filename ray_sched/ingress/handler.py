@@ -54,7 +54,6 @@ from ray_sched.ingress.dag_drain import DrainSearch
 from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.executor_updates import ExecutorUpdates
 from ray_sched.ingress.forwarding import EventForwarding
-from ray_sched.ingress.held_requests import Handle
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.job_handler import InLoop, JobHandler, JobOutside
 from ray_sched.ingress.journal_writer import JournalWriter
@@ -455,16 +454,8 @@ class CallHandler:
             count_refusal(self._counts, reply)
         self._outside.reply(peer, reply)
 
-    def list_or(self, forward: Handle) -> Handle:
-        """Return the handler of list requests. Clients of 0.2 also use these to ask which calls are open."""
-
-        def list_open(body: bytes, peer: Peer, now: float) -> bytes:
-            return self.requests.list_open(parse_text("prefix", body).removeprefix(RESULTS).split("\0"), now)
-
-        own = self.startup.when_serving(list_open)
-        return lambda body, peer, now: (own if body.startswith(RESULTS.encode()) else forward)(
-            body, peer, now
-        )
+    def on_list_pending(self, body: bytes, peer: Peer, now: float) -> bytes:
+        return self.requests.list_open(parse_text("prefix", body).removeprefix(RESULTS).split("\0"), now)
 
     # --- what other actors know ---
 

@@ -3,9 +3,13 @@
 One thread owns the sockets, the table of executors and the queue. Other threads only put functions into its
 mailbox.
 
-- Calls are handled here (`CallHandler`).
-- Other requests are forwarded to the Scheduler, and their replies come later.
-- Statuses and answers to pins are applied here, and forwarded to the Policy.
+`_request_table` says who answers each request:
+
+- Calls and jobs are handled here (`CallHandler`).
+- Requests about functions, DAGs and apps go to a method of the Scheduler, and their replies come later.
+
+`_listen` has the messages without a reply. Statuses and answers to pins are applied here, and forwarded to
+the Policy.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import zmq
 
@@ -28,7 +32,7 @@ from ray_sched.cluster import names
 from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.cluster.metrics_publisher import metrics_enabled
 from ray_sched.config import Config
-from ray_sched.core.calls.destination import SHARED_VALUES, Destination
+from ray_sched.core.calls.destination import RESULTS, SHARED_VALUES, Destination
 from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.placement.executor import Address
@@ -43,6 +47,7 @@ from ray_sched.ingress.local_peers import LocalPeers
 from ray_sched.ingress.mailbox import Mailbox
 from ray_sched.ingress.request_ports import (
     KEEP_ALIVE_PROBES,
+    AnyReply,
     Connections,
     Counts,
     Handlers,
@@ -89,6 +94,20 @@ SMALL: Final = frozenset(port.number for port in ports.SCHEDULER if port.is_smal
 PORT_HOLDERS: Final = "another ray_sched or Cloudburst scheduler on this address"
 
 
+class _Entry(NamedTuple):
+    """A request: how the Ingress recognizes it, and who answers it."""
+
+    port: int
+    handler: Handle | str
+    """A function that runs in the loop, or the name of a method of `SchedulerActor`."""
+    type: bytes = b""
+    """The second frame of a native request: see `wire/message_types.py`."""
+    prefix: bytes = b""
+    body: bytes | None = None
+    """A request without a type has the first entry of its port whose `prefix` and `body` match."""
+    needs_primary: bool = False
+
+
 class IngressLoop:
     def __init__(self, config: Config, on_failure: Callable[[], None], is_restart: bool = False) -> None:
         """Bind all ports. Raises PortTakenError, ConfigError.
@@ -111,6 +130,8 @@ class IngressLoop:
 
         self._state_requested_at = float("-inf")
         self._versions = str(Versions.here())
+        self._store_address = config.kvs_host.encode()
+        """The reply to each connect request."""
         self._stopping = threading.Event()
         self._has_written_jobs = False
         self._turns = Histogram("turn")
@@ -225,49 +246,74 @@ class IngressLoop:
         yield Sample("waiting_calls", self.calls.waiting_calls)
         yield from self.calls.jobs.samples(time.monotonic())
 
-    # --- the loop ---
+    # --- who handles which message ---
+
+    def _request_table(self) -> list[_Entry]:
+        """Return all requests of the wire protocol. `when_serving` defers one until the start is over."""
+        requests, jobs, when_serving = self.calls.requests, self.calls.jobs, self.calls.startup.when_serving
+        native = partial(_Entry, ports.FUNCTION_CALL)
+        # A call's acceptance comes with the next sweep, unless it waits for the start or for the disk.
+        submit = self._held.following(requests.on_submit) if self._config.kvs.path else requests.on_submit
+        return [
+            _Entry(ports.CONNECT, self._on_program, prefix=PROGRAM),
+            _Entry(ports.CONNECT, self._on_goodbye, prefix=GOODBYE),
+            _Entry(ports.CONNECT, self._on_native_connect, body=WANTS_REASON),
+            _Entry(ports.CONNECT, lambda *_: self._store_address),
+            _Entry(ports.FUNCTION_CREATE, "on_create_function"),
+            _Entry(ports.FUNCTION_CALL, when_serving(requests.on_call)),
+            _Entry(ports.LIST, when_serving(self.calls.on_list_pending), prefix=RESULTS.encode()),
+            _Entry(ports.LIST, "on_catch_up", body=message_types.CATCH_UP),
+            _Entry(ports.LIST, "on_list_functions"),
+            _Entry(ports.DAG_CREATE, "on_create_dag"),
+            _Entry(ports.DAG_CALL, when_serving(requests.on_dag_call)),
+            _Entry(ports.DAG_DELETE, "on_delete_dag"),
+            native(when_serving(submit, self._held.following), message_types.SUBMIT),
+            native(when_serving(requests.on_cancellation), message_types.CANCELLATION),
+            native(when_serving(requests.on_credit), message_types.CREDIT),
+            native(when_serving(requests.on_confirmation), message_types.CONFIRMATION),
+            native(when_serving(requests.on_lookup), message_types.LOOKUP),
+            native(when_serving(requests.on_locate), message_types.LOCATE),
+            native(when_serving(requests.on_release), message_types.RELEASE),
+            native(when_serving(jobs.on_history), message_types.READ_HISTORY),
+            native(when_serving(jobs.on_uses), message_types.USES),
+            native(when_serving(jobs.on_list), message_types.LIST_JOBS, needs_primary=True),
+            native(when_serving(jobs.on_retry), message_types.RETRY, needs_primary=True),
+            native(when_serving(jobs.on_run_now), message_types.RUN_NOW, needs_primary=True),
+            native(when_serving(jobs.on_schedule), message_types.SCHEDULE, needs_primary=True),
+            native(when_serving(jobs.on_unschedule), message_types.UNSCHEDULE, needs_primary=True),
+            native(when_serving(jobs.on_list_schedules), message_types.LIST_SCHEDULES, needs_primary=True),
+            native(when_serving(jobs.on_limit), message_types.SET_LIMIT, needs_primary=True),
+            native(when_serving(jobs.on_pause), message_types.SET_PAUSE, needs_primary=True),
+            native(when_serving(jobs.on_list_pauses), message_types.LIST_PAUSES, needs_primary=True),
+            native("on_app_request", message_types.APPS, needs_primary=True),
+            native(self._reports.forward, message_types.REPORT),
+        ]
+
+    def _handler_of(self, entry: _Entry) -> Handle:
+        if entry.needs_primary and self._config.join:
+            return partial(member_rules.refuse, self._config.join)
+        handle = entry.handler
+        if isinstance(handle, str):
+            handle = partial(self._forwarding.forward, handle, entry.port)
+        # Native clients are notified while a reply takes long. For calls, the table decides that.
+        return handle if entry.type in (b"", message_types.SUBMIT) else self._held.following(handle)
 
     def _serve(self, port: int, socket: Socket) -> None:
         """Handle the requests of a port."""
-        requests, jobs, when_serving = self.calls.requests, self.calls.jobs, self.calls.startup.when_serving
-        forward = partial(self._forwarding.forward, port)
-        handlers: dict[int, Handle] = {
-            ports.CONNECT: self._on_connect,
-            ports.FUNCTION_CALL: when_serving(requests.on_call),
-            ports.DAG_CALL: when_serving(requests.on_dag_call),
-            ports.LIST: self.calls.list_or(forward),
-        }
-        typed: dict[bytes, Handle] = {
-            message_types.CANCELLATION: when_serving(requests.on_cancellation),
-            message_types.CREDIT: when_serving(requests.on_credit),
-            message_types.CONFIRMATION: when_serving(requests.on_confirmation),
-            message_types.LOOKUP: when_serving(requests.on_lookup),
-            message_types.LIST_JOBS: when_serving(jobs.on_list),
-            message_types.RETRY: when_serving(jobs.on_retry),
-            message_types.RUN_NOW: when_serving(jobs.on_run_now),
-            message_types.SCHEDULE: when_serving(jobs.on_schedule),
-            message_types.UNSCHEDULE: when_serving(jobs.on_unschedule),
-            message_types.LIST_SCHEDULES: when_serving(jobs.on_list_schedules),
-            message_types.READ_HISTORY: when_serving(jobs.on_history),
-            message_types.SET_LIMIT: when_serving(jobs.on_limit),
-            message_types.SET_PAUSE: when_serving(jobs.on_pause),
-            message_types.LIST_PAUSES: when_serving(jobs.on_list_pauses),
-            message_types.USES: when_serving(jobs.on_uses),
-            message_types.LOCATE: when_serving(requests.on_locate),
-            message_types.RELEASE: when_serving(requests.on_release),
-            message_types.APPS: forward,
-            message_types.REPORT: self._reports.forward,
-        }
-        if self._config.join:
-            typed |= dict.fromkeys(member_rules.OF_PRIMARY, partial(member_rules.refuse, self._config.join))
-        typed = {name: self._held.following(handle) for name, handle in typed.items()}
-        # A call's acceptance comes with the next sweep, unless it waits for the start or for the disk.
-        submit = self._held.following(requests.on_submit) if self._config.kvs.path else requests.on_submit
-        typed[message_types.SUBMIT] = when_serving(submit, self._held.following)
+        entries = [entry for entry in self._request_table() if entry.port == port]
+        typed = {entry.type: self._handler_of(entry) for entry in entries if entry.type}
+        *special, (_, usual) = [(entry, self._handler_of(entry)) for entry in entries if not entry.type]
+
+        def by_body(body: bytes, peer: Peer, now: float) -> AnyReply | None:
+            for entry, handle in special:
+                if body.startswith(entry.prefix) and entry.body in (None, body):
+                    return handle(body, peer, now)
+            return usual(body, peer, now)
+
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # so that replies to peers that are gone are counted
         handler = partial(
-            request_handler, handlers.get(port, forward), self._limit(port), self.counts, self.counts.drop,
-            self.calls.before_replies, typed=typed if port == ports.FUNCTION_CALL else {},
+            request_handler, by_body if special else usual, self._limit(port), self.counts, self.counts.drop,
+            self.calls.before_replies, typed=typed,
         )  # fmt: skip
         take: Take = take_request
         if port == ports.CONNECT:
@@ -289,31 +335,19 @@ class IngressLoop:
 
     def _listen(self, port: int, socket: Socket) -> None:
         """Handle the messages that are pushed to a port."""
-        if port == ports.STATUS:
-            self._listen_to_executors(socket)
-            return
+        requests, when_serving = self.calls.requests, self.calls.startup.pushed_when_serving
         handlers: dict[int, Callable[[bytes, float], None]] = {
-            ports.CALL_QUEUE: self.calls.startup.pushed_when_serving(self.calls.requests.on_queued_call),
+            ports.CALL_QUEUE: when_serving(requests.on_queued_call),
+            ports.STATUS: partial(self.executors.on_status, is_over_tcp=True),
             ports.SCHEDULER_UPDATE: self._on_scheduler_update,
             ports.PIN_ACCEPT: self.executors.on_pin_accept,
-            ports.CONTINUATION: self.calls.startup.pushed_when_serving(self.calls.requests.on_continuation),
+            ports.CONTINUATION: when_serving(requests.on_continuation),
         }
-        self._add(
-            socket, push_handler(port, handlers[port], self._limit(port), self.counts, self.counts.drop)
-        )
-
-    def _listen_to_executors(self, socket: Socket) -> None:
-        """Handle statuses, and what happens to the ports of Cloudburst executors."""
-        executors, port = self.executors, ports.STATUS
-
-        def on_ports(events: Socket, now: float) -> bool:
-            executors.follow_ports(now)
-            return False
-
         limits = self._limit(port), self.counts, self.counts.drop
-        self._add(self.out.ports.events, on_ports)
-        self._add(socket, push_handler(port, partial(executors.on_status, is_over_tcp=True), *limits))
-        self._listen_locally(port, push_handler(port, executors.on_status, *limits, None))
+        if port == ports.STATUS:
+            self._add(self.out.ports.events, self._on_executor_ports)
+            self._listen_locally(port, push_handler(port, self.executors.on_status, *limits, None))
+        self._add(socket, push_handler(port, handlers[port], *limits))
 
     def _bound(self, port: ports.Port) -> Socket:
         return bind(
@@ -334,6 +368,8 @@ class IngressLoop:
         if port in SMALL:
             return Limit(self._config.constants.max_control_bytes)
         return Limit(self._config.scheduler.max_message_bytes, "scheduler.max_message_bytes")
+
+    # --- the loop ---
 
     def _run(self) -> None:
         next_sweep = next_tick = next_flush = 0.0
@@ -421,26 +457,27 @@ class IngressLoop:
 
     # --- requests ---
 
-    def _on_connect(self, body: bytes, peer: Peer, now: float) -> Reply | None:
-        """Reply with the address of the key-value store. The request may say that a program runs or ends."""
-        reply = Reply(self._config.kvs_host.encode())
-        if body.startswith(PROGRAM):
-            # the connection's number may be in use again
-            self._on_connections_closed(self._connections.events, now)
-            words = parse_text("program", body).removeprefix(PROGRAM.decode()).split(" ", 2)
-            if len(words) < 3:
-                raise BadMessageError(
-                    "a client announcement needs an id, an address and a name, separated by spaces"
-                )
-            id, address, name = words
-            self.calls.on_program(id, address, name, self._connections.latest, now)
-        elif body.startswith(GOODBYE):
-            self.calls.on_goodbye(parse_text("program", body).removeprefix(GOODBYE.decode()), now)
-        if body == WANTS_REASON:
-            socket, envelope, _ = peer
-            self.reply((socket, envelope, True), reply._replace(reason=self._about()))
-            return None
-        return reply
+    def _on_program(self, body: bytes, peer: Peer, now: float) -> AnyReply:
+        """Note that a client's program runs, and which connection it has."""
+        # the connection's number may be in use again
+        self._on_connections_closed(self._connections.events, now)
+        words = parse_text("program", body).removeprefix(PROGRAM.decode()).split(" ", 2)
+        if len(words) < 3:
+            raise BadMessageError(
+                "a client announcement needs an id, an address and a name, separated by spaces"
+            )
+        id, address, name = words
+        self.calls.on_program(id, address, name, self._connections.latest, now)
+        return self._store_address
+
+    def _on_goodbye(self, body: bytes, peer: Peer, now: float) -> AnyReply:
+        self.calls.on_goodbye(parse_text("program", body).removeprefix(GOODBYE.decode()), now)
+        return self._store_address
+
+    def _on_native_connect(self, body: bytes, peer: Peer, now: float) -> None:
+        """Reply with a second frame, which describes the group."""
+        socket, envelope, _ = peer
+        self.reply((socket, envelope, True), Reply(self._store_address, self._about()))
 
     def _about(self) -> str:
         """Return what the group tells a client about itself."""
@@ -485,6 +522,10 @@ class IngressLoop:
     def _on_connections_closed(self, events: Socket, now: float) -> bool:
         for connection in self._connections.closed():
             self.calls.programs.closed(connection, now)
+        return False
+
+    def _on_executor_ports(self, events: Socket, now: float) -> bool:
+        self.executors.follow_ports(now)
         return False
 
     def reply(self, peer: Peer, reply: Reply) -> None:

@@ -5,26 +5,11 @@ A joined group forwards no call. It refuses the request, and names the primary.
 
 from __future__ import annotations
 
-from typing import Final, NoReturn
+from typing import NoReturn
 
 from ray_sched.core.calls.call import Header
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.errors import NotPrimaryError
-from ray_sched.wire import message_types
-
-OF_PRIMARY: Final = (
-    message_types.LIST_JOBS,
-    message_types.RETRY,
-    message_types.RUN_NOW,
-    message_types.SCHEDULE,
-    message_types.UNSCHEDULE,
-    message_types.LIST_SCHEDULES,
-    message_types.SET_LIMIT,
-    message_types.SET_PAUSE,
-    message_types.LIST_PAUSES,
-    message_types.APPS,
-)
-"""The requests that only the primary takes."""
 
 
 def refuse(primary: str, *request: object) -> NoReturn:

@@ -8,8 +8,14 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterable
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Final
 
+import zmq
+
+from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.identity import store_identity
@@ -17,16 +23,25 @@ from ray_sched.scheduler.catalog import Catalog
 from ray_sched.scheduler.catalog_versions import DAG, FUNCTION, Item
 from ray_sched.scheduler.dag_catalog import DagCatalog
 from ray_sched.scheduler.function_catalog import FunctionCatalog
+from ray_sched.wire import ports
+from ray_sched.wire.codec import WANTS_REASON
+from ray_sched.wire.curve import Keys
+from ray_sched.wire.message_types import CATCH_UP
+from ray_sched.wire.sockets import new_context
 
 log = logging.getLogger(__name__)
+
+CATCH_UP_S: Final = 1.0
+"""A dead member delays each change by this time, until it has missed its gossip."""
 
 
 class CatalogSync:
     """Reads the changes of other groups. Thread-safe. Methods wait for the store, and raise its errors."""
 
     def __init__(
-        self, kvs: KvsClient, catalog: Catalog, functions: FunctionCatalog, dags: DagCatalog
+        self, config: Config, kvs: KvsClient, catalog: Catalog, functions: FunctionCatalog, dags: DagCatalog
     ) -> None:
+        self._config = config
         self._kvs = kvs
         self._catalog = catalog
         self._versions = catalog.versions
@@ -61,6 +76,13 @@ class CatalogSync:
             if self._error is not None:
                 raise self._error
 
+    @contextmanager
+    def synchronized(self) -> Iterator[None]:
+        """Catch up before a change of the catalog. If the change succeeds, let the other members catch up."""
+        self.catch_up()
+        yield
+        _await_catch_up(self._catalog.roster.members, Keys.of_group(self._config.security.curve))
+
     def learn_dags(self, names: Iterable[str]) -> None:
         """Look up the DAGs that a peer has. Those of older schedulers have no versions."""
         if unknown := [name for name in names if name and not self._catalog.registry.has_dag(name)]:
@@ -94,3 +116,24 @@ class CatalogSync:
             self._dags.store_again()
         updates.store_id = identity
         self._catalog.publish()
+
+
+def _await_catch_up(members: Sequence[str], keys: Keys | None) -> None:
+    """Return when each of these members has read the store's changes, or after `CATCH_UP_S`.
+
+    So a program can register a function at one member, and another one can call it at any member right away,
+    as behind a load balancer. A member that does not answer in time catches up later, through Gossip.
+    """
+    if not members:
+        return
+    deadline = time.monotonic() + CATCH_UP_S
+    with new_context() as context, ExitStack() as opened, suppress(zmq.ZMQError):
+        sockets = [opened.enter_context(context.socket(zmq.REQ)) for _ in members]
+        for member, socket in zip(members, sockets, strict=True):
+            socket.linger = 0
+            if keys is not None:
+                keys.connect(socket, ports.LIST)
+            socket.connect(ports.tcp(member, ports.LIST))
+            socket.send_multipart([CATCH_UP, WANTS_REASON])
+        for socket in sockets:
+            socket.poll(max(0, int(1000 * (deadline - time.monotonic()))))

@@ -85,8 +85,8 @@ class DagCatalog:
         replicas = num_replicas or self._default_replicas
         check_new_name("a DAG", dag.name)
         program = dag.program[:ID_LENGTH]
-        dag.ClearField("program")
-        dag.ClearField("generation")
+        for field in ("num_replicas", "replace", "program", "generation"):  # not a part of the stored DAG
+            dag.ClearField(field)
         try:
             self._catalog.wait_until_loaded()
             self.draining.advance()  # this may free executors

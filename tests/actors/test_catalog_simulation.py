@@ -96,7 +96,7 @@ class Member:
         self.catalog = Catalog(config, kvs)
         self.functions = FunctionCatalog(config, kvs, self.catalog)
         self.dags = DagCatalog(config, self.catalog, self.functions)
-        self.sync = CatalogSync(kvs, self.catalog, self.functions, self.dags)
+        self.sync = CatalogSync(config, kvs, self.catalog, self.functions, self.dags)
         self.catalog.roster = Roster(frozenset([OWN_STORE, *HOSTS]), is_member=True)
         self.catalog.versions.read()
         self.sync.load()

@@ -14,7 +14,6 @@ from ray_sched.config import Config
 from ray_sched.core.pins.events import PinRequest
 from ray_sched.scheduler.catalog_store import DAG_RECORDS
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import ports
 from tests.actors import in_process
 from tests.actors.in_process import group
 from tests.addresses import module_addresses
@@ -152,7 +151,7 @@ def test_pins_that_take_longer_than_the_request_are_released(
 @pytest.mark.parametrize("expires", [False, True])
 def test_a_function_with_a_long_name_is_refused(actors: Actors, expires: bool) -> None:
     function = cb.Function(name="f" * 2000, body=b"never run", expires=expires).SerializeToString()
-    reply = actors[names.SCHEDULER].request(ports.FUNCTION_CREATE, function, math.inf)
+    reply = actors[names.SCHEDULER].on_create_function(function, math.inf)
     assert "the field 'name' has 2000 bytes: the limit is 1024" in reply.reason
 
 
@@ -162,8 +161,8 @@ def test_requests_that_arrive_after_their_deadline_have_no_effect(
     scheduler, past = actors[names.SCHEDULER], time.monotonic() - 0.001
     function = cb.Function(name="late", body=b"never run").SerializeToString()
     for reply in (
-        scheduler.request(ports.DAG_CREATE, dag("dag", FUNCTION).SerializeToString(), past),
-        scheduler.request(ports.FUNCTION_CREATE, function, past),
+        scheduler.on_create_dag(dag("dag", FUNCTION).SerializeToString(), past),
+        scheduler.on_create_function(function, past),
     ):
         assert cb.GenericResponse.FromString(reply.body).error == cb.NO_RESOURCES
     pinned = actors[names.POLICY].pin_dag("dag", [PinRequest(FUNCTION)], past)

@@ -72,7 +72,7 @@ class Forwarders:
         return future
 
     def forward(self, port: int = PORT, now: float = 100.0) -> None:
-        self.requests.forward(port, b"a request", PEER, now)
+        self.requests.forward("on_create_dag", port, b"a request", PEER, now)
 
     def forwarded(self, number: int) -> None:
         """Wait until the actor has this many calls."""
@@ -119,9 +119,9 @@ def test_each_request_gets_one_reply_and_has_an_id_under_which_its_end_is_found(
     for _ in range(4):
         ingress.forward()
     ingress.forwarded(4)
-    assert {call[0] for call in ingress.calls} == {"request"}
-    assert [call[1][:3] for call in ingress.calls] == [(PORT, b"a request", 100.0 + REQUEST_TIMEOUT_S)] * 4
-    ids = [arguments[3] for _, arguments in ingress.calls]
+    assert {call[0] for call in ingress.calls} == {"on_create_dag"}
+    assert [call[1][:2] for call in ingress.calls] == [(b"a request", 100.0 + REQUEST_TIMEOUT_S)] * 4
+    ids = [arguments[2] for _, arguments in ingress.calls]
     assert len(set(ids)) == 4
     ingress.answer(0, 100.1)
     ingress.answer(1, 100.2, refusal(NoResourcesError("none")))

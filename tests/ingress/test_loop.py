@@ -8,12 +8,15 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import zmq
 
+from ray_sched.actors.scheduler import SchedulerActor
+from ray_sched.cluster import names
+from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.config import Config
 from ray_sched.core.calls.effects import Write
 from ray_sched.core.catalog.updates import Update
@@ -24,8 +27,8 @@ from ray_sched.ingress.executor_updates import DEPART_FLUSH_MS
 from ray_sched.ingress.result_writer import ResultWriter
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, ports
-from ray_sched.wire.codec import WANTS_REASON, WORKING
-from ray_sched.wire.message_types import LOOKUP
+from ray_sched.wire.codec import WANTS_REASON, WORKING, Reply
+from ray_sched.wire.message_types import APPS, CATCH_UP, LOOKUP
 from ray_sched.wire.sockets import HIGH_WATER_MARK
 from tests.addresses import new_address
 from tests.ingress.running_loop import CONFIG, HOST, WAIT_MS, Setting, running
@@ -52,6 +55,29 @@ def test_calls_are_accepted_without_the_scheduler(ingress: Setting) -> None:
     for port, body in CALLS.items():
         assert ingress.reply(port, body) == cb.GenericResponse(success=True, response_id="k")
     assert ingress.loop.counts["forwarded"] == 0
+
+
+def test_each_request_for_the_scheduler_reaches_its_method_unparsed(
+    ingress: Setting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def echo(actor: ActorClient, method: str, *args: bytes) -> Future[Reply]:
+        reply: Future[Reply] = Future()
+        if actor.role == names.SCHEDULER and args:
+            reply.set_result(Reply(method.encode() + args[0]))
+        return reply
+
+    monkeypatch.setattr(ActorClient, "ask", echo)
+    methods = {
+        (ports.FUNCTION_CREATE, b"\xff", WANTS_REASON): "on_create_function",
+        (ports.LIST, CATCH_UP, WANTS_REASON): "on_catch_up",
+        (ports.LIST, CATCH_UP + b"s", WANTS_REASON): "on_list_functions",
+        (ports.DAG_CREATE, b"\xff", WANTS_REASON): "on_create_dag",
+        (ports.DAG_DELETE, CATCH_UP, WANTS_REASON): "on_delete_dag",
+        (ports.FUNCTION_CALL, b"\xff", APPS): "on_app_request",
+    }
+    for (port, body, message_type), method in methods.items():
+        assert ingress.request(port, body, message_type) == [method.encode() + body, b""]
+    assert {*methods.values()} == {name for name in vars(SchedulerActor) if name.startswith("on_")}
 
 
 def test_invalid_requests_are_refused(ingress: Setting) -> None:
