@@ -7,8 +7,9 @@ The thread always has a call waiting in each executor, which fails within millis
 process dies. Executors are detached actors, so that a restarted Policy finds them by name.
 
 Each release is a further kind, for as long as the Scheduler wants it. After that, its executors leave when
-they have finished their calls. Those of a nameless release have partners (`core/placement/partners.py`), and
-so have extra executors (`core/placement/displaced_calls.py`).
+they have finished their calls. A *nameless release* runs functions with `setup` outside apps. Its executors
+reserve nothing, and share the resources of partners (`core/placement/partners.py`). So do *extra executors*,
+which take the calls that cannot share a process with running ones (`core/placement/displaced_calls.py`).
 
 A *spare* is the first executor of a release that `deploy --watch` will probably make. It saves the start of a
 process. It never takes the last place that `executor.max_count` allows.
@@ -249,7 +250,7 @@ class Executors:
             self._on_supply(new)
 
     def _is_lasting(self, kind: str) -> bool:
-        """Return whether the supply of a kind is reported while none of its executors is needed."""
+        """Return whether `on_supply` reports a kind even while none of its executors is needed."""
         return not is_nameless(kind) or self._kinds[kind].is_broken
 
     def _scale_kind(
@@ -487,7 +488,10 @@ class Executors:
     # --- nameless releases ---
 
     def _follow_nameless(self, name: str, watched: Watched, now: float) -> bool:
-        """Send an executor its functions. If it has to be replaced, end it and return False."""
+        """Tell an executor of a nameless release which functions to load.
+
+        If the executor has to be replaced, stop it instead and return False.
+        """
         assert watched.partner is not None
         state, is_alone = self._kinds.get(watched.kind), not self._watched.ready(watched.kind)
         is_lost = self._watched.is_lost(watched.partner)
@@ -662,7 +666,7 @@ class Executors:
             self._begin(name, watched)
 
     def _begin(self, name: str, watched: Watched) -> None:
-        """Let an executor work. From now on it may have calls, and is not withdrawn any more."""
+        """Tell a started executor to accept calls. From now on, its start can no longer be cancelled."""
         watched.has_begun = True
         begun = watched.handle.begin.remote().future()
         self._then(begun, lambda done: self._on_begun(name, watched, done))

@@ -177,7 +177,7 @@ class Sender:
         self._watch_offers()
 
     def _watch_offers(self) -> None:
-        """Notice a restart of the scheduler while replies are missing: a confirmation shows it."""
+        """While jobs await their replies, contact the scheduler periodically to detect its restart."""
 
         def on_timer() -> None:
             self._is_watching.release()
@@ -272,7 +272,7 @@ class Sender:
         return True
 
     def _comes_after(self, future: Future[Any], call: PendingCall) -> bool:
-        """Return whether an input was sent again after a call, or may be."""
+        """Return whether the scheduler may receive an input's call (`future`) later than `call`."""
         source = self._table.sent.get(future.id)
         return source is not None and (not source.is_accepted or source.sent_at > call.sent_at)
 
@@ -351,7 +351,7 @@ class Sender:
     def resend_code(self, call: PendingCall, error: cb.RemoteError) -> bool:
         """Send the code that an executor lacks, and then the call. Return whether the call is sent.
 
-        A call that may have run in part only helps the next one.
+        If the call may have run in part, only the code is sent, for later calls.
         """
         header = header_of(call.header)
         messages = self._renewals.code.messages(error.missing_code, header.name)
