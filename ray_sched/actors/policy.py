@@ -478,7 +478,8 @@ class PolicyActor:
     def _on_cached_keys(self, future: Future[Any]) -> None:
         error = future.exception()
         if error is not None:
-            log.warning("cannot refresh the cached keys: %s", error)
+            if not self._stopping.is_set():
+                log.warning("cannot refresh the cached keys: %s", error)
             return
         changed: dict[str, list[str]] = {}
         with self._lock:

@@ -161,7 +161,7 @@ class SchedulerActor:
                 self._worker.run(self._functions.store_held)
 
     def _clean_up(self) -> None:
-        with _logged_if_failed():
+        with _logged_if_failed(self._stopping):
             self._sync.poll()
         self._dags.follow_owners()
         self._dags.clean_up()
@@ -298,7 +298,7 @@ class SchedulerActor:
             self._follower.run(self._follow_others)
 
     def _follow_others(self) -> None:
-        with _logged_if_failed():
+        with _logged_if_failed(self._stopping):
             self._sync.catch_up()
         if self._dags.follow_owners():
             self._dags.reconcile()
@@ -338,8 +338,9 @@ class SchedulerActor:
 
 
 @contextmanager
-def _logged_if_failed() -> Iterator[None]:
+def _logged_if_failed(stopping: threading.Event) -> Iterator[None]:
     try:
         yield
     except RaySchedError as error:
-        log.warning("the functions and DAGs may be out of date: %s", error)
+        if not stopping.is_set():
+            log.warning("the functions and DAGs may be out of date: %s", error)

@@ -86,6 +86,7 @@ class Worker:
     def __init__(self, name: str, threads: int = 1, *, waiting: int = 1000) -> None:
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix=name)
         self._free = threading.Semaphore(waiting)
+        self._is_closed = False
 
     def ask(self, actor: ActorClient, method: str, args: tuple[Any, ...], on_result: OnResult) -> bool:
         """Call an actor's method, and then `on_result(result, error)`. Return as `run` does.
@@ -113,7 +114,8 @@ class Worker:
             try:
                 call()
             except Exception:
-                log.exception("a background call failed")
+                if not self._is_closed:  # an actor that stops also closes what its last call uses
+                    log.exception("a background call failed")
 
         try:
             self._pool.submit(run)
@@ -122,6 +124,7 @@ class Worker:
         return True
 
     def close(self) -> None:
+        self._is_closed = True
         self._pool.shutdown(wait=False, cancel_futures=True)
 
 

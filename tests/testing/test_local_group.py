@@ -22,6 +22,7 @@ import pytest
 
 import ray_sched
 from ray_sched import testing
+from ray_sched.scheduler.catalog_sync import CatalogSync
 from ray_sched.testing import TestGroup, local_group
 from tests.testing import tasks
 from tests.waiting import WAIT_S, eventually
@@ -207,6 +208,23 @@ def test_a_time_limit_stops_the_function_and_not_its_executor() -> None:
                 tasks.spin.options(time_limit_s=0.1)().result(WAIT_S)
             assert tasks.nested(2).result(WAIT_S) == 4
     assert tasks.seen == ["started", "interrupted"] * 2
+
+
+def test_a_stop_during_the_schedulers_clean_up_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    threads: list[threading.Thread] = []
+    has_stopped = threading.Event()
+    poll = CatalogSync.poll
+
+    def late_poll(sync: CatalogSync) -> None:
+        threads.append(threading.current_thread())
+        has_stopped.wait(WAIT_S)
+        poll(sync)
+
+    with mock.patch.object(CatalogSync, "poll", late_poll), local_group():
+        eventually(lambda: bool(threads), "the clean-up has begun")
+    has_stopped.set()
+    threads[0].join(WAIT_S)
+    assert [record.message for record in caplog.records if record.thread == threads[0].ident] == []
 
 
 def process_state() -> list[Any]:
