@@ -77,7 +77,7 @@ class Amendments:
         return True
 
     def _make_job(self, call: Call, job: Header, arguments: bytes, now: float) -> None:
-        """Turn a pending call into a job, because a new job has joined it by its idempotency key.
+        """Turn a pending call into a job, because a new job has the same idempotency key.
 
         If the call's arguments are in files of its program, it gets the job's arguments, which are equal.
         That is not possible if futures are among them: they name other calls.

@@ -45,7 +45,7 @@ class RunningFunction:
     answer: Callable[[], None] | None = field(default=None, init=False)
     """After a stop: ends its calls with their error. That may wait, because it frees their lock or limit."""
     is_frozen: bool = field(default=False, init=False)
-    """True if it never returns from its present wait, because it has lost its lock or limit."""
+    """True if the function must never return from its present wait, because it has lost its lock or limit."""
     waiting_threads: int = field(default=0, init=False)
     """How many of its threads wait for other calls."""
     waits: int = field(default=0, init=False)

@@ -2,6 +2,9 @@
 
 The executor classifies errors, because only it has the exception. It reports whether the options allow
 another attempt, and the Ingress counts the attempts.
+
+A *blob* is a large result that stays on the machine that has made it. A *chain* is a DAG without branches,
+which one executor can run as a whole.
 """
 
 from __future__ import annotations

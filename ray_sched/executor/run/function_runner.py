@@ -2,6 +2,8 @@
 
 No exception of user code leaves `FunctionRunner.run`, not even SystemExit. Pickles run user code, too.
 It raises CannotShareError if a function has not started, because the process has other calls.
+
+A *chain* is a DAG without branches, which one executor can run as a whole.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A new thread does the run thread's work until the wait ends. It runs only calls that are deeper than all calls
 that wait here. So the deepest call never waits for a shallower one (see `runtime/nesting.py`).
+
+A call's *depth* is its level of nesting: 0 if a program made it, 1 if a function of depth 0 did, and so on.
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ class NestedWaits:
         parts.receiver.wake()  # events that this thread has received may be for another one now
 
     def _restore_variables(self, function: RunningFunction) -> None:
-        """Give a function the variables that it had before its wait, as soon as no other one uses its own."""
+        """Restore the module variables that a function had before its wait, once no other one executes."""
         parts = self._parts
         if parts.programs is None or function.needs is None or parts.programs.is_in(*function.needs):
             return
