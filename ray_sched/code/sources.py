@@ -12,6 +12,7 @@ import importlib.util
 import io
 import json
 import os
+import re
 import select
 import sys
 import sysconfig
@@ -19,7 +20,7 @@ import threading
 import time
 import uuid
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 from contextlib import suppress
 from functools import lru_cache
 from importlib.machinery import ModuleSpec
@@ -91,6 +92,8 @@ def process_began() -> float:
 _PYTHON: Final = tuple(
     {os.path.realpath(sysconfig.get_path(kind)) for kind in ("stdlib", "platstdlib", "purelib", "platlib")}
 )
+_AFTER_IMPORT: Final = re.compile(r"[\n;:][ \t\f]*(?=from[\s\\]+(\S+)|import\b((?:\\\n|[^\n;#])+))")
+"""The module after `from`, or the modules after `import`, wherever a statement may start."""
 given: Sources | None = None
 """On an executor: the files of the running function's program. Functions that it calls get them too."""
 _RUN: Final = uuid.uuid4().hex[:16]
@@ -254,7 +257,7 @@ def _files_of_modules(tops: Iterable[str]) -> tuple[dict[str, Path], dict[str, s
             del found[name]
         files.update(found if place.is_dir() else {place.name: place})
         for file in found.values():
-            left.update(imports_in(file) - seen)
+            left.update(imports_in(file, known=seen | left))
     return files, dict(sorted(origins.items())), left_out
 
 
@@ -272,21 +275,24 @@ def _excess_data(files: dict[str, Path]) -> list[str]:
     return [*sizes]
 
 
-def imports_in(file: Path) -> frozenset[str]:
-    """Return the top-level modules that a source file imports, anywhere in it."""
-    try:
-        return _imports_of(file, _stamp_of(file)) if file.suffix == ".py" else frozenset()
-    except OSError:
-        return frozenset()
+def imports_in(file: Path, known: Set[str] = frozenset()) -> frozenset[str]:
+    """Return the top-level modules that a source file imports, anywhere in it, besides the known ones."""
+    with suppress(OSError, SyntaxError, ValueError):  # it cannot be imported
+        if file.suffix == ".py" and _possible_imports(file, stamp := _stamp_of(file)) - known:
+            return _imports_of(file, stamp) - known
+    return frozenset()
+
+
+@lru_cache(maxsize=10_000)
+def _possible_imports(file: Path, stamp: tuple[int, int]) -> frozenset[str]:
+    """Also finds what only looks like an import, as in a string. But it is far faster than parsing."""
+    lists = _AFTER_IMPORT.findall("\n" + file.read_text("utf-8-sig", "replace"))
+    return frozenset(re.findall(r"(?:^|,)[\s\\]*([^\s\\.,]+)", ",".join(map("".join, lists))))
 
 
 @lru_cache(maxsize=10_000)
 def _imports_of(file: Path, stamp: tuple[int, int]) -> frozenset[str]:
-    try:
-        tree = ast.parse(file.read_bytes())
-    except (SyntaxError, ValueError):  # it cannot be imported
-        return frozenset()
-    return frozenset(name.partition(".")[0] for name in _imported(tree))
+    return frozenset(name.partition(".")[0] for name in _imported(ast.parse(file.read_bytes())))
 
 
 def _imported(tree: ast.AST) -> Iterator[str]:

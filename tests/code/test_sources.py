@@ -70,3 +70,33 @@ match x:
 def test_imports_are_found_in_each_kind_of_statement(tmp_path: Path) -> None:
     (file := tmp_path / "nested.py").write_text(NESTED_IMPORTS)
     assert sources.imports_in(file) == {"in_method", "in_try", "in_except", "in_finally", "in_case"}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        b"import old.part as other , new.part",
+        b"import old, \\\r\n  new",
+        b"from \\\n new \\\n import old",
+        b"from\tnew.old import(old)",
+        b"import old;import new# old",
+        b"if ': import old ':import new",
+        b"import old # \\\nimport new",
+        b"import old\r\fimport new",
+        b"\xef\xbb\xbfimport new",
+        b"# coding: latin-1\n'\xe9'; import new",
+        "import \N{FULLWIDTH LATIN SMALL LETTER N}ew".encode(),
+        b"'''\nimport quoted\n'''\nimport new",
+    ],
+)
+def test_a_new_import_is_found_however_it_is_written(tmp_path: Path, source: bytes) -> None:
+    (file := tmp_path / "module.py").write_bytes(source)
+    assert sources.imports_in(file, known={"old"}) == {"new"}
+
+
+def test_a_file_with_only_known_imports_is_not_parsed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (file := tmp_path / "module.py").write_text("import a.x as y, b\nfrom c.x import y, z\nfrom .x import y")
+    monkeypatch.delattr(sources, "ast")
+    assert not sources.imports_in(file, known={"a", "b", "c"})
