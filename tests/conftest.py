@@ -54,6 +54,8 @@ def without_extras() -> Iterator[None]:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # Hypothesis looks for the owner of its own generator with `gc.get_referrers`, which skips frozen objects.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
     if hasattr(config, "workerinput"):
         # Linux divides the cores among sessions, and each actor has one. In a common session, all processes
         # of pytest together would get as much as one actor.
@@ -65,11 +67,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Collecting makes many objects and little garbage. `gc.freeze` would hide them from Hypothesis."""
+    """Collecting makes many objects and little garbage. They stay, so the garbage collector may skip them."""
     gc.disable()
     try:
         return (yield)
     finally:
+        gc.freeze()
+        gc.set_threshold(*gc.get_threshold()[:2], 100)  # or the smaller heap would be walked more often
         gc.enable()
 
 
