@@ -116,8 +116,8 @@ def test_all_sockets_come_from_contexts_with_keep_alive() -> None:
 
 
 def test_no_class_name_is_used_twice() -> None:
-    trees = (ast.parse(file.read_text()) for file in ROOT.rglob("*.py"))
-    names = Counter(node.name for tree in trees for node in tree.body if isinstance(node, ast.ClassDef))
+    defined = re.compile(r"^class (\w+)[(:\[]", re.MULTILINE)
+    names = Counter(name for file in ROOT.rglob("*.py") for name in defined.findall(file.read_text()))
     assert not [name for name, count in names.items() if count > 1 and not name.startswith("_")]
 
 
@@ -149,7 +149,7 @@ def long_programs(source: str) -> list[int]:
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
     statement = re.compile(r"^ *(import \w|from \S+ import |def \w|class \w|assert )", re.MULTILINE)
     found = set()
-    for node in nodes:
+    for node in [each for each in nodes if isinstance(each, ast.JoinedStr | ast.Constant)]:
         parts = node.values if isinstance(node, ast.JoinedStr) else [node]
         texts = [part.value for part in parts if isinstance(part, ast.Constant)]
         text = "".join(each for each in texts if isinstance(each, str))

@@ -335,7 +335,6 @@ KILLED_AFTER_ITS_CALLS = f"""
 import os, sys, time
 import numpy as np
 import ray_sched
-from tests.waiting import eventually
 
 def wait_for(path):
     while not os.path.exists(path):
@@ -346,7 +345,8 @@ gate = client.function(wait_for).options(key="gate")(sys.argv[1])
 add = client.function(lambda _, values: int(values.__iadd__(1).sum()))
 add.options(key="function")(gate, np.ones(500_000))
 client.dag(lambda gate, values: add(gate, values)).options(key="dag")(gate, np.ones(10_000))
-eventually(lambda: all(call.is_accepted for call in [*client.calls.table.unfinished.values()]))
+while not all(call.is_accepted for call in [*client.calls.table.unfinished.values()]):
+    time.sleep(0.01)
 os.kill(os.getpid(), 9)
 """
 
@@ -358,7 +358,7 @@ def test_linked_arguments_outlive_their_program(
     monkeypatch.setattr(store, "MAX_WITH_GIVEN", space)
     monkeypatch.setattr(transfers, "CONNECT_S", 0.1)
     command = [sys.executable, "-c", KILLED_AFTER_ITS_CALLS, str(tmp_path / "killed")]
-    assert subprocess.run(command, check=False).returncode == -9
+    assert subprocess.run(command, check=False, timeout=WAIT_S).returncode == -9
     shared_files.remove_abandoned()
     linked = machine.links.names()
     (tmp_path / "killed").touch()

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 from typing import Any
 
 import pytest
@@ -341,7 +342,9 @@ def test_the_inputs_of_a_lost_result_are_made_again_too(restart: str) -> None:
     assert ids([a, b, *group.finish_large(b)]) == ["a", "b", "c"]
 
 
-def test_a_long_chain_is_made_again_and_freed_without_recursion() -> None:
+def test_a_long_chain_is_made_again_and_freed_without_recursion(request: pytest.FixtureRequest) -> None:
+    request.addfinalizer(partial(sys.setrecursionlimit, sys.getrecursionlimit()))
+    sys.setrecursionlimit(250)  # each step checks all calls, so the time is quadratic in the length
     group, count = Pipelines(), sys.getrecursionlimit() + 100
     group.make("0", retries=1)
     for number in range(1, count):

@@ -14,7 +14,8 @@ from ray_sched.executor.code import fresh_functions
 from ray_sched.executor.code.fresh_functions import fresh
 from ray_sched.serialization import own_modules
 
-ITEMS = 20_000
+ITEMS = 10_000
+"""Enough for each container's pickle to exceed `fresh_functions.MAX_BYTES`."""
 
 
 @pytest.fixture(autouse=True)
@@ -127,7 +128,7 @@ def test_containers_that_are_only_read_are_neither_copied_nor_checked(
         lambda self: self.seen[0].clear(),
     ],
 )
-def test_a_call_does_not_see_what_another_has_changed(change: Any) -> None:
+def test_a_call_does_not_see_what_another_has_changed(change: Any, checks: list[Any]) -> None:
     class Changing(Child):
         def run(self) -> Any:
             before = self.table.get(0)
@@ -138,7 +139,7 @@ def test_a_call_does_not_see_what_another_has_changed(change: Any) -> None:
     model = Changing()
     model.seen = [model.table] if "seen" in change.__code__.co_names else []
     each = fresh(model.run)
-    assert [each(), each()] == [(0, "text")] * 2
+    assert [each(), each()] == [(0, "text")] * 2 and checks
 
 
 def test_mutable_items_are_not_shared() -> None:
