@@ -52,6 +52,7 @@ AS_IF_FAST = [
     (loop, "POLL_S", 1.0),
     (job_handler, "LAZY_S", 1.0),
     (stalls, "PRECISION_S", 1.0),
+    (connection, "PRECISION_S", 1.0),
     (connection, "STANDBY_SLEEP_S", 1.0),
 ]
 """Counting makes calls slow. With these constants, the counts do not depend on the machine's speed."""
