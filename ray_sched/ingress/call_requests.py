@@ -13,10 +13,11 @@ import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from ray_sched.core.calls.call import Call, Header, header_of
-from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.calls.destination import ONCE, RESULTS
+from ray_sched.core.calls.option_rules import needs_primary
 from ray_sched.core.calls.programs import Programs, is_program
 from ray_sched.core.calls.states import Delayed, Ended
 from ray_sched.core.catalog.registry import GENERATED_MARK
@@ -29,8 +30,7 @@ from ray_sched.core.slices import LongWork
 from ray_sched.core.stats.open_maps import OpenMaps
 from ray_sched.core.values.arguments import given_in
 from ray_sched.core.values.inputs import is_stand_in
-from ray_sched.errors import BadMessageError, KvsError, NoSuchDagError, RaySchedError
-from ray_sched.ingress import member_rules
+from ray_sched.errors import BadMessageError, KvsError, NoSuchDagError, NotPrimaryError, RaySchedError
 from ray_sched.ingress.cancellation import CancelRequests, Reached
 from ray_sched.ingress.job_handler import JobHandler
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
@@ -48,6 +48,7 @@ from ray_sched.wire.codec import (
     check_texts,
     code_of,
     parse,
+    parse_text,
     refusal,
 )
 from ray_sched.wire.message_types import NONE_OPEN
@@ -171,7 +172,7 @@ class CallRequests:
             check_names(self._max_name_bytes, max(ids, key=len))
         header = header_of(batch.header)
         if self._primary and not batch.replaces:
-            member_rules.check_call(self._primary, header, self._owner)
+            self._check_for_member(header)
         if not (header.is_checked or batch.replaces):
             self._check_header(header)
             self._note_program(header, now)
@@ -405,11 +406,12 @@ class CallRequests:
         self._counts["continuations"] += 1
         self._owner.continue_dag(continuation, now)
 
-    def list_open(self, names: Iterable[str], now: float) -> bytes:
-        """Return a `StringSet` with the names whose calls are open.
+    def on_list_pending(self, body: bytes, peer: Peer, now: float) -> AnyReply:
+        """Return a `StringSet` with those of the request's names whose calls are pending.
 
         A name is an id, an idempotency key, or the store key of a result.
         """
+        names = parse_text("prefix", body).removeprefix(RESULTS).split("\0")
         found = {name: self._ledger.find(name.removeprefix(ONCE), now) for name in names}
         unfinished = [name for name, call in found.items() if call is not None and not call.has_ended]
         return shared_pb2.StringSet(keys=unfinished).SerializeToString()
@@ -439,7 +441,7 @@ class CallRequests:
             id = owner.new_id()
         header, arguments = split(call, body)
         if self._primary:
-            member_rules.check_call(self._primary, header, owner)
+            self._check_for_member(header)
         if not header.is_checked:
             self._check_header(header)
         if header.reply_to and header.name.endswith(MAP_SUFFIX):
@@ -457,6 +459,20 @@ class CallRequests:
         return header.result_key or (header.key_of(holder.id) if holder else id), made
 
     # --- checks and replies ---
+
+    def refer_to_primary(self, *request: object) -> NoReturn:
+        """Refuse a request in a joined group, and name the primary. No Ingress forwards to another one."""
+        raise NotPrimaryError(
+            f"only the primary, {self._primary}, handles jobs, idempotency keys, locks, limits, schedules "
+            "and apps: connect to it, or upgrade this client"
+        )
+
+    def _check_for_member(self, header: Header) -> None:
+        """Raise NotPrimaryError if a call's options need the primary, or it runs a deployed function."""
+        plan = self._owner.plans.get(header.name) if header.is_dag else None
+        functions = plan.names if plan is not None else () if header.is_dag else (header.name,)
+        if needs_primary(header) or any(name in self._owner.deployed_options for name in functions):
+            self.refer_to_primary()
 
     def _check_header(self, header: Header) -> None:
         """Mark a header as checked. Raises BadMessageError for a wrong name, option or address."""

@@ -30,7 +30,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, HandedOverResults, Known, Supply, to_add_of
 from ray_sched.config import Config
-from ray_sched.core.calls.destination import RESULTS, Destination
+from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.programs import Program, Programs, detached, program_of
 from ray_sched.core.catalog.dag_ids import DagId
@@ -65,7 +65,7 @@ from ray_sched.journal.record_file import PendingRecords
 from ray_sched.journal.runtime_folder import SCRATCH_FILE
 from ray_sched.observe.logs import entry_logger, fields, policy_error_logger
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire.codec import Reply, parse_text
+from ray_sched.wire.codec import Reply
 
 log = logging.getLogger(__name__)
 
@@ -453,9 +453,6 @@ class CallHandler:
         if reply.reason:
             count_refusal(self._counts, reply)
         self._outside.reply(peer, reply)
-
-    def on_list_pending(self, body: bytes, peer: Peer, now: float) -> bytes:
-        return self.requests.list_open(parse_text("prefix", body).removeprefix(RESULTS).split("\0"), now)
 
     # --- what other actors know ---
 

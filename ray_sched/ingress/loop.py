@@ -37,7 +37,6 @@ from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.placement.executor import Address
 from ray_sched.errors import BadMessageError, RaySchedError
-from ray_sched.ingress import member_rules
 from ray_sched.ingress.executor_sender import LINGER_MS, ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, ReportForwarding, RequestForwarding
 from ray_sched.ingress.handler import CallHandler, Files
@@ -261,7 +260,7 @@ class IngressLoop:
             _Entry(ports.CONNECT, lambda *_: self._store_address),
             _Entry(ports.FUNCTION_CREATE, "on_create_function"),
             _Entry(ports.FUNCTION_CALL, when_serving(requests.on_call)),
-            _Entry(ports.LIST, when_serving(self.calls.on_list_pending), prefix=RESULTS.encode()),
+            _Entry(ports.LIST, when_serving(requests.on_list_pending), prefix=RESULTS.encode()),
             _Entry(ports.LIST, "on_catch_up", body=message_types.CATCH_UP),
             _Entry(ports.LIST, "on_list_functions"),
             _Entry(ports.DAG_CREATE, "on_create_dag"),
@@ -291,7 +290,7 @@ class IngressLoop:
 
     def _handler_of(self, entry: _Entry) -> Handle:
         if entry.needs_primary and self._config.join:
-            return partial(member_rules.refuse, self._config.join)
+            return self.calls.requests.refer_to_primary
         handle = entry.handler
         if isinstance(handle, str):
             handle = partial(self._forwarding.forward, handle, entry.port)

@@ -26,6 +26,7 @@ from ray_sched.client.request_builders import (
 from ray_sched.client.streams import Items
 from ray_sched.client.values.argument_files import ArgumentFiles, call_type
 from ray_sched.client.values.arguments import ArgumentDependencies, Bodies, Given
+from ray_sched.core.calls.option_rules import may_share_block
 from ray_sched.core.calls.programs import detached
 from ray_sched.core.placement.references import may_refer
 from ray_sched.runtime import nesting, spans
@@ -135,10 +136,12 @@ class CallMaker:
         register: Register | None, function: bytes,
     ) -> BlockMaker | None:  # fmt: skip
         """Return a `BlockMaker` for a map; None if each item has to be a call of its own."""
-        # The items of a block share one header, so nothing may apply to a single item.
-        counts_each = options.limit or options.lock or options.max_waiting or options.is_delayed
-        is_durable = options.key is not None or options.detached
-        if counts_each or is_durable or not self._peer.takes_blocks or spans.are_on() or nesting.held_locks():
+        if (
+            not may_share_block(options)
+            or not self._peer.takes_blocks
+            or spans.are_on()
+            or nesting.held_locks()
+        ):
             return None
         # Any thread may send a block. So what depends on the caller's thread is read now.
         what = _function_named(name)

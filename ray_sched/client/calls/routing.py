@@ -33,6 +33,7 @@ from ray_sched.client.transport.addresses import GroupAddress, resolve
 from ray_sched.client.transport.connection import AbandonedError
 from ray_sched.client.transport.port_probe import unless_down
 from ray_sched.core.calls.call import header_of
+from ray_sched.core.calls.option_rules import needs_primary
 from ray_sched.core.calls.programs import DETACHED, is_program, program_of
 from ray_sched.errors import NotPrimaryError, NotRunningError, RaySchedError
 from ray_sched.runtime import nesting
@@ -109,9 +110,7 @@ class Router:
         return self.primary().maker
 
     def _needs_primary(self, name: str, options: Options) -> bool:
-        is_durable = options.detached or options.is_delayed or options.key is not None
-        is_limited = options.lock or options.limit
-        return bool(self.member.contact.follows_sender or name in self._of_apps or is_durable or is_limited)
+        return bool(self.member.contact.follows_sender or name in self._of_apps or needs_primary(options))
 
     def _is_plain(self, call: PendingCall) -> bool:
         return call.is_own and not self._needs_primary(header_of(call.header).name, call.options)

@@ -157,11 +157,12 @@ class Header:
         """Where the caller waits for the result. The store key is empty unless the caller has chosen one."""
         self.is_stored = not to.address and bool(to.key or not to.reply_to)
         """True if the caller may read the result from the store. Then the write comes before the answer."""
-        self.is_kept = bool(options.key or options.detached)
+        self.detached = options.detached
+        self.is_kept = bool(self.key or self.detached)
         """True if other programs may ask for the result."""
         self.least_kept_s = options.key_ttl_s if options.key else 0.0
         """The call's row and result are kept for at least this time: as long as its idempotency key."""
-        self.is_job = options.detached and not self.is_step
+        self.is_job = self.detached and not self.is_step
         self.is_delayed = bool(options.delay_s or options.at_unix_s) and not self.is_step
         self.limit, self.lock = ("", "") if self.is_step else (options.limit, options.lock)
         self.is_ruled = bool(self.limit or self.lock)

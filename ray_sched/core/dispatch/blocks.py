@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.option_rules import may_share_block
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import ExecutorSession, Sessions
 from ray_sched.core.calls.table import CallTable
@@ -85,10 +86,9 @@ class BlockSplitter:
 
 def may_be_one_record(header: Header) -> bool:
     """Return whether a block can be stored as one `Call`. If not, it is split into single calls at once."""
-    counts_each = header.is_ruled or header.max_waiting or header.is_delayed
     is_simple = not (header.is_dag or header.has_files or header.fields.stream)
-    is_for_caller = bool(header.caller) and not (header.is_kept or header.is_stored or header.to.address)
-    return is_simple and is_for_caller and not counts_each
+    is_for_caller = bool(header.caller) and not (header.is_stored or header.to.address)
+    return is_simple and is_for_caller and may_share_block(header)
 
 
 def _doubling(size: int, total: int) -> Iterator[int]:
