@@ -24,8 +24,7 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from ray_sched.cluster import actor_runtime, names
-from ray_sched.cluster.actor_client import ActorClient
+from ray_sched.cluster import actor_runtime
 from ray_sched.cluster.messages import ReleaseSupply, WantedRelease
 from ray_sched.config import Config
 from ray_sched.core.catalog import releases
@@ -62,7 +61,6 @@ class Apps:
         self._functions = functions
         self._key = releases.table_key(config.kvs.host, config.group_of_apps)
         self._store = ReleaseStore(kvs, self._key)
-        self._policy = ActorClient(config.group_name, names.POLICY)
         self._lock = threading.Lock()
         self._table = ReleaseTable()
         """The table as it is in the store. The object is replaced, and never changed."""
@@ -223,7 +221,9 @@ class Apps:
         self._catalog.publish_if_behind()
         if not wanted and not self._told and not asked_for.in_state(DRAINING) and self._setups.is_empty:
             return
-        supply = self._policy.get("run_releases", wanted, timeout_s=self._config.constants.answer_timeout_s)
+        supply = self._catalog.policy.get(
+            "run_releases", wanted, timeout_s=self._config.constants.answer_timeout_s
+        )
         self._told = wanted
         if supply is not None:
             self._setups.advance(supply, self._catalog.lasting_callees())

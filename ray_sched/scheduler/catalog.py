@@ -52,6 +52,7 @@ class Catalog:
         self.roster = Roster(is_member=bool(config.join))
         """The other groups, as Gossip has reported them last."""
         self.ingress = ActorClient(config.group_name, names.INGRESS)
+        self.policy = ActorClient(config.group_name, names.POLICY)
         self.lock = threading.Lock()
         """Guards `registry` and `updates`. Do not wait for the store while holding it."""
         most = config.scheduler

@@ -20,8 +20,6 @@ import logging
 import time
 from collections.abc import Iterator, Sequence
 
-from ray_sched.cluster import names
-from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.messages import PinResult
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import ID_LENGTH
@@ -63,7 +61,6 @@ class DagCatalog:
         self._store, self._versions = catalog.store, catalog.versions
         self._ingress = catalog.ingress
         self._functions = functions
-        self._policy = ActorClient(config.group_name, names.POLICY)
         self._default_replicas = config.scheduler.num_replicas
         self._timeout_s = config.constants.request_timeout_s
         self._answer_timeout_s = config.constants.answer_timeout_s
@@ -143,7 +140,7 @@ class DagCatalog:
                     self._commit(known)
         except BaseException:
             # If this message is lost, `reconcile` repeats it.
-            self._policy.notify("release_dag", dag.name, REQUEST.get())
+            self._catalog.policy.notify("release_dag", dag.name, REQUEST.get())
             with self._lock:
                 self._registry.abort(dag.name)
             raise
@@ -162,7 +159,7 @@ class DagCatalog:
         deadline = asked_at + self._timeout_s * 0.8  # the Policy gives up in time to answer
         requests = self._pin_requests(dag, replicas)
         try:
-            result: PinResult = self._policy.get(
+            result: PinResult = self._catalog.policy.get(
                 "pin_dag", dag.name, requests, deadline, REQUEST.get(), timeout_s=self._timeout_s
             )
         except TimedOutError:
@@ -182,7 +179,7 @@ class DagCatalog:
             unused = self._registry.only_in(known)
         unused.difference_update(function.name for function in (besides.functions if besides else ()))
         arguments = known.dag.name, REQUEST.get(), sorted(unused)
-        self._policy.get("release_dag", *arguments, timeout_s=self._timeout_s)
+        self._catalog.policy.get("release_dag", *arguments, timeout_s=self._timeout_s)
 
     # --- delete ---
 
@@ -335,7 +332,7 @@ class DagCatalog:
                 dags[known.id.when_deleted] = [
                     each._replace(deleted_dag=name, digest="") for each in requests
                 ]
-        self._policy.notify("reconcile", dags, changing, as_of)
+        self._catalog.policy.notify("reconcile", dags, changing, as_of)
 
     def clean_up(self) -> None:
         """Remove unused DAGs with generated names, and their pins."""

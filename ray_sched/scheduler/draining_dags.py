@@ -13,8 +13,6 @@ import time
 from dataclasses import dataclass, field
 from typing import Final
 
-from ray_sched.cluster import names
-from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.cluster.messages import HandedOverResults
 from ray_sched.config import Config
 from ray_sched.core.catalog.dag_ids import DagId
@@ -45,7 +43,6 @@ class DrainingDags:
     def __init__(self, config: Config, catalog: Catalog) -> None:
         self._catalog = catalog
         self._registry, self._store = catalog.registry, catalog.store
-        self._policy = ActorClient(config.group_name, names.POLICY)
         self._timeout_s = config.constants.request_timeout_s
         self._result_timeout_s = self._timeout_s * 0.5
         """How long to wait for a missing result of an idle Cloudburst executor.
@@ -115,7 +112,7 @@ class DrainingDags:
 
     def _ask_policy(self, dag: str, method: str, *arguments: object) -> None:
         try:
-            self._policy.get(method, *arguments, timeout_s=self._timeout_s)
+            self._catalog.policy.get(method, *arguments, timeout_s=self._timeout_s)
         except RaySchedError as error:  # `reconcile` repeats it
             log.warning("dag=%s is deleted, but its cleanup is incomplete: %s", dag, error)
 
