@@ -71,7 +71,6 @@ class Router:
         self._worker = ThreadPoolExecutor(1, "router")
         """Does what blocks, in order. The threads that receive must not."""
         self.member = member = Calls(contact, routing=self, **settings)
-        self.program = member.program
         self.renewals = member.renewals
         self._sessions = {contact.member_address: member}
         self._follow(member)
