@@ -59,14 +59,14 @@ def imported(file: Path) -> Iterator[str]:
 
 
 def test_no_folder_imports_one_above_it() -> None:
-    layer_of = {room: number for number, layer in enumerate(LAYERS) for room in layer}
+    layer_of = {package: number for number, layer in enumerate(LAYERS) for package in layer}
     files = {file: file.relative_to(ROOT).parts[0].removesuffix(".py") for file in ROOT.rglob("*.py")}
     assert {*files.values()} == {*layer_of, "__init__"}
     upward = {
-        (room, name.split(".")[1])
-        for file, room in files.items()
+        (package, name.split(".")[1])
+        for file, package in files.items()
         for name in imports(file)
-        if name.startswith("ray_sched.") and layer_of.get(name.split(".")[1], 99) < layer_of.get(room, 0)
+        if name.startswith("ray_sched.") and layer_of.get(name.split(".")[1], 99) < layer_of.get(package, 0)
     }
     assert upward == {("inside_ray", "cluster")}  # only in programs that use Ray themselves
 

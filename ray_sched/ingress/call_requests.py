@@ -113,8 +113,8 @@ class CallRequests:
         self.delayed: list[tuple[Call, Peer, Reply]] = []
         """Delayed calls with a direct response, and their replies.
 
-        A Cloudburst client waits for such a response for one second after the reply. It takes a later one for
-        that of its next call. So the reply waits with the call.
+        A Cloudburst client waits for such a response for one second after the reply. It would mistake a later
+        response for that of its next call. So the reply is delayed as long as the call.
         """
 
     def send_acceptances(self) -> None:
@@ -179,7 +179,7 @@ class CallRequests:
         return header
 
     def _note_program(self, header: Header, now: float) -> None:
-        """Note the program of a new header. One that only enqueues jobs neither reports nor says goodbye."""
+        """Register the program of a new header. One that only enqueues jobs never announces itself."""
         will_report = header.fields.caller_reports and is_program(header.caller) and not header.is_job
         if will_report and not self._owner.results.callers.has_departed(header.caller):
             self._programs.add(header.caller, header.reply_to, now)

@@ -23,7 +23,7 @@ from tests.programs.conftest import Program
 
 SCRIPTS = Path(__file__).with_name("scripts")
 TOKEN = "token"
-ROOM = 3
+CAPACITY = 3
 """Executors that the group may have for apps."""
 DEPLOY = "deploy", "shop.tasks", "--env", "DJANGO_SETTINGS_MODULE=conf", "--setup", "django:setup"
 
@@ -143,7 +143,7 @@ def running_group(host: str, folder: Path) -> Iterator[RunningGroup]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAY_SCHED_STATE_DIR", str(folder))
         patch.setenv("RAY_SCHED_SCHEDULER_EXECUTOR_TIMEOUT_S", "90")  # for a restart on a busy machine
-        patch.setenv("RAY_SCHED_EXECUTOR_MAX_COUNT", str(1 + ROOM))
+        patch.setenv("RAY_SCHED_EXECUTOR_MAX_COUNT", str(1 + CAPACITY))
         patch.setenv("RAY_SCHED_WEB_TOKEN", TOKEN)
         patch.setenv("RAY_SCHED_HOST", host)
         group = RunningGroup(host, folder)

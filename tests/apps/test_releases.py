@@ -19,7 +19,7 @@ import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.client.options import OF_FUNCTIONS, Options
 from ray_sched.core.catalog.releases import KEPT
-from tests.apps.shop import ROOM, SCRIPTS, Project, RunningGroup
+from tests.apps.shop import CAPACITY, SCRIPTS, Project, RunningGroup
 from tests.commands import runs
 from tests.waiting import eventually
 
@@ -108,8 +108,8 @@ def test_an_executor_is_replaced_after_its_calls_or_with_its_memory(project: Pro
 def test_in_a_full_cluster_the_new_release_takes_the_place_of_an_old_executor(
     project: Project, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    deploy(client, 1, executors=(ROOM, ROOM))
-    eventually(lambda: client.apps()[-1].executors == ROOM, "the release has all the room")
+    deploy(client, 1, executors=(CAPACITY, CAPACITY))
+    eventually(lambda: client.apps()[-1].executors == CAPACITY, "the release has all the capacity")
     deploy(client, 2, executors=(1, 1))
     assert "replaces one executor" in caplog.text
     assert client.function("work.version")().result() == "2"

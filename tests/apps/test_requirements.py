@@ -16,7 +16,7 @@ from ray_sched.code.requirements import read_requirements
 from ray_sched.config import KindConfig
 from ray_sched.errors import BadMessageError, DeployError, InvalidArgumentError
 from ray_sched.wire.apps_pb2 import AppReleases
-from tests.apps.shop import ROOM
+from tests.apps.shop import CAPACITY
 from tests.waiting import eventually
 from tests.wheels import write_wheel
 
@@ -105,15 +105,15 @@ def test_a_full_group_stops_an_old_executor_only_after_the_installation(
     (tmp_path / "all.txt").write_text(
         f"{wheel} --hash=sha256:{hashlib.sha256(wheel.read_bytes()).hexdigest()}"
     )
-    client.deploy("tasty", folder=tmp_path, executors=(ROOM, ROOM))
+    client.deploy("tasty", folder=tmp_path, executors=(CAPACITY, CAPACITY))
 
     def executors() -> int:
         return sum(each.executors for each in client.apps() if each.app == "tasty")
 
-    eventually(lambda: executors() == ROOM)
+    eventually(lambda: executors() == CAPACITY)
     with pytest.raises(DeployError, match="raise --timeout-s"):
         client.deploy("tasty", folder=tmp_path, requirements="all.txt", timeout_s=2)
-    assert executors() == ROOM
+    assert executors() == CAPACITY
 
     client.deploy("tasty", folder=tmp_path, requirements="all.txt", draft=True)
     version, prefix = client.function("flavoured")().result()

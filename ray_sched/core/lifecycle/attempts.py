@@ -12,6 +12,8 @@
 
 A call is not repeated after it was cancelled, or after its caller has got an item. An attempt at a DAG runs
 all of its functions. `core/backoff.py` has the delays between attempts.
+
+A *step* is the call of one function of a DAG.
 """
 
 from __future__ import annotations

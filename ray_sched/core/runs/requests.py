@@ -2,6 +2,9 @@
 
 An Ingress sends such requests in batches, and gets their outcomes (`outcomes.py`). The messages of the
 Cloudburst protocol become requests, too; the executor itself delivers their results.
+
+A *chain* is a DAG without branches, which one executor can run as a whole. A *blob* is a large result that
+stays on the machine that has made it.
 """
 
 from __future__ import annotations
