@@ -86,6 +86,7 @@ def _pair_in(body: bytes) -> tuple[str, bytes] | None:
 NUMBERS = frozenset((int, float, bool, type(None)))
 _PLAIN = NUMBERS | {bytes}
 _IN_PLAIN = _PLAIN | {str}
+_CONTAINERS = (list, tuple, dict)
 _MAX_CHECKED = 100
 """Longer containers are not checked: pickling them takes long in any case."""
 
@@ -114,15 +115,16 @@ def may_be_large(obj: Any) -> bool:
     size = getattr(obj, "nbytes", None)  # of an array
     if isinstance(size, int):
         return size >= shared_files.LARGE_BYTES
-    if type(obj) in (list, tuple) and _is_plain(obj):
-        return sum([len(item) for item in obj if type(item) in (str, bytes)]) >= shared_files.LARGE_BYTES
+    if type(obj) in _CONTAINERS and _is_plain(obj):
+        items = (*obj, *obj.values()) if type(obj) is dict else obj
+        return sum([len(item) for item in items if type(item) in (str, bytes)]) >= shared_files.LARGE_BYTES
     return type(obj) is not CloudburstReference and not _is_plain(obj)
 
 
 def _is_plain(obj: Any) -> bool:
     kind = type(obj)
-    if kind in (list, tuple):
-        return len(obj) <= _MAX_CHECKED and all([type(item) in _IN_PLAIN for item in obj])
+    if kind in _CONTAINERS and len(obj) <= _MAX_CHECKED:
+        return _IN_PLAIN.issuperset(map(type, (*obj, *obj.values()) if kind is dict else obj))
     return kind in _PLAIN
 
 

@@ -34,6 +34,7 @@ from ray_sched.serialization.values import (
     from_value,
     is_same,
     loads,
+    may_be_large,
     to_json_value,
     to_value,
 )
@@ -311,3 +312,12 @@ json_of(pd.DataFrame({0: [1], "0": [2]}))
         [sys.executable, "-c", program, packages], capture_output=True, text=True, check=False
     )
     assert ended.stdout == "[null, null]\n" and "duplicate column names" in ended.stderr
+
+
+def test_only_small_flat_dictionaries_skip_cloudpickle_and_shared_memory() -> None:
+    flat = {0: 1.5, "text": "text", b"none": None}
+    body = to_value(flat).body
+    assert body == cloudpickle.dumps(flat, protocol=body[1]) and not may_be_large(flat)
+    assert all(map(may_be_large, [{0: bytes(10**5)}, {"x" * 10**5: 0}, {0: np.zeros(10**5)}]))
+    assert loads(dumps({0: lambda: 1}))[0]() == 1
+    assert [key() for key in loads(dumps({lambda: 1: 0}))] == [1]
