@@ -87,7 +87,7 @@ class Admission:
             return self._entry.place_new(calls, now, may_send=may_send)
         return []
 
-    def admit(self, call: Call, now: float, *, first: bool = False) -> None:
+    def admit(self, call: Call, now: float, *, first: bool = False, may_send: bool = False) -> None:
         """Let a call that is in no queue wait for its inputs, its lock and its limit, and for an executor."""
         try:
             # Skip a call that is made again: it goes to the front of its lock, and must not wait for its
@@ -110,7 +110,7 @@ class Admission:
             return
         if isinstance(call.state, Held):
             self._table.transition([call], RELEASE, now, IN_QUEUE)
-        self._entry.place(call, now, first=first)
+        self._entry.place(call, now, first=first, may_send=may_send)
 
     def resume(self, call: Call, now: float) -> None:
         """Admit a call after a delay. Only a job that is due for the first time goes behind the others."""

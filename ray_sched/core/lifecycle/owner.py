@@ -97,6 +97,7 @@ class CallOwner(CallData):
             steps.splitter,
         )  # fmt: skip
         self._step_ends = StepEnds(self.blobs, self.dag_runs, attempts, cancellations, self.results)
+        self._with_capacity = executors.with_capacity
         self._reports = RunReports(
             self.table, executors, self.sessions, self.results.callers, self.blobs, self.inputs, self.rules,
             self.stats, self.dag_runs, attempts, steps.splitter, self.dispatcher.preferences, steps.meter,
@@ -147,8 +148,11 @@ class CallOwner(CallData):
             self.delays, self.dag_runs, self._admission,
         )  # fmt: skip
 
-    def _pass_on(self, now: float) -> None:
-        """Deliver each notice (`core/calls/notices.py`). Every method that may cause one ends with this."""
+    def _pass_on(self, now: float, *, may_send: bool = False) -> None:
+        """Deliver each notice (`core/calls/notices.py`). Every method that may cause one ends with this.
+
+        With `may_send`, the steps of a DAG may skip the queue, as a single new call does.
+        """
         if self.blobs.written:
             self._store_failures.end_writes(now)
         while self.notices:
@@ -158,11 +162,19 @@ class CallOwner(CallData):
                 case ToPlace(call, first, has_begun) if isinstance(call.state, Queued):
                     self._entry.place(call, now, first=first, has_begun=has_begun)
                 case ToAdmit(step) if isinstance(step.state, Queued):
-                    self._admission.admit(step, now)
+                    self._admission.admit(step, now, may_send=may_send and self._has_no_rival(step))
                 case ToDelay(call, until) if isinstance(call.state, Queued):
                     self.delays.delay(call, until, now)
                 case Unsendable(call, error) if isinstance(call.state, Queued):
                     self.attempts.on_unsendable(call, error, now)
+
+    def _has_no_rival(self, step: Call) -> bool:
+        """Return whether a step's DAG call is the only one, and each of its new branches finds an executor.
+
+        Other steps are queued, so that they count for the fair shares, and can share messages.
+        """
+        free = self._with_capacity[step.header.kind].available.items
+        return len(self.dag_runs.by_name) == 1 and len(self.notices) < len(free) and not step.inputs
 
     def _passing_on(self, work: Work[None], now: float) -> Work[None]:
         for cost in work:
@@ -238,7 +250,7 @@ class CallOwner(CallData):
     ) -> Refusals:  # fmt: skip
         while True:
             refusals = self._acceptance.submit(header, ids, arguments, now, turn, inputs)
-            self._pass_on(now)
+            self._pass_on(now, may_send=True)
             if inputs:  # later calls of this message may need them, and decide where they should run
                 return refusals
             if self.dispatcher.waiting.count:
@@ -318,7 +330,7 @@ class CallOwner(CallData):
         """Process a status of a native executor. `ExecutorTable` must get it first."""
         self.dispatcher.targets.learn_stateless(status.functions, status.stateless)
         self._reports.on_status(address, status, now)
-        self._pass_on(now)
+        self._pass_on(now, may_send=True)
         if status.blobs or status.kept:  # only now does the table have the blobs of steps that have ended
             self.blobs.on_listed(address[0], status.blobs, status.kept, now)
             self._pass_on(now)
@@ -328,7 +340,7 @@ class CallOwner(CallData):
     ) -> None:
         """Process a status whose state is known, and so has news only about runs."""
         self._reports.on_runs(session, executor, status, now)
-        self._pass_on(now)
+        self._pass_on(now, may_send=True)
 
     def continue_dag(self, continuation: cb.Continuation, now: float) -> None:
         """Queue the continuation of a DAG that has ended on a Cloudburst executor.

@@ -69,8 +69,9 @@ class QueueEntry:
         return []
 
     def place(
-        self, call: Call, now: float, *, first: bool = False, again: bool = True, has_begun: bool = False
-    ) -> None:
+        self, call: Call, now: float, *, first: bool = False, again: bool = True, has_begun: bool = False,
+        may_send: bool = False,
+    ) -> None:  # fmt: skip
         """Put a `Queued` call into its queue, as `Dispatcher.place` does.
 
         A call that `has_begun` goes on although the group stops.
@@ -89,7 +90,7 @@ class QueueEntry:
         if call.header.is_step and call.header.depth < (depth := self._dag_runs.of_step(call).depth):
             self._table.rewrite(call, call.header.with_depth(depth), call.arguments, now)
         try:
-            self._dispatcher.place([call], now, first=first, again=again)
+            self._dispatcher.place([call], now, first=first, again=again, may_send=may_send)
         except RaySchedError as error:
             self._attempts.on_unsendable(call, error, now)
 

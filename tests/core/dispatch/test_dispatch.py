@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -291,6 +292,27 @@ def test_a_blocked_executor_gets_no_calls_even_if_some_go_to_overloaded_ones(ove
     with pytest.raises(NoResourcesError):
         group.call("d")
     assert group.receivers("f") == set()
+
+
+@pytest.mark.parametrize("executors", [1, 2, 3])
+def test_the_steps_of_a_lone_dag_skip_the_queue_and_go_where_they_would_have_gone(
+    executors, monkeypatch
+) -> None:
+    def sent_and_queued() -> tuple[list[tuple[str, int]], int]:
+        group, sent = Group(executors), []
+        waiting = group.owner.dispatcher.waiting
+        with mock.patch.object(waiting, "add", wraps=waiting.add) as add:
+            for _ in range(3):
+                runs = group.call(DIAMOND)
+                while runs:
+                    sent.append((runs[0].function, group.tid(runs[0])))
+                    runs += group.finish(runs.pop(0))
+        return sent, add.call_count
+
+    sent, queued = sent_and_queued()
+    assert queued == (6 if executors == 1 else 0), "branches that compete for an executor are queued"
+    monkeypatch.setattr(Dispatcher, "_can_skip_queue", lambda *_: False)
+    assert sent_and_queued() == (sent, 12)
 
 
 @pytest.mark.parametrize("seed", range(20))
