@@ -24,7 +24,7 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.dispatch.pacing import Pacing
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.delays import Delays
-from ray_sched.core.lifecycle.dependencies import Dependencies
+from ray_sched.core.lifecycle.dependencies import CallDependencies
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.queue_entry import QueueEntry, Refusals
 from ray_sched.core.placement.rules import Rules
@@ -43,7 +43,7 @@ class Admission:
         pacing: Pacing,
         rules: Rules,
         attempts: Attempts,
-        dependencies: Dependencies,
+        dependencies: CallDependencies,
         entry: QueueEntry,
     ) -> None:
         self._mode = mode

@@ -20,7 +20,7 @@ from ray_sched.core.values.inputs import InputError, Inputs
 from ray_sched.errors import BadMessageError
 
 
-class Dependencies:
+class CallDependencies:
     def __init__(
         self,
         max_message_bytes: int,

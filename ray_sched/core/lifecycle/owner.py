@@ -23,7 +23,7 @@ from ray_sched.core.lifecycle.admission import Admission
 from ray_sched.core.lifecycle.amendments import Amendments
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
-from ray_sched.core.lifecycle.dependencies import Dependencies
+from ray_sched.core.lifecycle.dependencies import CallDependencies
 from ray_sched.core.lifecycle.drain import DrainRules
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.options import with_release
@@ -119,7 +119,7 @@ class CallOwner(CallData):
             self.mode, self.table, self.delays, self.rules, self.dag_runs, dispatcher, self.attempts,
             self._cancellations, gate,
         )  # fmt: skip
-        dependencies = Dependencies(
+        dependencies = CallDependencies(
             config.scheduler.max_message_bytes, self.inputs, self.depths, self.rules, self.dag_runs,
             self.attempts, entry,
         )  # fmt: skip
