@@ -158,6 +158,16 @@ def long_programs(source: str) -> list[int]:
     return sorted(found)
 
 
+def test_no_test_module_is_imported() -> None:
+    project = Path(__file__).parents[1]
+    files = [file for folder in ("tests", "benchmarks") for file in (project / folder).rglob("*.py")]
+    tests = {file.stem for file in files if file.stem.startswith("test_")}
+    importing = re.compile(r"^ *(from|import) .*\btest_|^ +test_\w+,$", re.MULTILINE)  # parsing all is slow
+    suspects = [file for file in files if importing.search(file.read_text())]
+    found = [f"{file}: {name}" for file in suspects for name in imports(file) if tests & {*name.split(".")}]
+    assert not found, "move what tests share into a support module beside them, or into conftest.py"
+
+
 def test_long_programs_are_files_and_not_strings() -> None:
     """Ruff does not check the code in a string."""
     code = "import os\n" * 11
