@@ -2,6 +2,8 @@
 
 Events come in as methods. They change the table, and add to `effects`. The caller writes `table.records` to
 the journal as one record, and only then carries out the effects and sends its replies.
+
+A *step* is the call of one function of a DAG. A *row* is a job's record in SQLite.
 """
 
 from __future__ import annotations
@@ -384,7 +386,7 @@ class CallOwner(CallData):
         return min(due_at, self.dispatcher.due_at()) if self.dispatcher.waiting.count else due_at
 
     def decide(self, now: float) -> None:
-        """Let a slice of the held calls go on, and send the calls that executors can take."""
+        """Admit some of the held calls that may continue, and send the calls that executors can take."""
         self._has_more = False
         if self.dispatcher.waiting.count or any(self.pending):
             self.release_due(now)
