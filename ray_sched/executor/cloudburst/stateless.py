@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import builtins
 import dis
+import functools
 import importlib
 import inspect
 import sys
@@ -88,6 +89,7 @@ def _is_pure_import(value: Any) -> bool:
     return any(getattr(sys.modules.get(module), "__dict__", {}).get(name) is value for module in PURE_MODULES)
 
 
+@functools.cache  # each function that is loaded asks about all modules
 def _is_pure_path(module: str) -> bool:
     package, *parts = module.split(".")
     return package in PURE_MODULES and _are_pure(parts)
