@@ -29,7 +29,8 @@ from tests.actors.in_process import group
 from tests.actors.neighbours import HOST
 from tests.waiting import WAIT_S, eventually
 
-SIZE = 8_000_000
+SIZE = 4_400_000
+"""Above 4 MiB, so that it exceeds a transfer's chunk and a channel's buffer."""
 OVERHEAD = 200_000
 """Bytes of calls, functions and statuses."""
 BYTES_RECEIVED = struct.Struct("=128xQ")
