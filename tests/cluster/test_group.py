@@ -67,7 +67,6 @@ def test_gpu_executors_share_gpus_only_if_there_are_too_few(
     assert gpus_of_each(wanted, executors, gpus) == share
 
 
-@pytest.mark.usefixtures("in_threads")
 def test_actors_become_ready_in_order_and_stop_in_the_opposite_order(config: Config) -> None:
     seen: list[str] = []
     config = config.replace(**{"executor.count": 2, "executor.gpu_count": 1})
