@@ -38,11 +38,24 @@ NOT_NAMES = {"_NONE", "_RAY_SCHED_NODE_SEED", "_raised_as", "_pickled_fingerprin
 
 
 def is_private(name: str) -> bool:
-    return name in UNDOCUMENTED or bool(re.fullmatch(r"_[A-Za-z]\w*[A-Za-z\d]", name))
+    return name in UNDOCUMENTED or (name[:1] == "_" and bool(re.fullmatch(r"_[A-Za-z]\w*[A-Za-z\d]", name)))
 
 
-def defined_names(tree: ast.AST) -> Iterator[str]:
-    for node in ast.walk(tree):
+def nodes_of(source: str) -> list[ast.AST]:
+    """Return the nodes in the order of `ast.walk`, without plain reads of variables, which are most."""
+    nodes: list[ast.AST] = [ast.parse(source)]
+    for node in nodes:
+        for field in node._fields:
+            value = getattr(node, field)
+            for child in value if type(value) is list else (value,):
+                is_read = type(child.ctx if type(child) is ast.Name else child) is ast.Load
+                if not is_read and isinstance(child, ast.AST):
+                    nodes.append(child)
+    return nodes
+
+
+def defined_names(nodes: list[ast.AST]) -> Iterator[str]:
+    for node in nodes:
         match node:
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
                 yield name
@@ -50,11 +63,11 @@ def defined_names(tree: ast.AST) -> Iterator[str]:
                 yield name
 
 
-def foreign_names(tree: ast.AST, own: Set[str]) -> set[str]:
+def foreign_names(nodes: list[ast.AST], own: Set[str]) -> set[str]:
     """Return the private names that a module takes from other packages. `own` are defined by ray_sched."""
     imported: set[str] = set()
     found: set[str] = set()
-    for node in ast.walk(tree):  # it visits an import before the expressions of the same block
+    for node in nodes:  # an import comes before the expressions of the same block
         match node:
             case ast.Import() | ast.ImportFrom():
                 for alias in node.names:
@@ -77,7 +90,7 @@ def foreign_names(tree: ast.AST, own: Set[str]) -> set[str]:
 
 def test_private_names_of_other_packages_are_only_in_their_modules() -> None:
     files = [file for file in ROOT.rglob("*.py") if not file.stem.endswith(("_internals", "_pb2"))]
-    trees = {file.relative_to(ROOT): ast.parse(file.read_text()) for file in files}
+    trees = {file.relative_to(ROOT): nodes_of(file.read_text()) for file in files}
     own_by_folder = defaultdict(set)
     for file, tree in trees.items():
         own_by_folder[file.parts[0]].update(defined_names(tree))
@@ -101,5 +114,5 @@ def test_private_names_of_other_packages_are_only_in_their_modules() -> None:
     ],
 )
 def test_the_check_finds_each_form(code: str) -> None:
-    tree = ast.parse(code)
+    tree = nodes_of(code)
     assert foreign_names(tree, {*defined_names(tree)}) == {"_secret"}
