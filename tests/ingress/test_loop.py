@@ -26,7 +26,7 @@ from ray_sched.ingress import executor_sender
 from ray_sched.ingress.executor_updates import DEPART_FLUSH_MS
 from ray_sched.ingress.result_writer import ResultWriter
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire import internal_pb2, ports
+from ray_sched.wire import internal_pb2, ports, shared_pb2
 from ray_sched.wire.codec import WANTS_REASON, WORKING, Reply
 from ray_sched.wire.message_types import APPS, CATCH_UP, LOOKUP
 from ray_sched.wire.sockets import HIGH_WATER_MARK
@@ -78,6 +78,16 @@ def test_each_request_for_the_scheduler_reaches_its_method_unparsed(
     for (port, body, message_type), method in methods.items():
         assert ingress.request(port, body, message_type) == [method.encode() + body, b""]
     assert {*methods.values()} == {name for name in vars(SchedulerActor) if name.startswith("on_")}
+
+
+def test_a_client_of_0_2_finds_its_pending_calls_with_a_list_request(ingress: Setting) -> None:
+    ingress.begin()
+    call = cb.FunctionCall(name="f", id="pending", reply_to=ports.tcp(HOST, 6999))
+    assert ingress.reply(ports.FUNCTION_CALL, call.SerializeToString()).success
+    call.id = "waiting"  # behind the first call
+    assert ingress.reply(ports.FUNCTION_CALL, call.SerializeToString()).success
+    [reply] = ingress.request(ports.LIST, b"ray_sched/results/waiting\0unknown")
+    assert shared_pb2.StringSet.FromString(reply).keys == ["waiting"]
 
 
 def test_invalid_requests_are_refused(ingress: Setting) -> None:
