@@ -187,7 +187,11 @@ class SchedulerActor:
 
     @_request("functions", partial(parse, cb.Function))
     def on_create_function(self, function: cb.Function) -> Reply:
-        """Register a function. Code that expires, or is resent for an executor, changes no catalog."""
+        """Register a function.
+
+        With `is_resent`, only hold its code for executors (see `held_code`). With `expires`, store it
+        without notifying other members.
+        """
         check_texts(function, self._config.constants.max_name_bytes)
         if function.is_resent:
             self._functions.hold(function)
@@ -274,7 +278,10 @@ class SchedulerActor:
         self._dags.keep_dags(names)
 
     async def make_releases(self, called: Mapping[str, str]) -> None:
-        """From the Ingress: calls of these functions with `setup` wait, each for a kind of executor."""
+        """From the Ingress: create the missing releases of functions with `setup` whose calls wait.
+
+        `called` maps each function to its kind of executor.
+        """
         if self._catalog.is_loaded.is_set():  # the Ingress asks again
             await self._requests.run("apps", self._functions.setups.add_private, called)
 

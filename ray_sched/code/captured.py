@@ -148,7 +148,7 @@ class Captured:
         return has_same_sizes and all(map(operator.is_, map(_call, self._look_ups), self._watched))
 
     def count_checks(self, counts: Counter[str]) -> None:
-        """Count a check of each large object for changes, and log one hint when its checks add up."""
+        """Count a check of each large object for changes, and log one hint if it is checked often."""
         for value in self.large:
             names = [Place.parse(place).name for place, each in self.values if each is value]
             what = (

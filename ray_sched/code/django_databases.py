@@ -53,7 +53,7 @@ def _is_file(sqlite_name: str) -> bool:
 
 
 def outbox_alias() -> str:
-    """Return the alias of the database with the outbox; "" if the project has none. This is no replica."""
+    """Return the alias of the database to which Django writes the outbox; "" if the project has none."""
     from django import db
     from django.apps import apps
 

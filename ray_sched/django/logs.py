@@ -8,7 +8,7 @@ import time
 
 
 def log_hourly(log: logging.Logger, level: int, message: str) -> None:
-    """Log a message at most once in an hour."""
+    """Log a message at most once in each hour of the monotonic clock."""
     _log_once(log, level, message, int(time.monotonic() / 3600))
 
 

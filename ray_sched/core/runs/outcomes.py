@@ -233,7 +233,7 @@ class Outcomes:
                 request.on_credit(0)
 
     def on_recall(self, recall: pb.Recall) -> None:
-        """Return the runs that have not started, and report the start of the others."""
+        """Hand recalled runs back to the Ingress if they have not started. Report the others as started."""
         for number in recall.runs:
             if (request := self._request(recall.session, number)) is None:
                 continue
@@ -291,9 +291,9 @@ class Outcomes:
             self._save(_result(request.owner.session, request.number, value))
 
     def move_on(self, request: RunRequest, value: bytes, block: RunBlock) -> bool:
-        """End an item as `succeed` does, and start the next one of the block with the same request.
+        """End an item as `succeed` does, then overwrite `request` with the block's next item and start it.
 
-        Returns False, and does nothing, if one of them is cancelled.
+        Returns False, and does nothing, if either item is cancelled or the first has already ended.
         """
         scheduler, number = request.owner, request.number
         is_cancelled = request.is_cancelled or request.is_unread or block.next_number in block.cancelled
