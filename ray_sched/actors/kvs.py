@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from ray_sched.cluster import actor_process
+from ray_sched.cluster import actor_process, actor_runtime
 from ray_sched.config import Config
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.server import KvsServer
@@ -16,13 +16,17 @@ from ray_sched.wire.curve import Keys
 
 
 class KvsActor:
-    """Keeps the store in the file `kvs.path`, or in a temporary one that survives a restart of the actor."""
+    """Keeps the store in the file `kvs.path`, or in a temporary one that survives a restart of the actor.
+
+    In a local group, no actor restarts, so memory takes the place of the temporary file.
+    """
 
     def __init__(self, config: Config) -> None:
         actor_process.prepare_hot_process(config, "kvs")
         self._config = config
         self._was_restarted = actor_process.was_restarted()
-        self._temporary = None if config.kvs.path else runtime_file(config, "kvs.scratch")
+        is_temporary = not config.kvs.path and actor_runtime.of(config.group_name).has_processes
+        self._temporary = runtime_file(config, "kvs.scratch") if is_temporary else None
         keys = Keys.of_group(config.security.curve)
         self._server = KvsServer(config.address, self._open, keys, config.security.user_ids)
         self._server.start()
@@ -55,5 +59,5 @@ class KvsActor:
         self._store.close()
         if self._temporary is not None:
             remove_store(self._temporary)
-        else:
+        elif self._store.path:
             reserve_space_to_open(self._store.path)
