@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,12 +9,8 @@ from pathlib import Path
 
 def usable_cores(root: Path = Path("/")) -> int:
     """Return the number of cores, limited by the CPU affinity of this process and by its cgroups."""
-    return max(1, int(min(len(os.sched_getaffinity(0)), _lowest_quota(root))))
-
-
-@functools.cache
-def _lowest_quota(root: Path) -> float:
-    return min(_quotas(root), default=float("inf"))
+    cores = len(os.sched_getaffinity(0))
+    return max(1, min([cores, *map(int, _quotas(root))]))
 
 
 def _quotas(root: Path) -> Iterator[float]:
