@@ -256,6 +256,7 @@ class ArgumentReader:
             keys[each.key] = each.deserialize and keys.get(each.key, True)
         if not keys:
             return prepared
+        is_cloudburst = self._functions.is_cloudburst(requests[0].function)  # before the lock is released
         found = self._cache.get_many(keys)
         self._cached.update({key: value for key, value in found.items() if isinstance(value, CachedValue)})
         for index, (request, given, references) in enumerate(zip(requests, prepared, wanted, strict=True)):
@@ -265,7 +266,7 @@ class ArgumentReader:
                         raise shared_value_gone()
                     raise self._missing_keys.error_for(request, missing)
                 if not isinstance(given, Failed):
-                    value_of = partial(self._referred, request, found, {})
+                    value_of = partial(self._referred, request, found, {}, is_cloudburst=is_cloudburst)
                     prepared[index] = _replaced(given[0], value_of, in_lists), given[1]
             except BaseException as error:
                 prepared[index] = Failed(error)
@@ -273,13 +274,13 @@ class ArgumentReader:
 
     def _referred(
         self, request: RunRequest, found: Mapping[str, Any], known: dict[tuple[str, bool, bool], Any],
-        reference: CloudburstReference,
+        reference: CloudburstReference, *, is_cloudburst: bool,
     ) -> Any:  # fmt: skip
         """Return the object for a reference. Equal references get the same one, from `known`.
 
         Raises ExecutionError if the value is that of a failed call.
         """
-        key, is_cloudburst = reference.key, self._functions.is_cloudburst(request.function)
+        key = reference.key
         if (place := (key, reference.deserialize, reference.copy)) not in known:
             copies_by_default = self._copies_for_cloudburst or not is_cloudburst
             copy = copies_by_default and reference.copy and not is_shared_without_copy(key)
