@@ -146,10 +146,10 @@ test-metrics: $(METRICS_VENV)/.installed
 
 # The tests say what is missing.
 test-deploy: $(VENV)/.installed-dev $(FOR_CONTAINERS)
-	$(BIN)/python -m pytest --timeout=1200 -m "$(if $(NIGHTLY),,not )nightly" $(PLAYED) $(ARGS)
+	$(BIN)/python -m pytest $(PLUGINS) --timeout=1200 -m "$(if $(NIGHTLY),,not )nightly" $(PLAYED) $(ARGS)
 
 test-cluster: $(VENV)/.installed-dev $(FOR_MACHINES) $(if $(QUICK),,$(if $(CONDA),$(KUBERNETES)/bin/kube-apiserver))
-	$(BIN)/python -m pytest --timeout=1200 -m "$(if $(QUICK),not nightly)" $(CLUSTER_TESTS) $(ARGS)
+	$(BIN)/python -m pytest $(PLUGINS) --timeout=1200 -m "$(if $(QUICK),not nightly)" $(CLUSTER_TESTS) $(ARGS)
 
 # $(call test-versions,ENVIRONMENT) installs the wheel, and runs the tests in a folder without the package's source.
 define test-versions
@@ -196,7 +196,7 @@ check: $(VENV)/.installed-dev docs
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
-	$(BIN)/mypy --strict --warn-unused-ignores --follow-imports silent --exclude examples/shop/ $(FOR_USERS)
+	$(BIN)/mypy --exclude examples/shop/ $(FOR_USERS)
 	$(BIN)/basedpyright
 	rm -rf $(GENERATED) && mkdir -p $(GENERATED)
 	$(PROTOC) --python_out=$(GENERATED) --pyi_out=$(GENERATED) $(PROTOS)

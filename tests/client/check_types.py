@@ -1,5 +1,7 @@
 """The types of the Python API. `make check` checks this file; it is not run."""
 
+# mypy: warn-unused-ignores
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator

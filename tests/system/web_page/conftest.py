@@ -13,7 +13,7 @@ from tests.system.web_page import fake_group
 from tests.system.web_page.functions import DAG, DAG_FUNCTIONS, DAG_LINKS, FUNCTIONS
 from tests.waiting import WAIT_S
 
-BROWSERS = ("chromium", "chromium-browser", "google-chrome")
+BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 
 
 @pytest.fixture(scope="package")
