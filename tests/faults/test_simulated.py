@@ -39,11 +39,11 @@ from tests.faults.simulated import CALLS, simulate
 from tests.faults.simulated_table import ALL_EVENTS
 from tests.faults.simulated_world import Features
 
-pytestmark = pytest.mark.slow
-
 USUAL_SEEDS = 200
 SEED = int(os.environ.get("SEED") or 1)
 SEEDS = int(os.environ.get("SEEDS") or USUAL_SEEDS)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300 + SEEDS)]
+
 DURABLE = Features(is_durable=True)
 DELAYED = Features(is_durable=True, has_delays=True)
 STEPPING = Features(is_durable=True, has_delays=True, has_clock_steps=True)
