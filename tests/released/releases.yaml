@@ -58,6 +58,8 @@
       - tests/wire/test_pins.py::test_a_deleted_dag_is_unpinned_and_can_be_created_again
 
 reworded:
+  # In this order, a nested run of tests fails on 0.5.0 itself: see tests/system/test_one_port.py.
+  '("prints", "generators", "api")': '("api", "generators", "prints")'
   # Private attributes
   "client._connection.route": "client._connection.group_address"
   # Invalid arguments

@@ -34,7 +34,8 @@ def test_all_tests_of_the_api_pass_over_one_port(group: Group, tmp_path: Path) -
     Groups.register("group", lambda: group)
     server = Groups(address=f"{tmp_path}/group", authkey=key.encode()).get_server()
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    files = [f"tests/system/test_{name}.py" for name in ("prints", "generators", "api")]
+    # The first function of test_api causes a warning about ONE_PORT. test_prints would find it in its logs.
+    files = [f"tests/system/test_{name}.py" for name in ("api", "generators", "prints")]
     command = [sys.executable, "-m", "pytest", "-qx", "-p", "no:cacheprovider", *files]
     environment = {"ONE_PORT": "127.0.0.1:15009", "ONE_PORT_GROUP": f"{tmp_path}/group", "ONE_PORT_KEY": key}
     with program_with_ports(command, CONFIG.host, {15009: RELAY}, **environment) as tests:
