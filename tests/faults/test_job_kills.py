@@ -66,7 +66,6 @@ def test_confirmed_jobs_run_whenever_everything_is_killed(
 ) -> None:
     monkeypatch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setenv("RAY_SCHED_EXECUTOR_RUNTIME_DIR", str(tmp_path / "runtime"))
-    monkeypatch.setenv("RAY_SCHED_SCHEDULER_EXECUTOR_TIMEOUT_S", "90")  # for a restart on a busy machine
     shop, rng = Shop(tmp_path / "runs"), random.Random(SEED)
     host = new_address()
     for kills in range(KILLS + 1):
