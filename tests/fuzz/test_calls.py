@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import random
 import tempfile
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -29,7 +30,8 @@ from tests.dags import dag
 from tests.fuzz.inputs import NOWHERE
 from tests.world.world import World
 
-SEEDS: Final = 70 * int(float(os.environ.get("FUZZ_SECONDS", "1")))
+MIN_SEEDS: Final = 70
+SECONDS: Final = float(os.environ.get("FUZZ_SECONDS", "0"))
 FIRST_SEED: Final = int(os.environ.get("FUZZ_SEED", "1"))
 STEPS: Final = 80
 ADDRESS: Final = f"tcp://{NOWHERE}:9000"
@@ -236,10 +238,18 @@ ACTIONS: Final = {
 }  # fmt: skip
 
 
+def seeds() -> Iterator[int]:
+    """Yield `MIN_SEEDS` seeds, and more until this process has computed for `SECONDS`."""
+    seed, until = FIRST_SEED, time.process_time() + SECONDS
+    while seed < FIRST_SEED + MIN_SEEDS or time.process_time() < until:
+        yield seed
+        seed += 1
+
+
 @pytest.mark.slow
-@pytest.mark.timeout(300 + SEEDS)
+@pytest.mark.timeout(300 + MIN_SEEDS + 20 * SECONDS)
 def test_no_message_about_calls_costs_more_than_itself(caplog: pytest.LogCaptureFixture) -> None:
-    for seed in range(FIRST_SEED, FIRST_SEED + SEEDS):
+    for seed in seeds():
         with tempfile.TemporaryDirectory() as folder, closing(Fuzzed(Path(folder), seed)) as fuzzed:
             try:
                 for action in fuzzed.random.choices([*ACTIONS], [*ACTIONS.values()], k=STEPS):
