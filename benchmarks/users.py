@@ -206,6 +206,7 @@ def tasks(row: str, client: Client, ray: Any) -> Result:
                 "Dask": lambda: total_ms(lambda: dask.gather(dask.map(increment, range(TASKS), pure=False))),
             },
             {"Ray tasks": 0.03},
+            rounds=3,  # the rivals need a minute for each
         )
 
 
