@@ -340,11 +340,11 @@ $(MACHINE): $(wildcard cluster*.yaml deploy/*) requirements/cluster.txt $(shell 
 $(KUBERNETES)/bin/kube-apiserver:
 	-$(CONDA) create --quiet --yes --prefix $(KUBERNETES) --channel conda-forge kubernetes-server etcd
 
-# Without it, its test is skipped.
+# Without it, its test is skipped. `.ci/find-python` takes the same lock, because both write to conda's cache.
 $(OTHER_PYTHON)/.installed: requirements/run.txt | $(BIN)/uv
 	rm -rf $(@D)
 	-version=$$($(BIN)/python -c 'import sys; print("{}.{}".format(*sys.version_info))') && \
-		$(CONDA) create --quiet --yes --prefix $(@D) --channel conda-forge "python<3.15,!=$$version.*" pip && \
+		flock $(CONDA) $(CONDA) create --quiet --yes --prefix $(@D) --channel conda-forge "python<3.15,!=$$version.*" pip && \
 		{ $(call install,$(@D),run); } && touch $@
 
 $(METRICS_VENV)/.installed: requirements/cluster.txt requirements/dev.txt pyproject.toml | $(METRICS_VENV)/bin/python $(LOCAL_VENV)/.installed

@@ -25,7 +25,12 @@ from tests.commands import run
 from tests.members.traffic import WITHOUT_STORE, Members, Traffic
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.cluster,
+    pytest.mark.usefixtures("without_extras"),
+    pytest.mark.timeout(600),
+]
 
 MEMBER, PRIMARY = module_addresses(__name__, 2)
 APP = """
