@@ -71,8 +71,8 @@ class ExecutorUpdates:
         self._counts = counts
         self._startup = startup
         self._warnings = RateLimitedWarnings(log)
-        self.is_in_new_cluster = False
-        """Whether the group has started its own Ray cluster for this process of the Ingress."""
+        self.is_group_start = False
+        """Whether the whole group starts with this process of the Ingress, rather than Ray restarting it."""
         self.store = internal_pb2.StoreName(address=config.kvs_host)
         """This group's store. Its identity is empty while it is not known."""
         self._reports_due_at = math.inf
@@ -192,9 +192,18 @@ class ExecutorUpdates:
     def on_restored(self, now: float) -> None:
         """Apply the executor deaths that were reported while the journal was being replayed."""
         self._reports_due_at = now + self._config.scheduler.executor_timeout_s
-        for ip, number in self._owner.sessions.by_address if self.is_in_new_cluster else ():
-            # It has ended with the earlier cluster. Ray does not report that, and starts no successor.
-            if ip == self._config.host and number >= FIRST_PLACED and (ip, number) not in self._table.native:
+        for (ip, number), session in self._owner.sessions.by_address.items() if self.is_group_start else ():
+            if ip != self._config.host:
+                continue
+            if number < self._config.executors_on_host:
+                # Its successor may start long after this process, and knows which of its calls have run.
+                session.alive_at = now + self._config.start_timeout_s
+            elif (
+                number >= FIRST_PLACED
+                and not self._config.ray_address
+                and (ip, number) not in self._table.native
+            ):
+                # It has ended with the earlier cluster. Ray does not report that, and starts no successor.
                 self._verdicts.setdefault((ip, number), 0)
         for address, pid in self._verdicts.items():
             self._owner.sessions.on_died(address, pid, now)

@@ -174,7 +174,7 @@ class IngressLoop:
             self._close()
             raise
         self.executors = calls.executors
-        self.executors.is_in_new_cluster = not is_restart and not config.ray_address
+        self.executors.is_group_start = not is_restart
         self._forwarding = RequestForwarding(
             config.constants.request_timeout_s,
             self._scheduler,

@@ -90,6 +90,7 @@ def test_confirmed_jobs_run_whenever_everything_is_killed(
                 finally:
                     stop.set()
                     up.signal(signal.SIGINT)
+                    up.wait()
             else:
                 total = (kills + rng.uniform(0.5, 1.0)) * JOBS / (KILLS + 1)
                 try:

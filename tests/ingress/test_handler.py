@@ -62,23 +62,32 @@ def test_each_call_of_a_loop_can_be_cancelled_and_survives_the_ingress(
 
 
 @pytest.mark.parametrize(
-    ("is_in_new_cluster", "number", "is_gone"),
-    [(True, FIRST_PLACED, True), (True, 0, False), (False, FIRST_PLACED, False)],
+    ("is_group_start", "ray_address", "number", "gone_after_s"),
+    [
+        pytest.param(True, "", FIRST_PLACED, SUCCESSOR_S, id="placed by an earlier Ray cluster"),
+        pytest.param(True, "auto", FIRST_PLACED, 15, id="placed by this Ray cluster"),
+        pytest.param(False, "", FIRST_PLACED, 15, id="placed, and only the Ingress restarts"),
+        pytest.param(False, "", 1, 15, id="on the host, and only the Ingress restarts"),
+        pytest.param(True, "", 1, 120 + 15, id="starts with the group"),
+        pytest.param(True, "auto", 1, 120 + 15, id="starts with the group in a cluster"),
+        pytest.param(True, "", 2, 15, id="the group has fewer executors now"),
+    ],
 )
-def test_a_call_does_not_wait_for_an_executor_that_an_earlier_ray_cluster_had_placed(
-    tmp_path: Path, is_in_new_cluster: bool, number: int, is_gone: bool
+def test_a_restored_call_waits_for_its_executor_as_long_as_that_may_come_back(
+    tmp_path: Path, is_group_start: bool, ray_address: str, number: int, gone_after_s: float
 ) -> None:
-    earlier = WorldWithFiles(tmp_path, host="10.0.0.1")
+    settings = {"host": "10.0.0.1", "ray_address": ray_address, "executor.count": 2}
+    earlier = WorldWithFiles(tmp_path, **settings)
     earlier.node = earlier.nodes[number] = Node(("10.0.0.1", number))
     earlier.begin().request(cb.FunctionCall(name="f", id="a-1", reply_to=ADDRESS))
-    following = WorldWithFiles(tmp_path, Node(("10.0.0.2", 0)), host="10.0.0.1")
-    following.handler.executors.is_in_new_cluster = is_in_new_cluster
-    following.begin()
-    for _ in range(int(SUCCESSOR_S) + 1):
-        following.now += 1
-        following.handler.tick(following.now)
+    following = WorldWithFiles(tmp_path, Node(("10.0.0.2", 0)), **settings)
+    following.handler.executors.is_group_start = is_group_start
+    began = following.begin().now
     call = following.handler.owner.table.calls["a-1"]
-    assert call.has_ended == is_gone
+    while not call.has_ended and following.now < began + 200:
+        following.now += 10 if 30 <= following.now - began < 40 else 1  # the Ingress stalls once
+        following.handler.tick(following.now)
+    assert gone_after_s <= following.now - began <= gone_after_s + 1
 
 
 @pytest.mark.parametrize("end", ["death", "goodbye", "early goodbye"])

@@ -10,7 +10,8 @@ An executor is gone, and all its calls with it, in these cases:
 - Ray reports its death, and no successor reports within `SUCCESSOR_S`. The successor has until the time-out
   if it restarts on this machine. It also has that time if short calls were sent ahead, because otherwise they
   would all fail with the one call that has started.
-- It gives no sign of life for `scheduler.executor_timeout_s`.
+- It gives no sign of life for `scheduler.executor_timeout_s`. If it starts with the group, it has
+  `start_timeout_s` more for its first status.
 - Another session begins at its address.
 
 A function may keep Python from sending statuses. So the greeting of a new connection, which ZeroMQ sends
@@ -192,7 +193,7 @@ class Sessions:
         self._deaths = {process: at for process, at in self._deaths.items() if now < at}
         for session in [*self.by_address.values()]:
             if stall_s > MAX_STALL_S:  # this process was suspended or busy, and has not read their messages
-                session.alive_at = min(session.alive_at + stall_s, now)
+                session.alive_at = max(session.alive_at, min(session.alive_at + stall_s, now))
                 session.gone_at = max(session.gone_at, now + PROBE_S)
             if session.calls and session.probed_at <= session.alive_at:
                 # It was not probed while it was idle. Its first probe needs time for an answer.
