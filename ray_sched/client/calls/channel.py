@@ -72,7 +72,6 @@ class Channel:
         )
         self._connection = connection
         self._sent = table.sent
-        self._events = events
 
     @property
     def reply_to(self) -> str:

@@ -163,12 +163,10 @@ class Follower:
             self._is_searching = True
             with contextlib.suppress(RuntimeError):  # the program ends
                 threading.Thread(target=self._search, name="follower", daemon=True).start()
-        elif now >= self._greeted_at + (STOPPING_PERIOD_S if self._awaits_stop else GREET_PERIOD_S):
+        elif now >= self._greeted_at + (
+            STOPPING_PERIOD_S if self.greeting.is_stopping and not self.is_lost else GREET_PERIOD_S
+        ):
             self._greet_again()
-
-    @property
-    def _awaits_stop(self) -> bool:
-        return self.greeting.is_stopping and not self.is_lost
 
     def _take_silence(self, now: float) -> bool:
         """Return whether the scheduler or the store was silent since the last check, and reset that."""

@@ -114,7 +114,7 @@ class DisplacedCalls:
         limit = self._extras_each * len(self._table.reporting[kind]) + call.header.depth
         if self._reviewed_at - call.changed_at >= STREAM_S:
             limit += sum(map(self._has_stream, self._restricted(kind)))
-        return sum(map(self._is_occupied, self._extras(kind))) < limit
+        return sum(1 for each in self._extras(kind) if each.occupancy or self._calls_of(each)) < limit
 
     def _restricted(self, kind: str) -> list[Executor]:
         return [each for each in self._table.restricted if each.kind == kind]
@@ -125,9 +125,6 @@ class DisplacedCalls:
     def _calls_of(self, executor: Executor) -> dict[int, Call]:
         session = self._sessions.by_address.get(executor.address)
         return {} if session is None else session.calls
-
-    def _is_occupied(self, executor: Executor) -> bool:
-        return bool(executor.occupancy or self._calls_of(executor))
 
     def _has_stream(self, executor: Executor) -> bool:
         return any(call.header.fields.stream for call in self._calls_of(executor).values())

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from ray_sched.config import Config
-from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import DeferredQueue, FunctionQueue, WaitingCalls
 from ray_sched.core.dispatch.blocks import BlockSplitter
 from ray_sched.core.placement.availability import BLOCK_US, RESERVED_CAPACITY_US
@@ -73,12 +73,9 @@ class Batcher:
         most = 1 if alone else self._most(offer, assignment, max(1, run_us))
         self._splitter.shorten(call, most, now)
         is_alike = None
-        if most > 1 and offer.preferred is None and self._may_differ(call.header, assignment):
+        if most > 1 and offer.preferred is None and (assignment.depends_on_inputs or call.header.retries):
             is_alike = partial(self._preferences.are_alike, call, assignment.depends_on_inputs)
         return self._waiting.take(queue, call, most, run_us, is_alike)
-
-    def _may_differ(self, header: Header, assignment: Assignment) -> bool:
-        return assignment.depends_on_inputs or header.retries > 0
 
     def _most(self, offer: Offer, assignment: Assignment, run_us: int) -> int:
         """Return how many calls, or items of a map, an executor gets at once."""
