@@ -114,6 +114,8 @@ class _Registration:
             return
         # While the store is down, the members keep the DAG as it is.
         with self._lock, suppress(StoreDownError) if is_current and self.name else nullcontext():
+            if self.name == self._public_name and self._client.kvs.deleted([self.name]):
+                return  # it stays deleted, so its calls are refused
             snapshot = Snapshot(self._client, self.function)
             calls = tracing.trace(self.function, self.signature)
             traced = sorted({call.function.title for call in calls if call.function is not None})

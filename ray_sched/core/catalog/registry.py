@@ -9,7 +9,7 @@ free, but its calls still need its functions and pins.
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from ray_sched.core.catalog.dag_ids import DagId
@@ -19,6 +19,7 @@ from ray_sched.errors import (
     InvalidArgumentError,
     NoResourcesError,
     NoSuchDagError,
+    QueueFullError,
 )
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2
@@ -62,6 +63,21 @@ def private_functions_of(dags: Iterable[cb.Dag]) -> list[str]:
 def arguments_of(dag: str) -> str:
     """Return the name of the function that gets the arguments of a DAG which was written in Python."""
     return f"{dag}/arguments{GENERATED_MARK}"
+
+
+def check_receivers(
+    dag: str, functions: Sequence[str], given: Mapping[str, cb.Arguments], *, is_strict: bool = False
+) -> None:
+    """Raise InvalidArgumentError if a call has arguments for a function that its DAG lacks.
+
+    The DAG may have been replaced while the call waited. An empty list counts only if `is_strict`.
+    """
+    for name in given:
+        if name not in functions and (is_strict or given[name].values):
+            hint = f"pass arguments for {', '.join(functions)}"
+            if arguments_of(dag) in functions:
+                hint = "it was written as a Python function, so pass its arguments as a list"
+            raise InvalidArgumentError(f"DAG {dag!r} has no function {name!r}: {hint}")
 
 
 def kept_arguments_of(dag: DagId) -> str:
@@ -169,12 +185,15 @@ class Registry:
     def begin_create(self, dag: cb.Dag, *, replace: bool = False) -> None:
         """Reserve the name of a new DAG until `commit` or `abort`.
 
-        A DAG of that name may exist only with `replace`. It then stays until `commit`.
+        A DAG of that name may exist only with `replace`. It then stays until `commit`. If the name is
+        reserved, `replace` raises QueueFullError, after which clients repeat their request.
         """
-        if (dag.name in self._dags and not replace) or dag.name in self._creating:
+        if dag.name in self._dags and not replace:
             raise DagExistsError(f"DAG {dag.name!r} already exists: delete it first, or choose another name")
-        if dag.name in self._deleting:
-            raise DagExistsError(f"DAG {dag.name!r} is being deleted: try again")
+        if dag.name in self.changing_dags():
+            raise (QueueFullError if replace else DagExistsError)(
+                f"DAG {dag.name!r} is being deleted or created: try again"
+            )
         self.check(dag, self.has_function)
         self._creating.add(dag.name)
 

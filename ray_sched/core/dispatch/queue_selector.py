@@ -15,15 +15,14 @@ from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.notices import Notices, ToDelay
 from ray_sched.core.calls.queue import CallQueue, WaitingCalls
-from ray_sched.core.catalog.dag_plans import Plan
-from ray_sched.core.catalog.registry import arguments_of
+from ray_sched.core.catalog.registry import check_receivers
 from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
 from ray_sched.core.cloudburst.handover import Handover, given_to_functions
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.dispatch.shortage import NO_PIN, Shortage
 from ray_sched.core.dispatch.targets import ResolvedTarget, ResolvedTargets
 from ray_sched.core.placement.executor_table import NO_EXECUTOR_S, ExecutorTable
-from ray_sched.errors import InvalidArgumentError, NoResourcesError
+from ray_sched.errors import NoResourcesError
 from ray_sched.wire import kinds
 
 PIN_DELAY_S: Final = 0.25
@@ -116,8 +115,13 @@ class QueueSelector:
         """
         plan = resolved.plan
         assert plan is not None
-        if is_new and call.header.reply_to:  # Cloudburst itself ignores arguments for unknown functions
-            _check_functions(plan, call.arguments)
+        if not call.header.is_cloudburst:  # Cloudburst itself ignores arguments for unknown functions
+            check_receivers(
+                plan.name,
+                plan.names,
+                given_to_functions(call.arguments),
+                is_strict=is_new and bool(call.header.reply_to),
+            )
         is_for_cloudburst = not resolved.has_settings and self.cloudburst.should_get_dag(
             call, plan, again, now
         )
@@ -140,12 +144,3 @@ class QueueSelector:
                 raise NoResourcesError(f"no {kinds.noun(kind)} is available: {self._executors.to_add[kind]}")
         self._dag_runs.begin(call, plan, now)
         return None
-
-
-def _check_functions(plan: Plan, arguments: bytes) -> None:
-    for name in given_to_functions(arguments):
-        if name not in plan.names:
-            hint = f"pass arguments for {', '.join(plan.names)}"
-            if arguments_of(plan.name) in plan.names:
-                hint = "it was written as a Python function, so pass its arguments as a list"
-            raise InvalidArgumentError(f"DAG {plan.name!r} has no function {name!r}: {hint}")

@@ -184,7 +184,7 @@ class Placement:
                 return f"no {kind} accepted {pin.function!r}: {tried} rejected it, because {pin.reason}"
             return (
                 f"no {kind} accepted {pin.function!r}: {tried} rejected it or did not respond; to see "
-                "whether it loads, call it directly"
+                "whether it loads, call it directly; if it loads slowly, raise scheduler.pin_timeout_s"
             )
         free = (
             f"{kind} without other functions"

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from ray_sched.core.calls.call import MAX_CACHED_BYTES, Header
 from ray_sched.core.calls.destination import SENT_WHOLE_BYTES, Destination
 from ray_sched.core.catalog.dag_plans import BEGIN
+from ray_sched.core.catalog.registry import check_receivers
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
@@ -153,10 +154,13 @@ class RunRequest:
         return not self.position and (not self.header.is_step or self.header.fields.step.is_first)
 
     def arguments(self) -> cb.Arguments:
-        """Return the arguments of the present function, without `given`. Raises BadMessageError."""
+        """Return the arguments of the present function, without `given`. Raises RaySchedError."""
         if not self.header.is_dag:
             return parse(cb.Arguments, self.raw_arguments)
-        self._dag_call = self._dag_call or parse(cb.DagCall, self.raw_arguments)
+        if self._dag_call is None:
+            self._dag_call = parse(cb.DagCall, self.raw_arguments)
+            if not self.header.is_cloudburst:  # the DAG may have been replaced while the call was queued
+                check_receivers(self.header.dag, self.header.functions, self._dag_call.function_args)
         return self._dag_call.function_args[self.function]
 
     def has_own_arguments(self) -> bool:
