@@ -205,7 +205,9 @@ BUGS = {
     "a snapshot lacks the attempts": Bug(
         records, "fields_of", "call.failures", "0", "a restored table equals"
     ),
-    "an ended program holds its results": Bug(Callers, "_close", "self._let_go(", "(", "nothing leaks"),
+    "an ended program holds its results": Bug(
+        Callers, "_close", "self._let_go(", "(", "nothing leaks|nobody needs is removed"
+    ),
     "large results are not removed": Bug(Blobs, "flush", "remove=names", "", "nobody needs is removed"),
     "a caller gets a result that may still be lost": Bug(
         Results, "_store", " or call.is_provisional", "", "a call ends once"
@@ -242,7 +244,12 @@ BUGS = {
         KeptInputs, "restore", "if answer and", "if False and", "keeps the results", DELAYED
     ),
     "a schedule's jobs overlap": Bug(
-        Schedules, "_advanced", "before is not None", "False", "has one open job", DURABLE
+        Schedules,
+        "_advanced",
+        "if self._open_job(",
+        "if False and self._open_job(",
+        "has one open job",
+        DURABLE,
     ),
     "shelved jobs stay on the disk": Bug(
         Ledger, "_load_due", "self.unix_s(now) + NEARLY_DUE_S", "0", "every accepted call ends", DELAYED
