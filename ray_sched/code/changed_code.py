@@ -289,13 +289,14 @@ def checksum_of(value: Any, place: Place, is_sent: IsSent) -> str:
 def behavior_of(code: CodeType) -> object:
     """Return a value that is equal for code that does the same, whatever its file and lines."""
     return describe_code(code), [
-        (each.co_argcount, each.co_posonlyargcount, each.co_kwonlyargcount, _exception_table(each))
+        (
+            each.co_argcount,
+            each.co_posonlyargcount,
+            each.co_kwonlyargcount,
+            getattr(each, "co_exceptiontable", b""),
+        )
         for each in codes_in(code)
     ]
-
-
-def _exception_table(code: CodeType) -> bytes:
-    return getattr(code, "co_exceptiontable", b"")  # since Python 3.11
 
 
 class _Outliner:

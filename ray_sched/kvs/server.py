@@ -386,12 +386,15 @@ class KvsServer:
 
     def _send(self, address: str, answer: Message) -> None:
         try:
-            sent = self._clients.send(address, answer.SerializeToString())
+            if self._clients.send(address, answer.SerializeToString()):
+                return
         except BadMessageError as error:
             self._counts["bad_addresses"] += 1
             self._warnings.add("The key-value server cannot respond", error)
             return
-        if not sent:
+        # A client with other keys may have had this port. ZeroMQ never reconnects after such a handshake.
+        self._clients.drop(address, older_than=time.monotonic() - 1.0, linger_ms=1000)
+        if not self._clients.send(address, answer.SerializeToString()):
             self._counts["dropped_answers"] += 1
             self._warnings.add(
                 "The key-value server dropped a response", f"the send queue to {address} is full"

@@ -21,7 +21,7 @@ from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_GROUP
 from ray_sched.wire.sockets import Channels
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import AnnaClient, Mailbox, Pusher
 
 from .conftest import serve
@@ -159,3 +159,27 @@ def test_fifteen_hundred_clients_get_answers_over_connections_that_stay_open(
             answered.add(anna.KeyResponse.FromString(answers.recv()).response_id)
         assert answered == {*addresses}
     assert not closed.poll(0), "a connection was closed"
+
+
+@pytest.mark.usefixtures("server")
+def test_it_answers_at_a_port_that_a_client_with_keys_has_had(ip: str, stack: ExitStack) -> None:
+    context = zmq.Context()
+    stack.callback(context.destroy, 0)
+    requests = stack.enter_context(closing(Channels(context, 1)))
+    address = f"tcp://{ip}:6800"
+    request = anna.KeyRequest(type=anna.GET, tuples=[anna.KeyTuple(key="k")], response_address=address)
+
+    def ask() -> bool:
+        return requests.send(f"tcp://{ip}:6200", request.SerializeToString())
+
+    with zmq.Context() as other, other.socket(zmq.PULL) as encrypted:
+        encrypted.curve_secretkey, encrypted.curve_server = zmq.curve_keypair()[1], True
+        with encrypted.get_monitor_socket(zmq.EVENT_DISCONNECTED) as refusals:
+            encrypted.bind(address)
+            assert ask() and refusals.poll(WAIT_S * 1000)
+            while refusals.poll(1500):  # the store tries again until it has seen the mismatch itself
+                refusals.recv_multipart()
+            encrypted.disable_monitor()
+    with context.socket(zmq.PULL) as answers:
+        answers.bind(address)
+        eventually(lambda: ask() and answers.poll(100), "the store connects again")
