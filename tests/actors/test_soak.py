@@ -37,6 +37,7 @@ CACHE = type(functools.cache(len))
 
 def count_objects() -> Counter[str]:
     """Objects of this package by class, sockets, and open files."""
+    gc.unfreeze()  # `get_objects` omits what was frozen after the tests were collected
     for cache in [each for each in gc.get_objects() if type(each) is CACHE]:
         if cache.__module__.startswith("ray_sched.") and cache.cache_info().maxsize:  # it has a limit
             cache.cache_clear()

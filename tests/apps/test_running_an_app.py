@@ -156,8 +156,12 @@ def test_no_job_starts_on_a_bad_release_after_its_pause(site: Site, group: Runni
     site.deploy("--env-file", ".env", "--env", "SLEEP_S=0.3", "--executors", "1:2")
     site.enqueue(range(1, 401))
     eventually(site.runs, "the bad release runs jobs")
-    supply = json.loads(site.command("status", "--json"))["supply"]
-    assert max(each["wanted"] for kind, each in supply.items() if kind.startswith("site@")) == 2
+
+    def wanted() -> int:
+        supply = json.loads(site.command("status", "--json"))["supply"]
+        return max(each["wanted"] for kind, each in supply.items() if kind.startswith("site@"))
+
+    eventually(lambda: wanted() == 2, "the backlog asks for a second executor")
 
     assert site.command("pause", "site") == "Paused site. To continue: ray-sched resume site\n"
     with ray_sched.connect(group.host, timeout_s=PATIENCE_S) as client:

@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 import ray_sched
+from ray_sched.core.lifecycle.drain import SHORT_S
 from tests.addresses import module_address
 from tests.commands import PATIENCE_S, RAY_SCHED, Foreground, Up, assert_nothing_left, run
 from tests.waiting import eventually
@@ -59,6 +60,8 @@ def test_a_stop_lets_running_calls_finish_and_keeps_waiting_jobs(
     up = start("store")
     with ray_sched.connect(HOST) as client:
         client.put("kept", 12)
+        # Jobs of a function that is not known to be long may still start in such a long grace period.
+        client.function(lambda: time.sleep(2 * SHORT_S), name="work")().result(PATIENCE_S)
         running = client.submit(work, "first")
         eventually((tmp_path / "first runs").exists, "the first call runs")
         job = client.function(work, name="work").enqueue("second")

@@ -96,6 +96,6 @@ def test_a_django_project_with_the_keys_in_its_folder(
             eventually(lambda: len([*client.jobs(function="shop.tasks.send_mail")]) == 2, "it enqueues two")
             rows = "SELECT count(*) FROM ray_sched_outbox"
             eventually(lambda: database.execute(rows).fetchone() == (0,), "the outbox is empty")
-            (release,) = client._ask_for_apps(AppRequest(name="shop"), PATIENCE_S)
+            (release,) = client._ask_for_apps(AppRequest(name="shop"))
             listed = str(client._files_at(release.files))
             assert "group.key" in listed and "key_secret" not in listed

@@ -16,7 +16,8 @@ client, payments = ray_sched.connect(), dict(Payment.objects.values_list("task",
 assert sorted(payments.values()) == [number for number in range(1, 1001) if number % 10]
 until(lambda: not OutboxRow.objects.exists())
 until(lambda: not any(client.jobs(function=book, state=state) for state in ("waiting", "running")))
-jobs = [*client.iter_jobs(function=book)]
+earlier = {*pathlib.Path("earlier").read_text().split()}
+jobs = [job for job in client.iter_jobs(function=book) if job.id not in earlier]
 assert sorted(job.id for job in jobs) == sorted(payments)
 booked = [*map(int, pathlib.Path("booked").read_text().split())]
 interrupted = [job for job in jobs if job.state != "done"]  # the task has no retries
