@@ -72,6 +72,7 @@ class Channel:
         )
         self._connection = connection
         self._sent = table.sent
+        self._events = events
 
     @property
     def reply_to(self) -> str:
