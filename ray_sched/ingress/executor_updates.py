@@ -193,13 +193,13 @@ class ExecutorUpdates:
         """Apply the executor deaths that were reported while the journal was being replayed."""
         self._reports_due_at = now + self._config.scheduler.executor_timeout_s
         for (ip, number), session in self._owner.sessions.by_address.items() if self.is_group_start else ():
-            if ip != self._config.host:
-                continue
-            if number < self._config.executors_on_host:
+            is_here = ip == self._config.host
+            if is_here and number < self._config.executors_on_host:
                 # Its successor may start long after this process, and knows which of its calls have run.
                 session.alive_at = now + self._config.start_timeout_s
             elif (
-                number >= FIRST_PLACED
+                is_here
+                and number >= FIRST_PLACED
                 and not self._config.ray_address
                 and (ip, number) not in self._table.native
             ):
