@@ -505,14 +505,14 @@ def test_an_argument_that_the_store_refuses_travels_in_the_message(
 
 
 def test_a_lost_result_is_made_again_from_the_files_of_its_program(machine: Machine) -> None:
-    def files() -> list[str]:
-        return [
+    def files() -> set[str]:
+        return {
             name
             for name in os.listdir(shared_files.folder())
             if name.startswith(f"{os.getpid()}-") and "." not in name
-        ]
+        }
 
-    before = files()
+    before = files()  # of earlier tests, which may be freed at any time
     doubled = machine.client.function(lambda values: 2 * values).options(retries=1)(VALUES)
     last = machine.client.function(lambda values: values / 2).options(retries=1)(doubled)
     assert last.done(WAIT_S)
@@ -521,9 +521,10 @@ def test_a_lost_result_is_made_again_from_the_files_of_its_program(machine: Mach
         eventually(lambda: len(folder.names()) == 1, "the first result is freed")
         folder.remove(*folder.names())
     machine.consume(last)
-    assert not machine.written and len(files()) == len(before) + 1
+    assert not machine.written
+    eventually(lambda: len(files() - before) == 1, "only the argument has a file", details=files)
     del last
-    eventually(lambda: gc.collect() is None or files() == before, "the file is freed")
+    eventually(lambda: gc.collect() is None or files() <= before, "the file is freed", details=files)
 
 
 def test_a_delayed_job_has_its_argument_after_a_new_start_of_the_group(tmp_path: Path) -> None:
