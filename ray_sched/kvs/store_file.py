@@ -152,8 +152,9 @@ def _connect(path: str, timeout_s: float, synchronous: str) -> SharedConnection:
         with connection.turn():
             connection.execute("PRAGMA journal_mode=WAL")
         connection.execute(f"PRAGMA synchronous={synchronous}")
-        if synchronous == "OFF":  # some systems overwrite what is deleted, which takes as long as to write it
-            connection.execute("PRAGMA secure_delete=FAST")
+        # Builds of SQLite differ in this default. Overwriting takes as long as writing. But without it,
+        # writes on a full disk keep failing after deletes: see `tests/kvs/test_full_disk.py`.
+        connection.execute(f"PRAGMA secure_delete={'FAST' if synchronous == 'OFF' else 'ON'}")
         connection.execute(f"PRAGMA wal_autocheckpoint={CHECKPOINT_PAGES}")
         on_failure.pop_all()
     return connection
