@@ -4,8 +4,10 @@ import contextlib
 import os
 import subprocess
 import sys
+import tempfile
 import threading
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -99,6 +101,17 @@ def test_spare_files_make_space_for_a_result(tmp_path, monkeypatch):
         assert folder.names() == ["result"] and not [*tmp_path.iterdir()]
 
 
+@pytest.fixture
+def own_spare_files(monkeypatch):
+    """Keeps other processes from taking or adding spare files."""
+    with tempfile.TemporaryDirectory(dir=shared_files.folder().parents[1]) as own:
+        monkeypatch.setattr(shared_files, "shared_folder", lambda: Path(own))
+        shared_files.folder.cache_clear()
+        yield
+    shared_files.folder.cache_clear()
+
+
+@pytest.mark.usefixtures("own_spare_files")
 def test_a_result_takes_the_spare_file_that_fits(tmp_path):
     sizes, files = [100_000, 1_100_000, 3_300_000], {}
 
@@ -106,7 +119,6 @@ def test_a_result_takes_the_spare_file_that_fits(tmp_path):
         os.pwrite(file, bytes(size), 0)
         assert files.setdefault(size, os.fstat(file).st_ino) == os.fstat(file).st_ino
 
-    shared_files.free_spare()
     with contextlib.closing(ResultFolder.create(f"test-{tmp_path.name}", tmp_path, 1 << 60)) as folder:
         for sizes_in_order in sizes, sizes[::-1], sizes[1:] + sizes[:1]:
             for size in sizes_in_order:

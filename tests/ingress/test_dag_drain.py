@@ -70,7 +70,7 @@ def test_accepted_calls_finish_and_new_ones_are_refused(head: Head, dag: str, re
 def test_each_call_runs_the_dag_that_had_the_name_when_it_was_accepted(
     head: Head, name: str, restarts: bool
 ) -> None:
-    old, successor = {*head.plans[name].names}, dags.dag(name, "new")
+    old, successor = {*head.plans[name].names}, dags.dag(name, "a", "new")
     head.submit("retried", "queued", name=name, retries=1)
     head.submit("soon", name=name, delay_s=10)
     delete(head, name, successor)
@@ -90,7 +90,8 @@ def test_each_call_runs_the_dag_that_had_the_name_when_it_was_accepted(
     ran = defaultdict[str, set[str]](set)
     for run in head.runs:
         ran[run.id].update(run.header.functions)
-    assert ran == {"retried": old, "queued": old, "soon": old, "later": {"new"}, "shelved": {"new"}}
+    new = {"a", "new"}
+    assert ran == {"retried": old, "queued": old, "soon": old, "later": new, "shelved": new}
 
 
 def test_a_schedule_calls_the_next_dag_of_its_name(head: Head) -> None:
