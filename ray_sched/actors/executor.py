@@ -82,25 +82,26 @@ class ExecutorActor:
 
         Until then, the Policy may end it without losing a call.
         """
+        if not self._has_begun:
+            self._server.start(on_bound=self._prepare_for_functions)
+            self._has_begun = True
+            self._server.load_release()
+
+    def _prepare_for_functions(self) -> None:
         from ray_sched.code import process_objects
         from ray_sched.runtime import asyncio_internals
 
+        process_objects.watch()
         if self._owns_process:  # the import patches `multiprocessing`
             from ray_sched.executor.process import child_processes, memory_guard
 
-        if not self._has_begun:
-            self._server.start()
-            process_objects.watch()
-            if self._owns_process:
-                child_processes.prepare()
-                asyncio_internals.create_loops_on_demand()
-                folder = runtime_folder(self._config.executor.runtime_dir)
-                threading.Thread(
-                    target=memory_guard.keep, args=(folder,), name="memory-guard", daemon=True
-                ).start()
-            freeze_loaded_objects()
-            self._has_begun = True
-            self._server.load_release()
+            child_processes.prepare()
+            asyncio_internals.create_loops_on_demand()
+            folder = runtime_folder(self._config.executor.runtime_dir)
+            threading.Thread(
+                target=memory_guard.keep, args=(folder,), name="memory-guard", daemon=True
+            ).start()
+        freeze_loaded_objects()
 
     def want(self, functions: tuple[str, ...], is_alone: bool) -> None:
         """Set the functions with `setup` that this executor loads: see `LoadedNamelessRelease.want`."""

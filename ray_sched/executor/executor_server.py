@@ -96,8 +96,10 @@ class ExecutorServer:
             self._release = LoadedRelease(kind, key, runtime_file(config, "releases"), on_release)
         self._threads: list[threading.Thread] = []
 
-    def start(self) -> None:
+    def start(self, on_bound: Callable[[], None] = lambda: None) -> None:
         """Bind the ports, answer the calls that the previous process did not finish, and begin to work.
+
+        `on_bound` is called before any function runs.
 
         Raises PortTakenError or ConfigError if a port or the journal's folder cannot be used.
         """
@@ -105,6 +107,7 @@ class ExecutorServer:
             self._config, self.ip, self.tid, self.kind, self.history, self._owns_process, self._release,
             is_local=self._is_local,
         )  # fmt: skip
+        on_bound()
         parts.reports.is_extra = self.is_extra
         parts.reports.labels = self._labels
         self._run_thread = RunThread(parts, self._on_departed)
