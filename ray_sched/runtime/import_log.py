@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 from time import time_ns
 from typing import Final, NamedTuple
+
+_buffer: Final = ctypes.create_string_buffer(4096)
+_getcwd: Final = (
+    ctypes.PYFUNCTYPE(ctypes.c_char_p, ctypes.c_char_p, ctypes.c_size_t)(("getcwd", ctypes.pythonapi))
+    if os.name == "posix"
+    else None
+)
 
 
 class ModuleImport(NamedTuple):
@@ -13,9 +21,13 @@ class ModuleImport(NamedTuple):
 
 
 def working_directory() -> str:
-    """Return the working directory; "" if it was removed or cannot be read."""
+    """Return the working directory; "" if it was removed or cannot be read.
+
+    Each call of a client runs this. `os.getcwd` releases the GIL, so a loop of calls would wait for all other
+    threads at each call. It is only the fallback, for Windows and for very long paths.
+    """
     try:
-        return os.getcwd()
+        return os.fsdecode((_getcwd and _getcwd(_buffer, len(_buffer))) or os.getcwd())
     except OSError:
         return ""
 
