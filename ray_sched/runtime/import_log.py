@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import ctypes
 import os
+from functools import lru_cache, partial
 from time import time_ns
 from typing import Final, NamedTuple
 
-_buffer: Final = ctypes.create_string_buffer(4096)
 _getcwd: Final = (
-    ctypes.PYFUNCTYPE(ctypes.c_char_p, ctypes.c_char_p, ctypes.c_size_t)(("getcwd", ctypes.pythonapi))
+    partial(
+        ctypes.PYFUNCTYPE(ctypes.c_char_p, ctypes.c_char_p, ctypes.c_size_t)(("getcwd", ctypes.pythonapi)),
+        ctypes.create_string_buffer(4096),
+        4096,
+    )
     if os.name == "posix"
-    else None
+    else os.getcwd
 )
+"""The C library's `getcwd`, called with the GIL held. It returns None after an error."""
+_decoded: Final = lru_cache(1)(os.fsdecode)
 
 
 class ModuleImport(NamedTuple):
@@ -27,7 +33,7 @@ def working_directory() -> str:
     threads at each call. It is only the fallback, for Windows and for very long paths.
     """
     try:
-        return os.fsdecode((_getcwd and _getcwd(_buffer, len(_buffer))) or os.getcwd())
+        return _decoded(_getcwd() or os.getcwd())
     except OSError:
         return ""
 
