@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from operator import attrgetter
 from random import Random
 from typing import Final, TypeVar
@@ -115,7 +115,7 @@ class Policy:
         if not best and call.warm_on:
             return None
         otherwise = min(
-            self._sample(candidates.free),
+            sample(candidates.free, self.rng.random),
             key=lambda each: (-saved_s.get(each.node, 0.0), each.load_s, each.cached_inputs),
         )
         wait_s = most_s - saved_s.get(otherwise.node, 0.0)
@@ -134,7 +134,7 @@ class Policy:
         if not call.options["affinity"]:
             idle = [each for each in warm if not each.load_s and each in candidates.free]
             return Prefer(idle, reason="lock") if idle else None
-        otherwise = min(self._sample(candidates.free), key=attrgetter("affinities", "load_s"))
+        otherwise = min(sample(candidates.free, self.rng.random), key=attrgetter("affinities", "load_s"))
         if not warm:
             return Prefer([otherwise], reason="new affinity value")
         return Prefer(sorted(warm, key=_load_of), _unless_cheap(call.warm_up_s), "affinity", otherwise)
@@ -144,7 +144,7 @@ class Policy:
         for executor in call.loaded_on:
             if not executor.load_s and executor in free:
                 return Prefer([executor], reason=LOADED_CODE)
-        return Prefer([min(self._sample(free), key=_load_of)], reason=LOAD)
+        return Prefer([min(sample(free, self.rng.random), key=_load_of)], reason=LOAD)
 
     def _among_cloudburst(self, call: CallView, candidates: Candidates) -> Prefer:
         """Choose as Cloudburst's scheduler does: a node that caches most of the keys, without waiting."""
@@ -176,10 +176,12 @@ class Policy:
     def _any_of(self, items: Sequence[T]) -> T:
         return items[int(self.rng.random() * len(items))]
 
-    def _sample(self, executors: Sequence[ExecutorView]) -> list[ExecutorView]:
-        count = len(executors)
-        start = int(self.rng.random() * count) if count > 1 else 0
-        return [executors[(start + offset) % count] for offset in range(min(count, SAMPLE_SIZE))]
+
+def sample(executors: Sequence[T], random: Callable[[], float]) -> list[T]:
+    """Return up to `SAMPLE_SIZE` consecutive executors, from a random position."""
+    count = len(executors)
+    start = int(random() * count) if count > 1 else 0
+    return [executors[(start + offset) % count] for offset in range(min(count, SAMPLE_SIZE))]
 
 
 def _saved_by_node(call: CallView, nodes: Collection[str]) -> dict[str, float]:

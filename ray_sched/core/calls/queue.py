@@ -155,6 +155,8 @@ class CallQueue:
     def __init__(self, kind: str, shares: Account) -> None:
         self.kind = kind
         self.shares = shares
+        self.home: CallQueue = self
+        """The queue that the calls have entered first."""
         self._lines: dict[LineKey, Line] = {}
         self._order: _Order | None = None
         """The scheduling order of the lines; None while there is at most one."""
@@ -165,11 +167,6 @@ class CallQueue:
         """The queues to which calls have moved on from here."""
         self.due: dict[DeferredQueue, None] = {}
         """The `deferred` queues about which the policy has to be asked again."""
-
-    @property
-    def home(self) -> CallQueue:
-        """The queue that the calls have entered first."""
-        return self
 
     def __iter__(self) -> Iterator[Call]:
         for line in self._lines.values() if self._order is None else self._order.lines():
@@ -350,7 +347,7 @@ class DeferredQueue(CallQueue):
         self, home: CallQueue, key: Hashable, executors: Sequence[Executor], wait_s: float, reason: str
     ) -> None:
         super().__init__(home.kind, home.shares)
-        self._home = home
+        self.home = home
         self.is_pinned = home.is_pinned
         self.key = key
         self.executors = executors
@@ -367,10 +364,6 @@ class DeferredQueue(CallQueue):
         """True if none of the executors was a candidate at the last heartbeat."""
         self.unasked = 0
         """While the policy is asked again about all calls: how many are left."""
-
-    @property
-    def home(self) -> CallQueue:
-        return self._home
 
     def add(self, calls: Sequence[Call], first: bool) -> None:
         super().add(calls, first)

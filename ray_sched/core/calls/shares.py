@@ -31,7 +31,8 @@ class Account:
     """The executor time of a client, or of one of its functions. Their root is the kind of executor."""
 
     __slots__ = (  # noqa: RUF023  # its own fields, then those about its children
-        "parent", "rank", "running_us", "lines", "indexes", "_is_new", "children", "_waiting", "_virtual_us",
+        "parent", "rank", "running_us", "lines", "indexes", "_is_new", "_levels",
+        "children", "_waiting", "_virtual_us",
     )  # fmt: skip
 
     def __init__(self, parent: Account | None = None) -> None:
@@ -44,6 +45,8 @@ class Account:
         """The number of lines in which calls of the account wait."""
         self.indexes: set[SortedItems[_Rank]] = set()
         self._is_new = True
+        self._levels: list[tuple[Account, Account]] = [(self, parent), *parent._levels] if parent else []
+        """This account and its ancestors below the root, each with its parent."""
         self.children: dict[CallerId, Account] = {}
         self._waiting = 0
         self._virtual_us = 0
@@ -58,47 +61,41 @@ class Account:
     # Each of these methods also applies to the account of the client.
 
     def open_line(self) -> None:
-        if (parent := self.parent) is not None:
-            if not self.lines:
+        for account, parent in self._levels:
+            if not account.lines:
                 parent._waiting += 1
-                self._set(max(self.rank[0], parent._virtual_us), self.rank[1])
-            self.lines += 1
-            parent.open_line()
+                account._set(max(account.rank[0], parent._virtual_us), account.rank[1])
+            account.lines += 1
 
     def close_line(self) -> None:
-        if (parent := self.parent) is not None:
-            self.lines -= 1
-            if not self.lines:
+        for account, parent in self._levels:
+            account.lines -= 1
+            if not account.lines:
                 parent._waiting -= 1
-            parent.close_line()
 
     def charge(self, expected_us: int) -> None:
         """Charge calls whose turn it is."""
-        if (parent := self.parent) is None:
-            return
-        start_us = max(self.rank[0], parent._virtual_us - MAX_CREDIT_US)
-        parent._virtual_us = max(parent._virtual_us, start_us - self.running_us)
-        self._set(start_us + expected_us, next(_serials))
-        parent.charge(expected_us)
+        for account, parent in self._levels:
+            start_us = max(account.rank[0], parent._virtual_us - MAX_CREDIT_US)
+            parent._virtual_us = max(parent._virtual_us, start_us - account.running_us)
+            account._set(start_us + expected_us, next(_serials))
 
     def correct(self, *, charged_us: int = 0, running_us: int = 0) -> None:
         """Add to the charged time, and to the part of it that is an estimate."""
-        if (parent := self.parent) is not None:
-            self.running_us += running_us
+        for account, _ in self._levels:
+            account.running_us += running_us
             if charged_us:
-                self._set(self.rank[0] + charged_us, self.rank[1])
-            parent.correct(charged_us=charged_us, running_us=running_us)
+                account._set(account.rank[0] + charged_us, account.rank[1])
 
     def on_used(self, used_us: int) -> None:
         """Advance the virtual time after an account's first run.
 
         Otherwise an endless series of new clients would always be first.
         """
-        if (parent := self.parent) is not None:
-            if self._is_new:
-                self._is_new = False
+        for account, parent in self._levels:
+            if account._is_new:
+                account._is_new = False
                 parent._virtual_us += min(used_us, MAX_CREDIT_US) // (parent._waiting + 1)
-            parent.on_used(used_us)
 
     def _set(self, charged_us: int, serial: int) -> None:
         rank = charged_us, serial, self

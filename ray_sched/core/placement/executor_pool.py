@@ -73,12 +73,12 @@ class ExecutorPool:
             if executor.ip not in self.by_ip:
                 self.by_ip[executor.ip] = IndexedSet()
             self.by_ip[executor.ip].add(executor)
-        self.sizes = len(self.available), len(self.overloaded)
+        self.sizes = len(self.available.items), len(self.overloaded.items)
 
     def discard(self, executor: Executor) -> None:
         self._discard_available(executor)
         self.overloaded.discard(executor)
-        self.sizes = len(self.available), len(self.overloaded)
+        self.sizes = len(self.available.items), len(self.overloaded.items)
 
     def _discard_available(self, executor: Executor) -> None:
         self.available.discard(executor)

@@ -106,13 +106,13 @@ class Meter:
             return
         ended = []
         while (runs := unfinished.runs - len(executor.runs)) > 0:
-            first = unfinished.charges[0]
-            ended.append(part := first.take(min(runs, first.runs)))
-            part.on_measured = first.on_measured
-            first.on_measured = None
+            if (first := unfinished.charges[0]).runs <= runs:
+                part = unfinished.charges.popleft()
+            else:
+                part = first.take(runs)
+                part.on_measured, first.on_measured = first.on_measured, None
+            ended.append(part)
             unfinished.runs -= part.runs
-            if not first.runs:
-                unfinished.charges.popleft()
         if ended:
             scale = (now - unfinished.since) * 1e6 / (sum([each.charged_us for each in ended]) or 1)
             unfinished.since = now
