@@ -10,7 +10,7 @@ from ray_sched.blobs.own_files import Sharing
 from ray_sched.client.values.arguments import ArgumentDependencies, add_arguments
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of, is_private
 from ray_sched.errors import InvalidArgumentError, InvalidDagError
-from ray_sched.serialization.values import dumps_small, forms_of
+from ray_sched.serialization.values import NUMBERS, dumps, dumps_small, forms_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
 from ray_sched.wire.codec import check_name, delimited
@@ -107,14 +107,22 @@ def check_replicas(dag: str, number: Any) -> int:
     return number
 
 
-def small_arguments(args: Sequence[Any]) -> bytes | None:
-    """Return serialized `Arguments` without a message object; None unless all are numbers or short texts."""
+def small_arguments(args: Sequence[Any], allows_list: bool = False) -> bytes | None:
+    """Return serialized `Arguments` without a message object.
+
+    Returns None unless they are numbers and short texts. With `allows_list`, the only argument may be a short
+    list of numbers. The caller must have checked that the function does not hold the same list.
+    """
     values = b""
     for argument in args:
         if (value := dumps_small(argument)) is None:
-            return None
+            return delimited(_VALUES, dumps(argument)) if allows_list and _is_one_short_list(*args) else None
         values += delimited(_VALUES, value)
     return values
+
+
+def _is_one_short_list(first: Any, *others: Any) -> bool:
+    return not others and type(first) is list and len(first) <= 100 and NUMBERS.issuperset(map(type, first))
 
 
 def small_dag_arguments(args: Mapping[str, Sequence[Any]]) -> bytes | None:

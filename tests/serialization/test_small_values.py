@@ -33,6 +33,15 @@ def test_numbers_take_the_short_way() -> None:
     assert [tuple(loads_arguments(raw)) for raw in dumps_items(items)] == items
 
 
+def test_only_a_short_list_of_numbers_takes_the_short_way() -> None:
+    numbers = [1, 0.5, None]
+    assert cb.Arguments.FromString(small_arguments([numbers], True)).values[:] == [to_value(numbers)]
+    assert small_arguments([numbers]) is None
+    assert small_arguments([numbers, numbers], True) is None  # they must stay one object
+    for other in [numbers], ["text"], [0] * 1000, (1,):
+        assert small_arguments([other], True) is None
+
+
 def test_bytes_that_are_no_pickle_stay_bytes() -> None:
     value = cb.Value(body=b"\xff")
     assert loads_result(value.SerializeToString()) == b"\xff"

@@ -95,7 +95,9 @@ class CallMaker:
         if keywords and len(in_position) < len(keywords):
             self._peer.require(Feature.KEYWORDS, future.what)
         # An idempotency key needs the hashes of the arguments, and so a message object.
-        given: bytes | Given | None = None if keywords or options.key else small_arguments(args)
+        given: bytes | Given | None = (
+            None if keywords or options.key else small_arguments(args, allows_list=True)
+        )
         if given is None:
             call.dependencies = ArgumentDependencies()
             shares = self._files.may_use_files(options, bool(future.key))
