@@ -47,8 +47,6 @@ from ray_sched.wire.relay_protocol import (
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 from ray_sched.wire.sockets import (
     ADDRESS,
-    DONTWAIT,
-    DONTWAIT_SNDMORE,
     HIGH_WATER_MARK,
     Channels,
     bind,
@@ -56,7 +54,7 @@ from ray_sched.wire.sockets import (
     new_context,
     receive,
     receive_request,
-    send_part,
+    send_parts,
 )
 
 log = logging.getLogger(__name__)
@@ -243,7 +241,7 @@ class Relay:
             host = (self._config.join if port != destination else "") or self._config.address
             socket = client.requests.get(int(port)) or self._connect(client, host, int(port))
             self._readiness.check(socket)  # sending may consume the signal of a new message
-            _send(socket, parts)
+            send_parts(socket, parts)
         elif not self._is_store(destination.decode()):
             raise BadMessageError(f"{destination[:300]!r} is not a server of the key-value store")
         elif not self._out.send(destination.decode(), *parts):
@@ -301,7 +299,7 @@ class Relay:
         """Send parts to a connection. Return False if it was closed."""
         self._readiness.check(self._server)
         try:
-            _send(self._server, [peer, *parts])
+            send_parts(self._server, [peer, *parts])
         except zmq.ZMQError:
             return False
         return True
@@ -338,9 +336,3 @@ class Relay:
         if self._owners.pop(socket, None) is not None:
             self._readiness.remove(socket)
         socket.close(0)
-
-
-def _send(socket: Socket, parts: list[bytes]) -> None:
-    for part in parts[:-1]:
-        send_part(socket, part, DONTWAIT_SNDMORE)
-    send_part(socket, parts[-1], DONTWAIT)

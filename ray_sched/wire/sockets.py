@@ -192,6 +192,13 @@ def raise_socket_limit(context: zmq.Context[Socket]) -> int:
     return most
 
 
+def send_parts(socket: Socket, parts: Sequence[bytes]) -> None:
+    """Send a message without waiting. Raises zmq.Again if the socket's queue is full."""
+    for part in parts[:-1]:
+        send_part(socket, part, DONTWAIT_SNDMORE)
+    send_part(socket, parts[-1], DONTWAIT)
+
+
 class Channels:
     """One channel, a PUSH socket, for each peer's address. Not thread-safe.
 
@@ -241,9 +248,7 @@ class Channels:
         if socket is None:
             return False
         try:
-            for part in parts[:-1]:
-                send_part(socket, part, DONTWAIT_SNDMORE)
-            send_part(socket, parts[-1], DONTWAIT)
+            send_parts(socket, parts)
         except zmq.Again:
             return False
         return True
