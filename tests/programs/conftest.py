@@ -78,6 +78,9 @@ class Program:
         with self.start(*arguments, **options) as process:
             try:
                 output, errors = process.communicate(timeout=PATIENCE_S)
+            except subprocess.TimeoutExpired as error:  # an earlier test may have harmed the shared group
+                reports = [run(command, "--host", self._host).stdout for command in ("status", "logs")]
+                pytest.fail("\n".join([f"The program hangs after {error.output!r}.", *reports]))
             finally:
                 process.kill()
         assert process.returncode == 0, errors
