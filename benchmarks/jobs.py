@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
 import importlib
 import os
 import socket
@@ -68,6 +69,7 @@ def celery_tasks(folder: str, fsync: str, pool: str) -> Iterator[Any]:
         with tasks.app.connection() as connection:
             connection.ensure_connection(timeout=WAIT_S)
         yield tasks
+        gc.collect()  # Celery's results unsubscribe when they are freed, and would wait for Redis
 
 
 @contextlib.contextmanager
