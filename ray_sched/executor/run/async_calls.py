@@ -280,7 +280,8 @@ class AsyncCalls:
     def _on_started(self) -> None:
         with self._lock:
             self.starting -= 1
-            self._on_change()
+            if not self.starting:  # one report serves all tasks that start together
+                self._on_change()
 
     def _on_task_done(self, call: AsyncCall, task: asyncio.Task[Any]) -> None:
         result = _result_of(call, task.result)

@@ -381,11 +381,12 @@ class RunThread:
         if self._events:
             self.handle_events()
         # Cloudburst schedulers expect a status after each one-shot call. A call that waits frees capacity.
-        is_due = not self._ready or not is_done or (first.owner is None and not first.header.has_next)
+        is_due = not is_done or (first.owner is None and not first.header.has_next)
+        is_idle = not self._ready and not parts.async_calls.starting  # a task reports at its first wait
         if parts.argument_reader.has_used:
             self._reports.status()
             parts.argument_reader.release()  # only now, because it takes time
-        elif is_due:
+        elif is_due or is_idle:
             self._reports.status()
         else:
             self._report_if_due()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from pathlib import Path
 
@@ -43,6 +44,19 @@ def test_runs_behind_a_long_function_are_returned_and_those_before_it_are_report
     assert (ingress.result(held), bench.result(cloudburst)) == (None, 1)
     bench.statuses(lambda status: not status.is_late and not status.open)
     assert [run.function for run in executor.runs_after(0)] == ["one", "hold", "one"]
+
+
+def test_tasks_that_start_together_free_the_executor_when_they_wait(bench: Bench, go: Path) -> None:
+    async def wait(library: object) -> None:
+        while not go.exists():
+            await asyncio.sleep(0.01)
+
+    bench.register("wait", wait)
+    bench.start(config=bench.config.replace(**{"constants.status_period_s": 10 * WAIT_S}))
+    runs = bench.ingress.send(pb.CallHeader(name="wait"), [cb.Arguments()] * 5)
+    bench.statuses(lambda status: status.last_run == runs[-1] and not status.open)
+    go.touch()
+    assert [*map(bench.ingress.result, runs)] == [None] * 5
 
 
 def test_a_heartbeat_finds_a_lost_run_while_a_function_runs(bench: Bench, go: Path) -> None:
