@@ -72,7 +72,7 @@ def compare(row: str, client: ray_sched.Client, tasks: list[Any], rounds: int) -
     return ratio <= MOST_TIMES
 
 
-def measure(rounds: int = 7) -> int:
+def measure(rounds: int = 21) -> int:
     global frame
     encoder = importlib.import_module("vocabulary").Encoder()
     frame = importlib.import_module("pandas").DataFrame(np.random.default_rng(0).random((1_000_000, 25)))

@@ -42,6 +42,11 @@ HINT_BYTES: Final = 2_000_000_000
 
 expects_reuse: Final = ContextVar("expects_reuse", default=False)
 """True if later calls will probably name the parts of a new file."""
+keeps_small_pickles: Final = ContextVar("keeps_small_pickles", default=False)
+"""True if the pickle of a small argument may go into the message, which saves a second one.
+
+Its protocol is 5. Cloudburst programs may need 4, and so do the hashes that are stored with idempotency keys.
+"""
 sources: Final[dict[str, weakref.ref[Any]]] = {}
 """By file name: a weak reference to the owner of the array that the file was written from."""
 _by_name: Final[weakref.WeakValueDictionary[str, OwnFile]] = weakref.WeakValueDictionary()
@@ -205,7 +210,7 @@ class WrittenValue(NamedTuple):
 
 
 def write(obj: Any, sharing: Sharing, *, by_name: bool) -> WrittenValue | None:
-    """Put an object into files; return None if it is small or memory is full.
+    """Put an object into files; return None if it is small (see `keeps_small_pickles`) or memory is full.
 
     For `by_name` see `pickling`. Raises what pickling the object raises.
     """
@@ -213,7 +218,8 @@ def write(obj: Any, sharing: Sharing, *, by_name: bool) -> WrittenValue | None:
         return None
     parts = shared_files.parts_of(obj, by_name=by_name)
     if sum(map(len, parts)) < (STORED_BYTES if sharing.for_store else sharing.least_bytes):
-        return None
+        is_kept = keeps_small_pickles.get() and len(parts) == 1
+        return WrittenValue(cb.Value(body=bytes(parts[0]), type=cb.DEFAULT), [], 0) if is_kept else None
     try:
         written = _write_with_earlier(parts, sharing) if sharing.reuses else _write_whole(parts, sharing)
     except OSError:

@@ -40,6 +40,18 @@ def test_small_objects_need_no_file() -> None:
     assert own_files.write({"a": np.ones(10), "b": b"x" * 1000}, Sharing(), by_name=False) is None
 
 
+@pytest.mark.parametrize("for_store", [False, True])
+def test_a_small_pickle_is_kept_only_if_it_has_all_values(for_store: bool) -> None:
+    small, with_buffer = {"a": np.ones(10), "b": bytearray(10)}, [np.ones(10_000)]
+    with using(own_files.keeps_small_pickles, True):
+        kept = write(small, for_store=for_store)
+        assert own_files.write(with_buffer, Sharing(for_store=True), by_name=False) is None
+    assert not kept.files and not kept.value.shared
+    loaded = from_value(kept.value)
+    np.testing.assert_equal(loaded, small)
+    assert loaded["a"].flags.writeable
+
+
 def test_an_argument_that_is_sent_once_is_one_file_and_is_not_compared(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
