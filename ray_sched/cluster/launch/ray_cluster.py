@@ -6,6 +6,7 @@ import contextlib
 import logging
 import os
 import secrets
+import sys
 import tempfile
 import warnings
 from collections.abc import Callable, Iterator
@@ -14,7 +15,7 @@ from typing import Any, Final
 
 from ray_sched.cluster import names, ray_environment, ray_internals
 from ray_sched.cluster.launch import running_groups
-from ray_sched.cluster.launch.import_hook.sitecustomize import hook_variables
+from ray_sched.cluster.launch.import_hook.sitecustomize import hook_variables, import_ray, remove_proxies
 from ray_sched.cluster.launch.running_groups import RAY_TIMEOUT_S
 from ray_sched.config.cores import usable_cores
 from ray_sched.errors import NotRunningError
@@ -152,11 +153,14 @@ def _local_options() -> dict[str, Any]:
     }
 
 
-def connect(address: str, timeout_s: float = RAY_TIMEOUT_S) -> None:
+def connect(
+    address: str, timeout_s: float = RAY_TIMEOUT_S, before_join: Callable[[], None] = lambda: None
+) -> None:
     """Connect this process to the Ray cluster at `HOST:PORT`, or `auto`. Raises NotRunningError.
 
     RAY_AUTH_MODE must be the same as on the cluster's nodes. If this user supervises a group of that cluster
-    here, this function sets it until `ray.shutdown`; so the commands import Ray only afterwards.
+    here, this function sets it until `ray.shutdown`; so the commands import Ray only afterwards,
+    in `before_join`.
     """
     address = _reachable(address)
     running_groups.check_connection(address, timeout_s)
@@ -167,8 +171,21 @@ def connect(address: str, timeout_s: float = RAY_TIMEOUT_S) -> None:
             token.enter_context(ray_environment.variables(ray_environment.SYSTEM_RESOLVER))
         uv = {name: os.environ.get(name, value) for name, value in ray_environment.WITHOUT_UV.items()}
         with ray_environment.variables(uv):
+            before_join()
             _join(address)
         ray_internals.after_shutdown(token.pop_all().close)
+
+
+def connect_command(address: str) -> None:
+    """Like `connect`, for this package's commands. They postpone Ray's optional packages, as actors do."""
+    if "ray" in sys.modules:  # the process may belong to a program
+        connect(address)
+        return
+    try:
+        connect(address, before_join=import_ray)
+    finally:
+        remove_proxies()
+    ray_internals.postpone_optional_serializers()
 
 
 def _needs_token(address: str) -> bool:
@@ -180,8 +197,8 @@ def _needs_token(address: str) -> bool:
 
 @contextlib.contextmanager
 def connected(address: str) -> Iterator[None]:
-    """Connect this process to a Ray cluster within the block. Raises NotRunningError."""
-    connect(address)
+    """Connect a command to a Ray cluster within the block. Raises NotRunningError."""
+    connect_command(address)
     try:
         yield
     finally:
