@@ -35,19 +35,18 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-# $(call install,ENVIRONMENT,LOCK,OPTIONS) installs the exact versions of requirements/LOCK.txt: with uv, in a tenth of
-# pip's time. If that fails, pip does it, because uv does not read pip's configuration. `make UV=false` uses pip only.
+# $(call pip,ENVIRONMENT,ARGUMENTS,OPTIONS OF PIP ALONE) runs a command of pip: with uv, in a tenth of pip's time. If that
+# fails, pip does it, because uv does not read pip's configuration. `make UV=false` uses pip only.
 UV ?= $(BIN)/uv
-locked = --quiet --require-hashes --requirement requirements/$(1).txt
-install = $(UV) pip install --python $(1)/bin/python $(call locked,$(2)) $(3) || \
-	$(1)/bin/python -m pip install $(call locked,$(2)) $(3)
-# $(call upgrade,ENVIRONMENT,REQUIREMENTS) installs the newest versions that fit, in the same two ways.
-upgrade = $(UV) pip install --python $(1)/bin/python --quiet --upgrade $(2) || \
-	$(1)/bin/python -m pip install --quiet --upgrade --upgrade-strategy eager $(2)
+pip = { $(UV) pip $(2) --python $(1)/bin/python || $(BIN)/python -m pip --python $(1)/bin/python $(2) $(3); }
+# $(call install,ENVIRONMENT,LOCK,OPTIONS) installs the exact versions of requirements/LOCK.txt.
+install = $(call pip,$(1),install --quiet --require-hashes --requirement requirements/$(2).txt $(3))
+# $(call upgrade,ENVIRONMENT,REQUIREMENTS) installs the newest versions that fit.
+upgrade = $(call pip,$(1),install --quiet --upgrade $(2),--upgrade-strategy eager)
 # pip does not allow hashes together with an editable install. Without `compat`, Python takes a clone's folder for the
 # package if the clone is named `ray_sched` and lies in the working directory.
-install-project = $(1)/bin/python -m pip install --quiet --no-deps --no-build-isolation \
-	--config-settings editable_mode=compat --editable .
+PROJECT := --quiet --no-deps --no-build-isolation --config-settings editable_mode=compat --editable .
+install-project = $(call pip,$(1),install $(PROJECT))
 
 # Many tests wait for other processes, so two cores have time for three at once.
 JOBS ?= 3
@@ -153,7 +152,7 @@ test-cluster: $(VENV)/.installed-dev $(FOR_MACHINES) $(if $(QUICK),,$(if $(CONDA
 
 # $(call test-versions,ENVIRONMENT) installs the wheel, and runs the tests in a folder without the package's source.
 define test-versions
-	$(1)/bin/python -m pip install --quiet --force-reinstall --no-deps --no-index $(WHEEL)/*.whl
+	$(call pip,$(1),install --quiet --force-reinstall --no-deps --no-index $(WHEEL)/*.whl)
 	rm -rf $(1)/work && mkdir $(1)/work && cp -r tests benchmarks docs examples pyproject.toml $(1)/work
 	$(1)/bin/python --version
 	cd $(1)/work && ../bin/python -m pytest $(PARALLEL) -W ignore::ResourceWarning $(or $(ARGS),-m "not slow and not nightly" $(VERSION_TESTS))
@@ -170,9 +169,9 @@ test-latest: export RAY_SCHED_ANY_RAY := $(UNBOUNDED)
 test-latest: $(WHEEL)/.built | $(LATEST_VENV)/bin/python
 	$(call upgrade,$(LATEST_VENV),"$$(echo $(WHEEL)/*.whl)[version-tests]" "fastapi<1" "sqlalchemy<3")
 ifdef UNBOUNDED
-	$(call upgrade,$(LATEST_VENV),$$($(LATEST_VENV)/bin/python -m pip freeze | $(NAMES)))
+	$(call upgrade,$(LATEST_VENV),$$($(call pip,$(LATEST_VENV),freeze) | $(NAMES)))
 endif
-	$(LATEST_VENV)/bin/python -m pip freeze | xargs
+	$(call pip,$(LATEST_VENV),freeze) | xargs
 	$(call test-versions,$(LATEST_VENV))
 
 test-released: $(VENV)/.installed-dev $(PACKAGES)/.installed
@@ -284,6 +283,10 @@ web/node_modules/.package-lock.json: web/package-lock.json
 	npm --prefix web ci --ignore-scripts --no-audit --no-fund
 	@touch $@
 
+# These need no pip of their own, which would take seconds to install.
+$(addsuffix /bin/python,$(LOCAL_VENV) $(METRICS_VENV) $(LOWEST_VENV) $(LATEST_VENV)): %/bin/python:
+	$(PYTHON) -m venv --without-pip $*
+
 # Some systems have Python without `ensurepip`.
 %/bin/python:
 	$(PYTHON) -m venv $* 2>/dev/null || { \
@@ -344,8 +347,8 @@ $(KUBERNETES)/bin/kube-apiserver:
 $(OTHER_PYTHON)/.installed: requirements/run.txt | $(BIN)/uv
 	rm -rf $(@D)
 	-version=$$($(BIN)/python -c 'import sys; print("{}.{}".format(*sys.version_info))') && \
-		flock $(CONDA) $(CONDA) create --quiet --yes --prefix $(@D) --channel conda-forge "python<3.15,!=$$version.*" pip && \
-		{ $(call install,$(@D),run); } && touch $@
+		flock $(CONDA) $(CONDA) create --quiet --yes --prefix $(@D) --channel conda-forge "python<3.15,!=$$version.*" && \
+		$(call install,$(@D),run) && touch $@
 
 $(METRICS_VENV)/.installed: requirements/cluster.txt requirements/dev.txt pyproject.toml | $(METRICS_VENV)/bin/python $(LOCAL_VENV)/.installed
 	$(call install,$(METRICS_VENV),cluster)
