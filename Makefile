@@ -65,6 +65,7 @@ PLAYED := tests/deploy/played
 CLUSTER_TESTS := tests/deploy/cluster
 KUBERNETES := build/kubernetes
 MACHINE := build/machine/installed
+DEBIAN := build/machine/bootstrapped
 
 # For a program with another version of Python than the executors, from conda-forge.
 OTHER_PYTHON := build/other-python
@@ -336,7 +337,13 @@ $(WHEEL)/.built: $(SOURCES) | $(VENV)/.installed
 	$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir $(WHEEL) $(WHEEL)/source
 	@touch $@
 
-$(MACHINE): $(wildcard cluster*.yaml deploy/*) requirements/cluster.txt $(shell find ray_sched -name '*.py') | $(VENV)/.installed-dev
+# It needs no environment, so it starts at once.
+$(DEBIAN):
+	rm -rf $(@D)
+	debootstrap --variant=minbase --include=sudo,hostname,systemd,openssh-server,rsync,e2fsprogs bookworm $(@D) >/dev/null
+	@touch $@
+
+$(MACHINE): $(DEBIAN) $(wildcard cluster*.yaml deploy/*) requirements/cluster.txt $(shell find ray_sched -name '*.py') | $(VENV)/.installed-dev
 	$(BIN)/python -m tests.deploy.cluster.image
 
 # Without it, its test is skipped.

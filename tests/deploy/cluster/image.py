@@ -1,7 +1,7 @@
 """The disk with which every machine begins: a bare Debian, on which the setup commands of `cluster.yaml` ran.
 
-`python -m tests.deploy.cluster.image` installs or updates it in `build/machine`. That needs the package
-registries, which the machines cannot reach.
+`make build/machine/installed` installs or updates it: first Debian, and then the rest with this module. That
+needs the package registries, which the machines cannot reach.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ USER: Final = "ubuntu"
 HOME: Final = f"/home/{USER}"
 PROJECT: Final = f"{HOME}/project"
 """The clone from which `ray up` runs."""
-_PACKAGES: Final = "sudo,hostname,systemd,openssh-server,rsync,e2fsprogs"
 _FOR_REGISTRIES: Final = ("/usr/local/share/ca-certificates", "/etc/pip.conf", "/etc/xdg/pip")
 """How this machine reaches the package registries. The image gets copies, because packages change them."""
 _PREPARE: Final = f"""
@@ -43,10 +42,6 @@ def as_ray_does(command: str) -> list[str]:
 def install() -> None:
     home = FOLDER / HOME.lstrip("/")
     INSTALLED.unlink(missing_ok=True)
-    if not (FOLDER / "usr/sbin/sshd").exists() or (FOLDER / "debootstrap").exists():
-        shutil.rmtree(FOLDER, ignore_errors=True)
-        debootstrap = ["debootstrap", "--variant=minbase", f"--include={_PACKAGES}", "bookworm", str(FOLDER)]
-        subprocess.run(debootstrap, stdout=subprocess.DEVNULL, check=True)
     if not home.exists():
         _run(["sh", "-ec", _PREPARE])
         subprocess.run(
