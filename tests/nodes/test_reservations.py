@@ -39,7 +39,7 @@ CONFIG = Config(host=HOST, start_timeout_s=240.0).replace(
         "constants.nodes_period_s": 0.3,
         "constants.reservation_check_s": 0.5,
         "constants.sync_period_s": 1.0,
-        "gossip.period_s": 0.3,
+        "gossip.period_s": 3.0,  # after three silent periods, a group pins its peer's DAGs, too
         "policy.max_recent_calls": 0,
     }
 )
