@@ -115,7 +115,7 @@ class Policy:
         if not best and call.warm_on:
             return None
         otherwise = min(
-            sample(candidates.free, self.rng.random),
+            _sample(candidates.free, self.rng.random),
             key=lambda each: (-saved_s.get(each.node, 0.0), each.load_s, each.cached_inputs),
         )
         wait_s = most_s - saved_s.get(otherwise.node, 0.0)
@@ -134,7 +134,7 @@ class Policy:
         if not call.options["affinity"]:
             idle = [each for each in warm if not each.load_s and each in candidates.free]
             return Prefer(idle, reason="lock") if idle else None
-        otherwise = min(sample(candidates.free, self.rng.random), key=attrgetter("affinities", "load_s"))
+        otherwise = min(_sample(candidates.free, self.rng.random), key=attrgetter("affinities", "load_s"))
         if not warm:
             return Prefer([otherwise], reason="new affinity value")
         return Prefer(sorted(warm, key=_load_of), _unless_cheap(call.warm_up_s), "affinity", otherwise)
@@ -144,7 +144,7 @@ class Policy:
         for executor in call.loaded_on:
             if not executor.load_s and executor in free:
                 return Prefer([executor], reason=LOADED_CODE)
-        return Prefer([min(sample(free, self.rng.random), key=_load_of)], reason=LOAD)
+        return Prefer([min(_sample(free, self.rng.random), key=_load_of)], reason=LOAD)
 
     def _among_cloudburst(self, call: CallView, candidates: Candidates) -> Prefer:
         """Choose as Cloudburst's scheduler does: a node that caches most of the keys, without waiting."""
@@ -177,7 +177,7 @@ class Policy:
         return items[int(self.rng.random() * len(items))]
 
 
-def sample(executors: Sequence[T], random: Callable[[], float]) -> list[T]:
+def _sample(executors: Sequence[T], random: Callable[[], float]) -> list[T]:
     """Return up to `SAMPLE_SIZE` consecutive executors, from a random position."""
     count = len(executors)
     start = int(random() * count) if count > 1 else 0

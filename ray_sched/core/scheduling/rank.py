@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import CallQueue, DeferredQueue
-from ray_sched.core.placement.availability import load_us
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_pool import ExecutorPool
 from ray_sched.core.placement.executor_table import ExecutorTable
@@ -18,7 +17,7 @@ from ray_sched.core.scheduling.deferral import Deferrals
 from ray_sched.core.scheduling.filters import Filters, Free
 from ray_sched.core.scheduling.order import Offer
 from ray_sched.core.scheduling.preferences import Preferences, ReadOnlyQueuedCall
-from ray_sched.policy.default import LOAD, LOADED_CODE, sample
+from ray_sched.policy.default import LOADED_CODE
 
 
 class Assignment(NamedTuple):
@@ -94,7 +93,7 @@ class Ranker:
     def obvious(self, kind: str, call: Call) -> tuple[Executor, str] | None:
         """Return the default policy's executor and rule for a call without preferences, if they are obvious.
 
-        This shortcut saves the views in the usual case, in which only loaded code and load count.
+        This shortcut saves the views in the usual case, in which the last executor of the function is idle.
         """
         table, header = self._table, call.header
         if not self._policy.is_default or header.has_preferences:
@@ -106,8 +105,4 @@ class Ranker:
         last = table.last_executors.get(header.name)
         if last and last.has_capacity and last.kind == kind and not (last.left_us or last.foreign_runs):
             return last, LOADED_CODE
-        free = table.with_capacity[kind].available.items
-        may_have_pins = header.is_dag or header.name in table.functions
-        if not free or table.limited_capacity or (may_have_pins and len(free) > 1):
-            return None
-        return min(sample(free, self._rng.random), key=load_us), LOAD
+        return None
