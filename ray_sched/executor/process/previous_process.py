@@ -1,4 +1,4 @@
-"""Finds out why the previous process of an executor ended.
+"""Finds out why the previous process of an executor ended, and what it had run.
 
 Each executor has a file. The memory guard writes its reason there before it kills the process. After a fatal
 signal, Python's `faulthandler` writes the signal and the stack there. After SIGALRM (`alarm.py`), it writes
@@ -7,16 +7,21 @@ only the stacks. The next process reads the file.
 
 from __future__ import annotations
 
+import contextlib
 import faulthandler
 import logging
+import marshal
 import os
 import re
 import signal
 import threading
 import traceback
+from collections.abc import Sequence
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.sessions import ENDED
+from ray_sched.core.runs.run_log import FinishedRun
 from ray_sched.executor.process import memory_guard
 from ray_sched.runtime.remote_errors import is_internal_frame
 from ray_sched.serialization.values import failure
@@ -99,3 +104,19 @@ def _unescaped(name: str) -> str:
     return re.sub(
         r"\\(x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5})", lambda code: chr(int(code[1][1:], 16)), name
     )
+
+
+def save_runs(path: Path, runs: Sequence[FinishedRun]) -> None:
+    """Save the list of recent runs before this process exits to stop a function."""
+    with contextlib.suppress(OSError):  # only the history gets lost
+        path.write_bytes(marshal.dumps([tuple(run) for run in runs]))
+
+
+def take_runs(path: Path) -> list[FinishedRun]:
+    """Return the saved runs, and remove their file. Return [] if there is none."""
+    try:
+        content = path.read_bytes()
+        path.unlink()
+        return [FinishedRun(*run) for run in marshal.loads(content)]
+    except (OSError, ValueError, EOFError, TypeError):  # another Python version may have written it
+        return []

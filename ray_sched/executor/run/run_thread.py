@@ -42,7 +42,7 @@ from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import CannotShareError, Obstacle
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components, FunctionsChanged, FunctionsUnchecked
-from ray_sched.executor.run import saved_runs
+from ray_sched.executor.process import previous_process
 from ray_sched.executor.run.block_runner import BlockRunner
 from ray_sched.executor.run.function_runner import FunctionRunner
 from ray_sched.executor.run.nested_waits import NestedWaits
@@ -140,7 +140,7 @@ class RunThread:
     def _answer_previous_calls(self) -> None:
         """Report what became of the calls of the previous process."""
         parts = self._parts
-        parts.endings.runs.restore(saved_runs.take(parts.runs_path))
+        parts.endings.runs.restore(previous_process.take_runs(parts.runs_path))
         self.counts["recovered"] = parts.recovered + parts.cloudburst_answers.executor_died(
             parts.previous_end
         )

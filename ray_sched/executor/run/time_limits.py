@@ -34,7 +34,7 @@ from typing import Final
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_log import ALL, CANCELLED
 from ray_sched.executor.parts import Components
-from ray_sched.executor.run import saved_runs
+from ray_sched.executor.process import previous_process
 from ray_sched.executor.run.async_calls import BLOCKED_S, STOP_S, AsyncCall
 from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.executor.run.failure_log import traceback_of
@@ -197,7 +197,7 @@ class TimeLimits:
         parts.reports.is_ending = True
         while self._abandoned:
             self._abandoned.pop(0).end_calls()
-        saved_runs.save(parts.runs_path, parts.endings.runs.after(ALL))
+        previous_process.save_runs(parts.runs_path, parts.endings.runs.after(ALL))
         self._return_calls()
         parts.load.is_late = True
         parts.reports.status()
