@@ -9,7 +9,6 @@ import queue
 import threading
 from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from functools import lru_cache, partial
 from types import FunctionType
 from typing import Any, Final, Protocol
@@ -120,7 +119,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
         return out.result()
 
-    def retrieval_context(self) -> AbstractContextManager[None]:
+    def retrieval_context(self) -> contextlib.AbstractContextManager[None]:
         """Return the context in which joblib waits. In a remote function, it frees the executor meanwhile."""
         return nesting.waiting()
 
@@ -293,12 +292,12 @@ class _Batch:
         return self._batch()
 
 
-def config(client: _Client) -> AbstractContextManager[Any]:
+def config(client: _Client) -> contextlib.AbstractContextManager[Any]:
     """Return a context in which joblib uses this backend.
 
     It does not set `n_jobs`. With that, scikit-learn would start threads even to predict one row.
     """
-    context: AbstractContextManager[Any] = parallel_config(NAME, client=client)
+    context: contextlib.AbstractContextManager[Any] = parallel_config(NAME, client=client)
     return context
 
 

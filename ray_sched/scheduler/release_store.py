@@ -12,8 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from ray_sched.core.catalog import releases
-from ray_sched.core.catalog.releases import FAILED, LISTS, UPLOADS, ReleaseTable
+from ray_sched.core.catalog.releases import FAILED, LISTS, UPLOADS, ReleaseTable, pieces_prefix
 from ray_sched.core.slices import in_slices
 from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
@@ -31,7 +30,7 @@ class ReleaseStore:
 
     def __init__(self, kvs: KvsClient, table_key: str) -> None:
         self._kvs = kvs
-        self.prefix = releases.pieces_prefix(table_key)
+        self.prefix = pieces_prefix(table_key)
 
     def take_upload(self, request: str, key: str) -> None:
         """Copy what a client has uploaded for a request to a store key that does not expire."""

@@ -16,7 +16,6 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
@@ -52,7 +51,7 @@ UNREACHABLE_S: Final = 600.0
 CHECK_S: Final = 30.0
 """Period in which a client with large results finds out whether the scheduler has restarted."""
 
-Reconnect = Callable[[float], AbstractContextManager[tuple[Connection, KvsClient]]]
+Reconnect = Callable[[float], contextlib.AbstractContextManager[tuple[Connection, KvsClient]]]
 """Opens another connection to the same group, within a time."""
 
 

@@ -18,7 +18,6 @@ import re
 import socket
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, Final, NoReturn, get_origin, get_type_hints
@@ -81,7 +80,7 @@ _Given = dict[str, tuple[Any, str]]
 """Values by the name of their setting, each with its source."""
 
 
-@dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True)
 class Field:
     """A setting."""
 

@@ -19,7 +19,6 @@ from functools import cache
 from importlib import resources
 from pathlib import Path
 from typing import Final
-from zoneinfo import ZoneInfo
 
 import tzdata  # type: ignore[import-untyped]
 from cronsim import CronSim, CronSimError
@@ -121,13 +120,13 @@ def _parsed(expression: str) -> CronSim:
 
 
 @cache
-def _zone(name: str) -> ZoneInfo:
+def _zone(name: str) -> zoneinfo.ZoneInfo:
     """Return the time zone with this name. Raises LookupError, ValueError or OSError."""
     package = resources.files(tzdata)
     if _system_release() > tzdata.IANA_VERSION or name not in package.joinpath("zones").read_text().split():
-        return ZoneInfo.no_cache(name)  # it prefers the system's files
+        return zoneinfo.ZoneInfo.no_cache(name)  # it prefers the system's files
     with package.joinpath(f"zoneinfo/{name}").open("rb") as file:
-        return ZoneInfo.from_file(file, name)
+        return zoneinfo.ZoneInfo.from_file(file, name)
 
 
 def _system_release() -> str:

@@ -10,13 +10,12 @@ A *trigger* is the message that passes a function's result to the next function 
 
 from __future__ import annotations
 
-import concurrent.futures
 import logging
 import random
 import time
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import Any, Final
 
 from ray_sched.config import Config
@@ -232,7 +231,7 @@ class CloudburstAnswers:
     def await_writes(self, timeout_s: float) -> None:
         """Wait until all writes are done."""
         if self._writes:
-            concurrent.futures.wait(self._writes.copy(), timeout_s)
+            wait(self._writes.copy(), timeout_s)
 
     def _put(self, to: Destination, key: str, lattice: Lattice, entry: int, temporary: bool = False) -> None:
         ttl_s = self._config.kvs.result_ttl_s if temporary else 0
@@ -260,7 +259,7 @@ class CloudburstAnswers:
     def _wait_for_one(self) -> None:
         writes = self._writes.copy()
         if writes:
-            concurrent.futures.wait(writes, self._write_timeout_s, concurrent.futures.FIRST_COMPLETED)
+            wait(writes, self._write_timeout_s, FIRST_COMPLETED)
         elif self._retries:
             time.sleep(BACKOFF_S)
         if len(self._retries) > MAX_RETRIES:

@@ -26,9 +26,18 @@ from ray_sched.code.around import with_around
 from ray_sched.code.declarations import Declared
 from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
-from ray_sched.core.catalog import releases
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
-from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase, ReleaseTable, kind_of
+from ray_sched.core.catalog.releases import (
+    ARCHIVES,
+    DRAINING,
+    SERVING,
+    STARTING,
+    ReleaseLoad,
+    ReleasePhase,
+    ReleaseTable,
+    kind_of,
+    pieces_prefix,
+)
 from ray_sched.errors import DeployError
 from ray_sched.executor.code.django_tasks import declare_tasks, describe_project, set_up_django, task_modules
 from ray_sched.executor.code.program_modules import LoadedPrograms
@@ -126,18 +135,18 @@ class LoadedRelease:
         if release is None or stored is None:
             raise DeployError("the key-value store does not have the release: deploy it again")
         self._settings = release.settings
-        self._is_first = release.state == releases.STARTING
+        self._is_first = release.state == STARTING
         variables.set_on_executor = None
-        if release.files.startswith(releases.ARCHIVES):  # an earlier version has packed it like a program
+        if release.files.startswith(ARCHIVES):  # an earlier version has packed it like a program
             programs.enter(programs.of(cb.Value(sources=stored), self.kind), {})
             self._set_variables()
             return
-        fetch = functools.partial(_fetch, kvs, releases.pieces_prefix(self._table_key))
+        fetch = functools.partial(_fetch, kvs, pieces_prefix(self._table_key))
         files = parse(ReleaseFiles, stored)
         if self._settings.requirements:  # the packages of the deploying program would hide the release's
             files.ClearField("package_path")
         self._copy = ReleaseCopy(files, self._copies, release.request, fetch)
-        running = table.in_state(releases.STARTING, releases.SERVING, releases.DRAINING)
+        running = table.in_state(STARTING, SERVING, DRAINING)
         with unlocked:
             self._copy.remove_others({each.request for each in running})
             self._copy.make()
@@ -274,5 +283,4 @@ def _pattern_of(value: str) -> str:
 
 
 def _resident_bytes() -> int:
-    with open("/proc/self/statm", "rb") as file:
-        return int(file.read().split()[1]) * mmap.PAGESIZE
+    return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE

@@ -14,7 +14,6 @@ standard library.
 
 from __future__ import annotations
 
-import importlib.machinery
 import importlib.util
 import io
 import json
@@ -24,6 +23,9 @@ import sys
 import zipimport
 from collections.abc import Callable, Sequence
 from importlib.machinery import (
+    BYTECODE_SUFFIXES,
+    EXTENSION_SUFFIXES,
+    SOURCE_SUFFIXES,
     ExtensionFileLoader,
     FileFinder,
     ModuleSpec,
@@ -37,9 +39,9 @@ from typing import Any
 SETTINGS_FILE = "finder.json"
 """The arguments of `ReleaseFinder`, beside the `sitecustomize` of child processes."""
 _LOADERS = (
-    (ExtensionFileLoader, importlib.machinery.EXTENSION_SUFFIXES),
-    (SourceFileLoader, importlib.machinery.SOURCE_SUFFIXES),
-    (SourcelessFileLoader, importlib.machinery.BYTECODE_SUFFIXES),
+    (ExtensionFileLoader, EXTENSION_SUFFIXES),
+    (SourceFileLoader, SOURCE_SUFFIXES),
+    (SourcelessFileLoader, BYTECODE_SUFFIXES),
 )
 _STANDARD = os.path.dirname(os.__file__)
 
