@@ -60,6 +60,8 @@
 reworded:
   # In this order, a nested run of tests fails on 0.5.0 itself: see tests/system/test_one_port.py.
   '("prints", "generators", "api")': '("api", "generators", "prints")'
+  # That run prints 20,000 lines, which the next test would find in place of the log.
+  '"logs -n 10000"': '"logs -n 100000"'
   # Private attributes
   "client._connection.route": "client._connection.group_address"
   # Invalid arguments

@@ -83,7 +83,8 @@ def test_the_commands_that_only_read_need_one_port_and_no_ray(group: Group, clie
 
     call = client.submit(say, "said on a far machine")
     call.result(60)
-    commands = ["status", f"why {call.id}", f"logs {call.id}", "logs -n 10000", "apps", "jobs", "schedules"]
+    # An earlier test may have printed 20,000 lines since the last one of the log.
+    commands = ["status", f"why {call.id}", f"logs {call.id}", "logs -n 100000", "apps", "jobs", "schedules"]
     program = [sys.executable, "-c", WITHOUT_RAY, *commands]
     with program_with_ports(program, CONFIG.host, {15009: RELAY}) as laptop:
         output, _ = laptop.communicate()
