@@ -41,6 +41,8 @@ It starts like the names of cloudpickle's class constructors, so that one fast s
 """
 from_script: Final[WeakSet[FunctionType]] = WeakSet()
 """On an executor: the functions that were unpickled with `SCRIPT_MARK`, and their copies."""
+sent_classes: Final[WeakSet[type]] = WeakSet()
+"""The classes that this process has pickled with their code."""
 
 executors_python: str | None = None
 """The executors' version of Python, if it differs from this one, and so their bytecode does too.
@@ -228,7 +230,8 @@ class _WithCode(Pickler):
         if reduced is NotImplemented or len(reduced) < 3:
             return reduced
         make, arguments, (attributes, state), *rest = reduced
-        if type(obj) is not FunctionType:
+        if isinstance(obj, type):
+            sent_classes.add(obj)
             if make.__name__ == cloudpickle_internals.MAKE_CLASS and obj.__qualname__ != obj.__name__:
                 arguments[3]["__qualname__"] = obj.__qualname__  # its module may have a class of this name
             return make, arguments, (self._imported(attributes), state), *rest

@@ -232,6 +232,8 @@ class _Unpickler(pickle.Unpickler):
                 made = make(*args)
             if module == "__main__":
                 _on_made(name, made)
+            if program_modules is None and made in pickling.sent_classes:  # such as a class inside a function
+                self._own.add(made)
             return made
         self._own.add(own)
         return own

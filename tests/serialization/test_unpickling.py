@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from ray_sched import pickling
 from ray_sched.serialization import unpickling
 
 PROGRAM = """
@@ -59,6 +60,22 @@ def test_objects_have_the_programs_own_classes(sent: bytes) -> None:
     point, color = unpickling.load(sent)
     assert isinstance(point, Point) and color is Color.RED
     assert (point.x, point.unit, point.text()) == (1, "km", "own")
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+def test_loading_leaves_a_class_inside_a_function_as_it_is(by_name: bool) -> None:
+    made = []
+
+    class Order:
+        price = 1
+
+        def __init__(self) -> None:
+            made.append(self.price)
+
+    pickled = pickling.dumps(Order(), 4, by_name=by_name)
+    Order.price = 2
+    assert type(unpickling.load(pickled)) is Order
+    assert (Order().price, made) == (2, [1, 2])
 
 
 def _loaded(sent: bytes) -> Any:
