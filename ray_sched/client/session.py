@@ -6,7 +6,6 @@ import contextlib
 import os
 import threading
 import time
-import uuid
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Sequence
@@ -197,7 +196,7 @@ class Session:
         else:
             timeout_s = self.timeout_or_default(timeout_s)
             if is_large:
-                key = f"{FUNCTIONS}{name}{GENERATED_MARK}{uuid.uuid4().hex}"
+                key = f"{FUNCTIONS}{name}{GENERATED_MARK}{os.urandom(16).hex()}"
                 self._kvs.put_expiring(key, body, EXPIRES_S)
                 timeout_s += len(body) / SLOWEST_BYTES_PER_S
                 message = cb.Function(

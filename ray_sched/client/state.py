@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import contextlib
 import numbers
+import os
 import threading
-import uuid
 from collections import Counter as Counts
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, ClassVar, Final
@@ -40,7 +40,7 @@ class _Writer:
 
     def __init__(self, generation: bytes) -> None:
         self.generation = generation
-        self._name = uuid.uuid4().hex[:16]
+        self._name = os.urandom(8).hex()
         self._totals: Counts[str] = Counts()
 
     def add(self, number: int) -> dict[str, int]:
@@ -51,7 +51,7 @@ class _Writer:
             digit = rest & (1 << DIGIT_BITS) - 1
             entry = f"{self._name}{sign}{place}"
             if self._totals[entry] + digit > HIGHEST:  # continue with new entries
-                self._name = uuid.uuid4().hex[:16]
+                self._name = os.urandom(8).hex()
                 continue
             if digit:
                 self._totals[entry] += digit
@@ -90,7 +90,7 @@ class State:
         with self._lock:
             writer = self._writers.get(key)
             if writer is None or writer.generation != stored:
-                writer = self._writers[key] = _Writer(stored or dumps(uuid.uuid4().hex))
+                writer = self._writers[key] = _Writer(stored or dumps(os.urandom(16).hex()))
             changed = writer.add(number)
         self.kvs.put(key, SingleCausal(changed, frozenset([HINT])))
         if stored is None:

@@ -18,7 +18,6 @@ import sys
 import sysconfig
 import threading
 import time
-import uuid
 import zipfile
 from collections.abc import Iterable, Iterator, Set
 from contextlib import suppress
@@ -96,7 +95,7 @@ _AFTER_IMPORT: Final = re.compile(r"[\n;:][ \t\f]*(?=from[\s\\]+(\S+)|import\b((
 """The module after `from`, or the modules after `import`, wherever a statement may start."""
 given: Sources | None = None
 """On an executor: the files of the running function's program. Functions that it calls get them too."""
-_RUN: Final = uuid.uuid4().hex[:16]
+_RUN: Final = os.urandom(8).hex()
 RUN_BEGAN: Final = time.time()
 _PROCESS_BEGAN_NS: Final = int((process_began() + 0.01) * 1e9)  # Linux rounds the start down to 10 ms
 _lock = threading.Lock()

@@ -11,7 +11,6 @@ import functools
 import itertools
 import json
 import os
-import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -80,7 +79,7 @@ def _new_id() -> str:
 @functools.cache
 def _ids_of(pid: int) -> tuple[str, Iterator[int]]:
     """Return the start and the numbers of a process's ids. A forked process needs its own."""
-    return detached(secrets.token_hex(ID_LENGTH // 2)), itertools.count(1)
+    return detached(os.urandom(ID_LENGTH // 2).hex()), itertools.count(1)
 
 
 def check_deployed(client: Client, function: str) -> None:

@@ -13,7 +13,6 @@ import os
 import random
 import threading
 import time
-import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, Protocol, TypeVar
@@ -135,7 +134,7 @@ class KvsClient:
         """The two addresses for answers: from the storage servers, and from the routing tier."""
         self._exchange = Exchange(
             routing_host,
-            f"{local_ip}:{uuid.uuid4().hex[:12]}",
+            f"{local_ip}:{os.urandom(6).hex()}",
             *addresses,
             routing_ports=routing_ports,
             timeout_s=timeout_s,

@@ -5,8 +5,8 @@ It also shows that a store has lost its content: the next reader then makes a ne
 
 from __future__ import annotations
 
+import os
 import time
-import uuid
 from typing import Final
 
 from ray_sched.errors import KvsError
@@ -20,7 +20,7 @@ def store_identity(kvs: KvsClient) -> str:
     """Return the identity of a store, and make one if it has none. Raises KvsError, TimedOutError."""
     stored = kvs.get(IDENTITY)
     if stored is None:
-        kvs.put(IDENTITY, Priority(time.time(), uuid.uuid4().bytes))  # the first writer wins
+        kvs.put(IDENTITY, Priority(time.time(), os.urandom(16)))  # the first writer wins
         stored = kvs.get(IDENTITY)
     if not (identity := identity_in(stored)):
         raise KvsError(f"the store key {IDENTITY!r} is reserved, and holds something else: delete it")

@@ -7,7 +7,7 @@ each part. Few of these are in flight, and the tasks take turns, so that small r
 from __future__ import annotations
 
 import itertools
-import uuid
+import os
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import Future
@@ -74,7 +74,7 @@ def write_large(
     content = lattice.value if isinstance(lattice, LWW) else lattice.serialize()
     starts = range(0, len(content), part_bytes)
     for _ in range(MAX_BEGINNINGS):
-        id = uuid.uuid4().hex
+        id = os.urandom(16).hex()
         try:
             yield (
                 Operation.put_part(key, id, number, content[start : start + part_bytes])

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import os
 import time
-import uuid
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -150,7 +150,7 @@ class Downloads:
         return self._add(_Download(stored.parts, stored.read, held=stored.number))
 
     def _add(self, download: _Download) -> str:
-        id = uuid.uuid4().hex  # it differs from the ids before a restart, too
+        id = os.urandom(16).hex()  # it differs from the ids before a restart, too
         self._bytes += download.own_bytes
         while self._downloads and self._bytes > MAX_DOWNLOAD_BYTES:  # their clients begin again
             self._drop_oldest()

@@ -26,7 +26,7 @@ A `Calls` is a client's session with one scheduler. `routing.py` chooses between
 from __future__ import annotations
 
 import itertools
-import uuid
+import os
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, Protocol
@@ -103,7 +103,7 @@ class Calls:
         beside: Calls | None = None,
         routing: Routing | None = None,
     ) -> None:
-        self.program: str = beside.program if beside else program or uuid.uuid4().hex[:ID_LENGTH]
+        self.program: str = beside.program if beside else program or os.urandom(ID_LENGTH // 2).hex()
         """The program's id, unless a function makes the call: see `core/calls/programs.py`."""
         self._numbers: Iterator[int] = beside._numbers if beside else itertools.count(1)
         """The numbers in the ids of calls. Ids are store keys, too, so all members' calls share them."""

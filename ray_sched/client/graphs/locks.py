@@ -16,7 +16,6 @@ from __future__ import annotations
 import os
 import sys
 import threading
-import uuid
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final
@@ -25,7 +24,7 @@ from ray_sched.client.graphs import xarray_internals
 
 _OF_THREADS: Final = {type(threading.Lock()): False, type(threading.RLock()): True}
 """The types of the locks of `threading`, and whether each is reentrant."""
-_PROGRAM: Final = uuid.uuid4().hex
+_PROGRAM: Final = os.urandom(16).hex()
 """A random id. With the process id and an address, it names an object in the whole group."""
 
 

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import contextlib
-import uuid
+import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
@@ -54,7 +54,7 @@ class Link:
         Empty until there was a connection."""
         self.has_moved = False
         """Set when another relay has taken the place of the earlier one. The link's owner resets it."""
-        self._id = uuid.uuid4().bytes
+        self._id = os.urandom(16)
         self._session = RelaySession()
         self._is_moving = False
         self.is_open = False
@@ -78,7 +78,7 @@ class Link:
         self.socket.connect(self._endpoint)
 
     def _begin_session(self) -> None:
-        self._id, self._session = uuid.uuid4().bytes, RelaySession()
+        self._id, self._session = os.urandom(16), RelaySession()
         self.is_open, self._is_moving = False, True
 
     def send(self, destination: bytes, parts: Sequence[bytes]) -> bool:

@@ -8,7 +8,6 @@ import logging
 import os
 import shlex
 import time
-import uuid
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from datetime import datetime, timezone
@@ -190,7 +189,7 @@ class Deployments(Jobs):
         """
         releases.check_app(app)
         number = _limit("the release number", to)
-        request = AppRequest(action=AppRequest.ROLLBACK, name=app, id=uuid.uuid4().hex, number=number)
+        request = AppRequest(action=AppRequest.ROLLBACK, name=app, id=os.urandom(16).hex(), number=number)
         release = self._release_of(request)
         with contextlib.suppress(TimedOutError, NoResourcesError, NotRunningError):  # the change is made
             self._warn_of_data(release)

@@ -13,10 +13,10 @@ import functools
 import hashlib
 import logging
 import math
+import os
 import sys
 import threading
 import time
-import uuid
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from types import FunctionType
@@ -150,7 +150,7 @@ class Registration:
         with self._lock:
             title = self._public_name or qualified_name(self.function)
             if self._is_pickling:  # pickling the function asks for its own name
-                self._recursive_name = self._recursive_name or self._generated(title, uuid.uuid4().hex)
+                self._recursive_name = self._recursive_name or self._generated(title, os.urandom(16).hex())
                 return self._public_name or self._recursive_name
             if self._message is None or not self._is_current():
                 self._message = self._build(title)

@@ -10,7 +10,6 @@ import os
 import shutil
 import tempfile
 import time
-import uuid
 from collections.abc import Callable, Iterator
 
 from ray_sched.code import release_files
@@ -67,7 +66,7 @@ class ReleaseUpload:
                 # A database may change all the time. So the next round takes it from a copy.
                 while changed := self._send(release_files.describe(project, self._source_of)):
                     for path in changed:
-                        self._frozen[path] = os.path.join(folder, uuid.uuid4().hex)
+                        self._frozen[path] = os.path.join(folder, os.urandom(16).hex())
                         with contextlib.suppress(FileNotFoundError):
                             shutil.copy(path, self._frozen[path])
         except RaySchedError:
@@ -83,7 +82,7 @@ class ReleaseUpload:
 
         Returns the paths of the files that have changed since they were listed.
         """
-        self._offers.append(uuid.uuid4().hex)
+        self._offers.append(os.urandom(16).hex())
         self._kvs.put_expiring(UPLOADS + self._offers[-1], files.SerializeToString(), EXPIRES_S)
         reply = self._offer()
         pieces = [piece for file in files.files for piece in release_files.pieces_of(files, file)]
