@@ -16,6 +16,7 @@ from ray_sched.client import declared
 from ray_sched.client.client import Client
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.jobs import Job
+from ray_sched.client.session import open_sessions
 from ray_sched.client.values.arguments import parse_given
 from ray_sched.cluster import names, ray_environment
 from ray_sched.cluster.actor_client import ActorClient
@@ -100,7 +101,8 @@ class TestGroup:
         """Return the waiting jobs, the oldest first: all, or those of one function.
 
         Raises:
-            InvalidArgumentError: Jobs are not held, so the result would depend on timing.
+            InvalidArgumentError: Jobs are not held, so the result would depend on timing. Or a job calls a
+                DAG that is not a Python function with a `name`, so only its steps have arguments.
         """
         if ALL_JOBS not in self.client.pauses():
             raise InvalidArgumentError(
@@ -117,14 +119,15 @@ class TestGroup:
     ) -> list[Job]:
         """Run all jobs to their end, including retries and the jobs that they enqueue.
 
-        Whenever nothing else can run, the earliest delay or backoff is skipped. Returns the jobs that have
-        ended since the previous `run_jobs`. If jobs were held, they are held again afterwards.
-        If a plain call enqueues a job, wait for that call first.
+        Whenever no function runs, the earliest delay or backoff of a job is skipped. Rate limits and the
+        backoff of plain calls take their real time. Returns the jobs that have ended since the previous
+        `run_jobs`. If jobs were held, they are held again afterwards. If a plain call enqueues a job, wait
+        for that call first.
 
         Args:
-            raises: Raise the exception of the first of these jobs that has failed.
+            raises: If some of these jobs have failed, raise the exception of the oldest.
             timeout_s: The timeout in seconds. Default: none, so that you can stop at a breakpoint.
-            max_skips: The maximum number of skipped delays. It stops a job that always enqueues itself again.
+            max_skips: The maximum number of skipped delays. It stops a delayed job that enqueues itself.
 
         Raises:
             TimedOutError: Jobs remain after `timeout_s` or `max_skips`.
@@ -195,14 +198,26 @@ class TestGroup:
         return [each for role in executors for each in self._ask(role, "status")["doing"]]
 
     def settle(self) -> list[str]:
-        """Internal: hold the jobs, and wait for the running calls. Return the functions that still run."""
+        """Internal: hold the jobs, cancel the test's other waiting calls, and wait for the running ones.
+
+        Returns the functions that still run.
+        """
         self._settle_by = self._settle_by or time.monotonic() + SETTLE_S
         self.hold_jobs()
+        self._cancel_plain_calls()
         while not self._is_idle():
             if time.monotonic() > self._settle_by:
                 return sorted({title(each["function"]) for each in self._running()})
             time.sleep(POLL_S)
         return []
+
+    def _cancel_plain_calls(self) -> None:
+        """They would start without the test's mocks. Nested calls stay, because running ones need them."""
+        for client in _clients_of(self.host):
+            client.stop_maps()
+            calls = reversed(client.calls.table.unfinished.copy().values())
+            plain = [call for call in calls if not (call.options.detached or header_of(call.header).depth)]
+            client.calls.futures.cancel_all([call.future for call in plain])
 
     def end_test(self) -> None:
         """Internal: wait for the running calls at the end of a test, as `settle` does.
@@ -233,7 +248,8 @@ class TestGroup:
 def local_group(settings: Mapping[str, Any] | None = None) -> Iterator[TestGroup]:
     """Run a private group in this process. Within the block, decorated functions and `connect()` use it.
 
-    At the end, running calls get 5 s to finish, and waiting jobs are dropped.
+    At the end, running calls get 5 s to finish, waiting calls and jobs are dropped, and the group's clients
+    are closed.
 
     Args:
         settings: [Settings](settings.md), such as `{"executor.count": 3}`.
@@ -250,12 +266,18 @@ def local_group(settings: Mapping[str, Any] | None = None) -> Iterator[TestGroup
             yield group
         finally:
             running = group.settle()
+            for client in _clients_of(group.host):
+                client.close()
     if running:
         warnings.warn(
             f"{', '.join(running)} still ran {SETTLE_S:g} s after the test, and was interrupted: wait for "
             "its result, or call run_jobs()",
             stacklevel=3,
         )
+
+
+def _clients_of(host: str) -> list[Client]:
+    return [each for each in open_sessions(host) if isinstance(each, Client)]
 
 
 def _listed(jobs: list[Job]) -> str:
@@ -271,7 +293,13 @@ def _read_arguments(client: Client, header: bytes, body: bytes) -> tuple[tuple[A
         return loads(answer) if answer and answer_forms.is_result(answer) else client.future(id)
 
     if isinstance(given, cb.DagCall):
-        message = given.function_args[arguments_of(header_of(header).name)]
+        dag = header_of(header).name
+        if given.function_args.keys() - {arguments_of(dag)}:
+            raise InvalidArgumentError(
+                f"cannot list the arguments of the DAG {title(dag)!r}: name it, as in "
+                '@client.dag(name="report"), or list the jobs of one function'
+            )
+        message = given.function_args[arguments_of(dag)]
     else:
         message = given
     objects: dict[int, Any] = {}

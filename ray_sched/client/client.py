@@ -509,8 +509,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             self.close()
             return
         if cancel_futures:
-            for mapped in self._maps:
-                mapped.stop()
+            self.stop_maps()
             for future in reversed(self.router.unfinished()):  # or later ones take the places of earlier ones
                 future.cancel()
         self._is_shut_down = not self.is_shared
@@ -518,6 +517,11 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             self._finish()
         elif not self.is_shared:
             threading.Thread(target=self._finish, name="shutdown").start()
+
+    def stop_maps(self, error: Exception | None = None) -> None:
+        """Internal: let the maps make no further calls. See `Mapping.stop`."""
+        for mapped in self._maps:
+            mapped.stop(error)
 
     def _finish(self) -> None:
         if not self.is_shared:
@@ -548,8 +552,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         self._is_shut_down = self.is_closed = True
         if not self.is_connected:  # the connection is that of the parent process
             return
-        for mapped in self._maps:
-            mapped.stop(NotRunningError("the client was closed before all calls of the map were submitted"))
+        self.stop_maps(NotRunningError("the client was closed before all calls of the map were submitted"))
         self._shared.close()
         self.router.close(ends_group=self.group is not None)
         self._kvs.close()
@@ -571,7 +574,6 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
 
     def _cancel_and_close(self) -> None:
         if not self.is_closed:
-            for mapped in self._maps:
-                mapped.stop()
+            self.stop_maps()
             self.calls.futures.cancel_all(self.router.unfinished())
         self.close()

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 import time
 from typing import Any
 
 import ray_sched
 
 seen: list[Any] = []
+gate = threading.Event()
 
 
 def fetch(url: str) -> str:
@@ -58,6 +60,14 @@ async def double(x: Any) -> Any:
 @ray_sched.function
 def nested(x: int) -> int:
     return int(double(x).result())
+
+
+@ray_sched.function
+def nested_after_gate(x: int) -> int:
+    seen.append("started")
+    nested = double(x)
+    gate.wait()
+    return int(nested.result())
 
 
 @ray_sched.function(threads=2)

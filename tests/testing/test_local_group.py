@@ -12,6 +12,7 @@ import runpy
 import signal
 import sys
 import threading
+import uuid
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -141,6 +142,60 @@ def test_after_a_test_only_the_jobs_of_finalizers_run(group: TestGroup) -> None:
     assert tasks.seen == ["cleanup"]
 
 
+@pytest.mark.parametrize("is_map", [False, True])
+def test_after_a_test_no_waiting_call_starts(group: TestGroup, is_map: bool) -> None:
+    with mock.patch.object(testing, "SETTLE_S", WAIT_S), ThreadPoolExecutor(1) as thread:
+        tasks.gate.clear()
+        running = tasks.nested_after_gate(2)
+        eventually(lambda: tasks.seen == ["started"], "the call runs")
+        results = group.client.map(tasks.note, range(100_000)) if is_map else None
+        waiting = [tasks.note(number) for number in range(30)]
+        ended = thread.submit(group.end_test)
+        try:
+            eventually(lambda: all(each.done() for each in waiting), "they are cancelled")
+        finally:
+            tasks.gate.set()
+        ended.result(WAIT_S)
+    assert running.result(WAIT_S) == tasks.double(2).result(WAIT_S) == 4
+    assert tasks.seen == ["started"], results
+
+
+def test_a_call_leaves_the_classes_of_a_test_as_they_are(group: TestGroup) -> None:
+    sent = []
+
+    class Mailer:
+        price = 1
+
+        def send(self, to: str) -> None:
+            sent.append(to)
+
+    group.hold_jobs()
+    job = group.client.function(lambda mailer: mailer.send("job") or mailer).enqueue(Mailer())
+    Mailer.price = 2
+    group.enqueued()
+    group.run_jobs()
+    job.result(WAIT_S).send("test")
+    assert (sent, Mailer.price) == (["job", "test"], 2)
+
+
+def test_ids_are_unique_while_a_test_fixes_its_own(group: TestGroup) -> None:
+    with mock.patch("uuid.uuid4", return_value=uuid.UUID(int=1)) as uuid4:
+        for name in "ada", "bob":
+            with ray_sched.connect() as client:
+                client.function(tasks.note.function).enqueue(name)
+                client.counter("orders").add(1)
+                group.run_jobs(timeout_s=WAIT_S)
+    assert (tasks.seen, group.client.counter("orders").value, uuid4.call_count) == (["ada", "bob"], 2, 0)
+
+
+def test_the_arguments_of_an_unnamed_dag_are_not_listed_as_empty(group: TestGroup) -> None:
+    group.hold_jobs()
+    group.client.dag(lambda x: tasks.double(tasks.double(x))).enqueue(5)
+    with pytest.raises(ray_sched.InvalidArgumentError, match="name it"):
+        group.enqueued()
+    assert group.enqueued(tasks.note) == []
+
+
 def test_finalizers_see_the_jobs_that_the_test_has_held(group: TestGroup) -> None:
     group.hold_jobs()
     tasks.note.enqueue()
@@ -246,6 +301,7 @@ def test_groups_leave_the_process_as_it_was(count: int) -> None:
         with local_group() as group:
             connections.add(group.client._connection)
             group.client.share("value")
+            ray_sched.connect().put("never", "closed")
             assert group.client.jobs() == []
             tasks.nested.options(delay_s=3600).enqueue(1)
             group.run_jobs()
