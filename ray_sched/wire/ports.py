@@ -168,11 +168,11 @@ def blob_port(tid: int) -> int:
 
 
 def check_executor_address(ip: str, tid: int) -> None:
-    """Raise BadMessageError unless `ip` is an IP address and `tid` the number of a thread."""
+    """Raise BadMessageError unless `ip` is an IPv4 address and `tid` the number of a thread."""
     try:
-        ipaddress.ip_address(ip)
+        ipaddress.IPv4Address(ip)
     except ValueError:
-        raise BadMessageError(f"{ip[:100]!r} is not an IP address") from None
+        raise BadMessageError(f"{ip[:100]!r} is not an IPv4 address") from None
     if not 0 <= tid < MAX_THREADS:
         raise BadMessageError(f"thread {tid} of {ip}: the highest thread id is {MAX_THREADS - 1}")
 

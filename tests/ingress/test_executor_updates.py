@@ -48,7 +48,7 @@ def ingress(tmp_path: Path) -> StatusReceiver:
 
 
 def test_statuses_with_invalid_addresses_are_refused(ingress: StatusReceiver) -> None:
-    for ip in ("not an address", "", "localhost", "10.0.0.1:4000"):
+    for ip in ("not an address", "", "localhost", "10.0.0.1:4000", "::1"):
         with pytest.raises(BadMessageError):
             ingress.report(ip=ip)
     for tid in (1_000_000, 2**32 - 1):
