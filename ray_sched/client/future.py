@@ -237,7 +237,7 @@ class Future(CompactFuture[R], Generic[R]):
         return self.cancelled()
 
     def reference(self) -> CloudburstReference:
-        """Return a reference to the result's store key, for use inside lists and other arguments.
+        """Return a reference to the result's store key. A call gets the value that is there when it runs.
 
         Raises:
             InvalidArgumentError: The call has no result key.

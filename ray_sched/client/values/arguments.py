@@ -140,7 +140,8 @@ def _add_arguments(
         if file is not None and place in joined:
             arguments.values.add()
             continue
-        if isinstance(argument, Future) and argument.key is None:
+        # A key that the program has chosen may still have the result of an earlier call.
+        if isinstance(argument, Future) and argument.key != argument.id:
             arguments.values.add(input=needs.name_of(argument), whole=True)
             continue
         try:
