@@ -234,6 +234,9 @@ class _WithCode(Pickler):
             sent_classes.add(obj)
             if make.__name__ == cloudpickle_internals.MAKE_CLASS and obj.__qualname__ != obj.__name__:
                 arguments[3]["__qualname__"] = obj.__qualname__  # its module may have a class of this name
+            if make.__name__ == cloudpickle_internals.MAKE_CLASS and not obj.__dictoffset__:
+                # cloudpickle's copy would have a `__dict__`, so its objects would not load as this class.
+                arguments[3]["__slots__"] = vars(obj).get("__slots__", ())
             return make, arguments, (self._imported(attributes), state), *rest
         state = {
             **state,

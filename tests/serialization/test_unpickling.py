@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import enum
 import subprocess
 import sys
@@ -76,6 +77,21 @@ def test_loading_leaves_a_class_inside_a_function_as_it_is(by_name: bool) -> Non
     Order.price = 2
     assert type(unpickling.load(pickled)) is Order
     assert (Order().price, made) == (2, [1, 2])
+
+
+def test_a_copy_of_a_class_with_slots_makes_objects_that_the_original_loads() -> None:
+    @dataclasses.dataclass(slots=True)
+    class Size:
+        width: int
+
+    @dataclasses.dataclass(slots=True)
+    class Box(Size):
+        height: int = 2
+
+    echo = "import cloudpickle, sys; cloudpickle.dump(cloudpickle.load(sys.stdin.buffer), sys.stdout.buffer)"
+    sent = pickling.dumps(Box(1), 4)
+    returned = subprocess.check_output([sys.executable, "-c", echo], input=sent, timeout=60)
+    assert unpickling.load(returned) == Box(1, 2)
 
 
 def _loaded(sent: bytes) -> Any:
