@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 import httpx
+import jsonschema
 import numpy as np
 import openapi_spec_validator
 import psutil
@@ -23,6 +24,7 @@ import requests
 import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
 from schemathesis.checks import not_a_server_error
+from schemathesis.errors import InvalidSchema
 from schemathesis.specs.openapi import checks
 
 from benchmarks.http_bodies import SHAPES
@@ -170,11 +172,7 @@ def test_no_response_contradicts_the_document(http: httpx.Client, client: Client
         path["post"]["parameters"] = [
             each for each in path["post"]["parameters"] if each["name"] not in OWN_PARAMETERS
         ]
-    wanted = [
-        checks.status_code_conformance,
-        checks.content_type_conformance,
-        checks.response_schema_conformance,
-    ]
+    wanted = [not_a_server_error, checks.status_code_conformance, checks.content_type_conformance]
     answered = set()
     for found in schemathesis.openapi.from_dict(document).get_all_operations():
 
@@ -184,9 +182,16 @@ def test_no_response_contradicts_the_document(http: httpx.Client, client: Client
         )  # fmt: skip
         @given(case=found.ok().as_strategy())
         def check(case: schemathesis.Case) -> None:
-            response = case.call_and_validate(ADDRESS, headers=HEADERS, checks=[not_a_server_error, *wanted])
+            response = case.call_and_validate(ADDRESS, headers=HEADERS, checks=wanted)
             if response.status_code == 200:
                 answered.add(case.path)
+            try:
+                case.validate_response(response, checks=[checks.response_schema_conformance])
+            except InvalidSchema:  # version 4.32 rewrites the schema of a tuple into a form that it rejects
+                content = document["paths"][case.path]["post"]["responses"]["200"]["content"]
+                if response.headers["content-type"] == ["application/json"]:
+                    schema = {"components": document["components"], **content["application/json"]["schema"]}
+                    jsonschema.validate(response.json(), schema)
 
         check()
     for name in functions:
