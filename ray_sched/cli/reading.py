@@ -21,7 +21,6 @@ from ray_sched.client.connecting import open_connection
 from ray_sched.client.transport.addresses import hosts_in, resolve
 from ray_sched.client.transport.port_probe import greeting_address
 from ray_sched.cluster.launch import running_groups
-from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.cluster.remote_group import RemoteGroup
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
 from ray_sched.observe import log_files
@@ -40,7 +39,7 @@ _Read = Callable[[Any, "int | None"], tuple[list[str], Any, list[str]]]
 """As `Group.logs`."""
 
 
-def local_group(host: str | None) -> RunningGroup | None:
+def local_group(host: str | None) -> running_groups.RunningGroup | None:
     """Return the group at `--host`, if this user has started it on this machine."""
     addresses = resolve(hosts_in(given_host(host)))
     return running_groups.find(addresses[0]) if len(addresses) == 1 else None

@@ -21,7 +21,6 @@ from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import ray_cluster, running_groups
 from ray_sched.cluster.launch.bound_ports import check_free
 from ray_sched.cluster.launch.processes import machine, start_time
-from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.cluster.launch.supervisor import (
     DETACH,
     FORWARDED,
@@ -97,7 +96,7 @@ def signals_interrupt() -> Iterator[None]:
 
 def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
     pid = os.getpid()
-    entry = RunningGroup(
+    entry = running_groups.RunningGroup(
         config.host,
         config.group_name,
         config.ray_address,

@@ -13,7 +13,6 @@ import click
 
 from ray_sched.cluster import names
 from ray_sched.cluster.launch import ray_cluster, running_groups
-from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.cluster.launch.supervisor import STOP_NOW, drain_events
 from ray_sched.config import Config
 from ray_sched.errors import NotRunningError, RaySchedError
@@ -63,7 +62,7 @@ def drain_lines(event: Mapping[str, Any], *, is_interactive: bool = False) -> st
     return "\n".join([f"Waiting up to {event['wait_s']:g} s for {calls}{ending}", *longest])
 
 
-def _stop_supervisor(entry: RunningGroup, drain_s: float, timeout_s: float) -> None:
+def _stop_supervisor(entry: running_groups.RunningGroup, drain_s: float, timeout_s: float) -> None:
     # Each signal, and the time after the first one until which the supervisor may end.
     steps = [(signal.SIGTERM, timeout_s)]
     if drain_s < entry.drain_s:

@@ -19,7 +19,6 @@ from ray_sched.cluster import actor_runtime, ray_internals, ray_sessions
 from ray_sched.cluster.ray_nodes import living_nodes
 from ray_sched.errors import BadMessageError
 from ray_sched.observe import log_files
-from ray_sched.observe.log_files import Line, Offsets
 
 NODES_S: Final = 20.0
 """Time that the nodes have to answer. Each may have to start a process for that."""
@@ -39,8 +38,8 @@ def of_app(group: str, app: str) -> str:
 
 
 def read(
-    group: str, offsets: Mapping[str, Offsets], last: int | None
-) -> tuple[list[str], dict[str, Offsets], list[str]]:
+    group: str, offsets: Mapping[str, log_files.Offsets], last: int | None
+) -> tuple[list[str], dict[str, log_files.Offsets], list[str]]:
     """Read the logs of all nodes, as `log_files.read` does for one.
 
     Returns the lines, the offsets by node id, and the addresses of the nodes that have not answered.
@@ -66,7 +65,9 @@ def read(
     return [text for _, text in lines], ends, [addresses[node] for node in asked if node not in answers]
 
 
-def _read_here(group: str, offsets: Offsets, last: int | None) -> tuple[list[Line], Offsets]:
+def _read_here(
+    group: str, offsets: log_files.Offsets, last: int | None
+) -> tuple[list[log_files.Line], log_files.Offsets]:
     if (logs := ray_internals.logs_folder()) is None:
         return [], {}
     files = ray_sessions.log_files_of(_workers(logs, group))

@@ -22,7 +22,6 @@ from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.serialization import json_bodies
 from ray_sched.serialization.json_bodies import BodyError, Place
 from ray_sched.web import forms
-from ray_sched.web.forms import Field
 from ray_sched.web.http_calls import Call, HttpCalls
 from ray_sched.web.large_bodies import APART_BYTES, PIECE_BYTES, is_blank, joined
 from ray_sched.web.openapi import AFFINITY, FORM, MULTIPART, NAMED, OWN_PARAMETERS, Signature, own_parameters
@@ -68,7 +67,7 @@ class CallReader:
             return self._call.arguments
         return self._call.function_args[function or self._function]
 
-    async def _query_fields(self, query: bytes) -> list[Field]:
+    async def _query_fields(self, query: bytes) -> list[forms.Field]:
         fields = await forms.encoded_fields(query)
         if any(name == AFFINITY for name, _ in fields):
             self.own_parameters = own_parameters(await self._signature())
@@ -167,13 +166,13 @@ class CallReader:
         except UnicodeEncodeError:
             raise ProblemError(422, "the name of an argument or a function is not valid Unicode") from None
 
-    async def _add_form(self, fields: list[Field]) -> None:
+    async def _add_form(self, fields: list[forms.Field]) -> None:
         """Add the fields that are parameters. Forms have others, such as a CSRF token and their button."""
         if signature := await self._signature():
             fields = [each for each in fields if _takes_keyword(signature, each[0])]
         await self._add_fields(fields)
 
-    async def _add_fields(self, fields: Iterable[Field]) -> None:
+    async def _add_fields(self, fields: Iterable[forms.Field]) -> None:
         by_name: dict[str, list[str | bytes]] = {}
         for name, content in fields:
             by_name.setdefault(name, []).append(content)

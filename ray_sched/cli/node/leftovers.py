@@ -19,7 +19,6 @@ import click
 from ray_sched.cli import stopping
 from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import processes, running_groups
-from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
 
@@ -37,7 +36,7 @@ def stop_node(port: int, *, has_crashed: bool) -> None:
     end(processes_of_node(port))
 
 
-def _stop_group(group: RunningGroup, *, is_draining: bool) -> None:
+def _stop_group(group: running_groups.RunningGroup, *, is_draining: bool) -> None:
     if is_draining and group.alive:  # it drains since its parent died, and a signal would cut that short
         click.echo(f"Waiting up to {group.drain_s:g} s for the calls of the group on {group.host}.")
         _await_exit([group.pid], group.drain_s + _EXIT_S)

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 
 from ray_sched.code import release_files
 from ray_sched.code.project import Project
-from ray_sched.code.release_files import FilePiece
 from ray_sched.core.catalog.registry import EXPIRES_S
 from ray_sched.core.catalog.releases import OFFER_S, UPLOADS
 from ray_sched.errors import BadMessageError, RaySchedError
@@ -102,7 +101,7 @@ class ReleaseUpload:
         self._offered_at = time.monotonic()
         return self._ask(AppRequest(action=AppRequest.OFFER, id=self._offers[-1]))
 
-    def _write(self, pieces: dict[str, FilePiece]) -> set[str]:
+    def _write(self, pieces: dict[str, release_files.FilePiece]) -> set[str]:
         """Write pieces to their store keys. Return the files that have changed since they were hashed."""
         for key in self._kvs.existing(key for key, piece in pieces.items() if piece.size > PART_BYTES):
             del pieces[key]

@@ -12,7 +12,6 @@ import weakref
 from typing import Any, Final, Literal
 
 from ray_sched.blobs import own_files, shared_files
-from ray_sched.blobs.own_files import STORED_BYTES, Sharing
 from ray_sched.blobs.shared_memory import shared_folder
 from ray_sched.blobs.transfers import BlobServer
 from ray_sched.client.options import Options
@@ -21,10 +20,10 @@ from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire.authentication import ALL_USERS, Users
 
 MAX_SAMPLES: Final = 16
-_SEPARATE: Final = Sharing()
-_REUSING: Final = Sharing(reuses=True)
-_FOR_STORE: Final = Sharing(reuses=True, for_store=True)
-_BESIDE_STORE: Final = Sharing(least_bytes=STORED_BYTES)
+_SEPARATE: Final = own_files.Sharing()
+_REUSING: Final = own_files.Sharing(reuses=True)
+_FOR_STORE: Final = own_files.Sharing(reuses=True, for_store=True)
+_BESIDE_STORE: Final = own_files.Sharing(least_bytes=own_files.STORED_BYTES)
 """The store gets the arguments in any case. A file saves the executors of this machine the download."""
 
 
@@ -61,7 +60,7 @@ class ArgumentFiles:
         """Return whether a new call will avoid files, unless its arguments are too large for other routes."""
         return choose_route(call, self.access if self.in_files else "none", "now") == STORE
 
-    def may_use_files(self, options: Options, has_result_key: bool) -> Sharing | Literal[False]:
+    def may_use_files(self, options: Options, has_result_key: bool) -> own_files.Sharing | Literal[False]:
         """Return how to pickle the large arguments of a call; False if they go into its message at first.
 
         This prepares the route that the call will probably take. `LargeArguments.prepare` decides.

@@ -16,7 +16,6 @@ from typing import Any, Final
 from ray_sched.cluster import names, ray_environment, ray_internals
 from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.launch.import_hook.sitecustomize import hook_variables, import_ray, remove_proxies
-from ray_sched.cluster.launch.running_groups import RAY_TIMEOUT_S
 from ray_sched.config.cores import usable_cores
 from ray_sched.errors import NotRunningError
 
@@ -154,7 +153,9 @@ def _local_options() -> dict[str, Any]:
 
 
 def connect(
-    address: str, timeout_s: float = RAY_TIMEOUT_S, before_join: Callable[[], None] = lambda: None
+    address: str,
+    timeout_s: float = running_groups.RAY_TIMEOUT_S,
+    before_join: Callable[[], None] = lambda: None,
 ) -> None:
     """Connect this process to the Ray cluster at `HOST:PORT`, or `auto`. Raises NotRunningError.
 

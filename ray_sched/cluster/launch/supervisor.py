@@ -36,7 +36,6 @@ from ray_sched.cluster import names, ray_environment, ray_internals
 from ray_sched.cluster.launch import processes, ray_cluster, running_groups
 from ray_sched.cluster.launch.bound_ports import check_free
 from ray_sched.cluster.launch.import_hook.sitecustomize import import_ray
-from ray_sched.cluster.launch.running_groups import RunningGroup
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
 from ray_sched.journal.runtime_folder import keep_from_ageing
@@ -182,7 +181,7 @@ def _supervise(config: Config, drain_s: float, on_event: OnEvent, with_helpers: 
     folder = "" if config.ray_address else tempfile.mkdtemp(prefix="ray_sched-", dir="/tmp")
     if folder:
         keep_from_ageing(Path(folder))
-    entry = RunningGroup(
+    entry = running_groups.RunningGroup(
         config.host,
         config.group_name,
         "",
@@ -240,7 +239,11 @@ def _ray_servers(head: str) -> list[str]:
 
 
 def _run(
-    config: Config, on_event: OnEvent, signals: _Signals, entry: RunningGroup, with_helpers: bool
+    config: Config,
+    on_event: OnEvent,
+    signals: _Signals,
+    entry: running_groups.RunningGroup,
+    with_helpers: bool,
 ) -> int:
     from ray_sched.wire.sockets import refuses  # whoever calls `spawn` need not wait for ZeroMQ's import
 
@@ -302,7 +305,9 @@ def _limit_log(log: Path) -> None:
             os.truncate(log, 0)
 
 
-def _start_ray(config: Config, entry: RunningGroup, undo: contextlib.ExitStack, signals: _Signals) -> str:
+def _start_ray(
+    config: Config, entry: running_groups.RunningGroup, undo: contextlib.ExitStack, signals: _Signals
+) -> str:
     """Start a Ray cluster, or connect to the configured one. Returns its address. Raises NotRunningError."""
     address = config.ray_address
     if address:
@@ -345,7 +350,7 @@ def _importing_actors() -> Iterator[None]:
 class _Signals:
     """Handles signals: the first one raises KeyboardInterrupt, the second kills everything at once."""
 
-    def __init__(self, entry: RunningGroup) -> None:
+    def __init__(self, entry: running_groups.RunningGroup) -> None:
         self.received = False
         self.interrupt = True
         """Whether the first signal raises KeyboardInterrupt; else it only sets `received`."""

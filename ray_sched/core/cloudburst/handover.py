@@ -27,7 +27,6 @@ from ray_sched.core.cloudburst.cloudburst_executors import (
     has_native_fields,
     pick_holders,
 )
-from ray_sched.core.cloudburst.cloudburst_messages import DagMessages
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
@@ -54,7 +53,7 @@ class _Way:
         self.plan = plan
         self.executors = executors
         self.holders = [*zip(plan.names, executors, strict=True)]
-        self.messages = DagMessages(plan, header, executors)
+        self.messages = cloudburst_messages.DagMessages(plan, header, executors)
         self.state = state
 
 

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any
 
 from ray_sched.code import declarations, variables
 from ray_sched.code.around import with_around
-from ray_sched.code.declarations import Declared
 from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
 from ray_sched.core.catalog.function_settings import NO_SETTINGS
@@ -159,10 +158,10 @@ class LoadedRelease:
             os.environ["DJANGO_SETTINGS_MODULE"] = self._settings.django
         time.tzset()
 
-    def _import(self) -> dict[str, Declared]:
+    def _import(self) -> dict[str, declarations.Declared]:
         """Return the functions of the release's modules."""
         modules = self._settings.modules
-        declarations.collected = collected = dict[str, Declared]()
+        declarations.collected = collected = dict[str, declarations.Declared]()
         try:
             if self._settings.setup:
                 Served(print, _named(self._settings.setup), NO_SETTINGS).set_up()
@@ -193,7 +192,7 @@ class LoadedRelease:
         declarations.deployed = frozenset(own)
         return own
 
-    def _calls_of(self, declared: Mapping[str, Declared]) -> dict[str, Callable[..., Any]]:
+    def _calls_of(self, declared: Mapping[str, declarations.Declared]) -> dict[str, Callable[..., Any]]:
         """Return the functions as executors call them. Each `setup` must have run."""
         if not self._settings.around:
             return {name: each.as_call(each.function) for name, each in declared.items()}
@@ -204,7 +203,7 @@ class LoadedRelease:
             for name, each in declared.items()
         }
 
-    def _check_kind(self, name: str, declared: Declared) -> None:
+    def _check_kind(self, name: str, declared: declarations.Declared) -> None:
         if declared.kind not in ("", self._settings.kind):
             raise DeployError(
                 f"function {name!r} requires the executor kind {declared.kind!r}: deploy its module as an "
@@ -247,7 +246,7 @@ def _set_up(functions: list[Any]) -> None:
             each.set_up()
 
 
-def _described(name: str, declared: Declared) -> bytes:
+def _described(name: str, declared: declarations.Declared) -> bytes:
     settings = declared.function.settings if isinstance(declared.function, Served) else NO_SETTINGS
     options = CallOptions.FromString(declared.options)
     options.ClearField("threads")  # a waiting job must not take it to a release that is not thread-safe
