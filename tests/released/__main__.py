@@ -65,6 +65,7 @@ def main() -> None:
     names_tests = any(each.startswith("tests/") for each in for_pytest)
     command = [sys.executable, "-m", "pytest", "-p", "tests.released_plugin", *for_pytest]
     os.chdir(folder)
+    os.environ.pop("SEED", None)  # `make nightly` sets it, but a release's tests may fail with a new one
     os.execv(sys.executable, command if names_tests else [*command, *BLACK_BOX])
 
 

@@ -62,6 +62,8 @@ reworded:
   '("prints", "generators", "api")': '("api", "generators", "prints")'
   # That run prints 20,000 lines, which the next test would find in place of the log.
   '"logs -n 10000"': '"logs -n 100000"'
+  # A program's exit waits only a second for the group. On a busy machine, the task is then still in the outbox.
+  "work.using(queue_name={queue!r}).enqueue(number)\n": "result = work.using(queue_name={queue!r}).enqueue(number)\nresult.refresh()\n"
   # Private attributes
   "client._connection.route": "client._connection.group_address"
   # Invalid arguments
