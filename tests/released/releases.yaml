@@ -64,6 +64,13 @@ reworded:
   '"logs -n 10000"': '"logs -n 100000"'
   # A program's exit waits only a second for the group. On a busy machine, the task is then still in the outbox.
   "work.using(queue_name={queue!r}).enqueue(number)\n": "result = work.using(queue_name={queue!r}).enqueue(number)\nresult.refresh()\n"
+  # The demand follows the backlog a moment later.
+  ? |2-
+        supply = json.loads(site.command("status", "--json"))["supply"]
+        assert max(each["wanted"] for kind, each in supply.items() if kind.startswith("site@")) == 2
+  : |2-
+        supply = lambda: json.loads(site.command("status", "--json"))["supply"]
+        eventually(lambda: max(each["wanted"] for kind, each in supply().items() if kind.startswith("site@")) == 2)
   # Private attributes
   "client._connection.route": "client._connection.group_address"
   # Invalid arguments
