@@ -92,6 +92,7 @@ def test_a_function_of_another_python_comes_but_does_not_run(monkeypatch: pytest
 
     number = 3
     stored = dumps([Local(), lambda x: x + number])
+    pickling.sent_classes.remove(Local)  # as if an executor had defined it
     monkeypatch.setattr(pickling, "executors_python", "3.99")
     local, function = loads(stored)
     assert local.number == 4
