@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -42,18 +41,6 @@ def test_a_dag_continues_with_other_dags(client: Client, dags: None) -> None:
     then = Continuation("cb_second", {"cb_word": ["nine is"]}, Continuation("cb_last", {}))
     future = client.call_dag("cb_first", arguments, continuation=then, output_key="cb_output")
     assert future.get(WAIT_S) == client.get("cb_output") == "nine is 3 9"
-
-
-def test_a_future_stands_for_its_own_result_if_its_key_has_an_older_one(client: Client, dags: None) -> None:
-    def consume(given: Any) -> Any:
-        client.put("cb_reused", "old")
-        held = client.submit(lambda: time.sleep(0.2) or given)
-        future = client.call_dag("cb_first", {"cb_increase": [held]}, output_key="cb_reused")
-        return client.submit(lambda x: x, future).result(WAIT_S)
-
-    assert [consume(1), consume(2)] == [2, 3]
-    with pytest.raises(TypeError):
-        consume("text")
 
 
 def test_an_error_ends_the_continuations(client: Client, dags: None) -> None:

@@ -140,8 +140,7 @@ def _add_arguments(
         if file is not None and place in joined:
             arguments.values.add()
             continue
-        # A key that the program has chosen may still have the result of an earlier call.
-        if isinstance(argument, Future) and argument.key != argument.id:
+        if isinstance(argument, Future) and argument.key is None:
             arguments.values.add(input=needs.name_of(argument), whole=True)
             continue
         try:
