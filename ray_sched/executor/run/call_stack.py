@@ -117,8 +117,8 @@ class CallStack:
         self.all.append(function)
         if limit_s:
             function.set_limit(function.began + limit_s)
-        else:
-            self.update_alarm()
+        elif self._has_alarm:
+            self._on_limit()
         return function
 
     def begin_setup(self, function: str) -> RunningFunction:
@@ -138,7 +138,8 @@ class CallStack:
         if not function.has_returned:
             function.on_return()
         self._load.is_late = False
-        self.update_alarm()
+        if self._has_alarm:
+            self._on_limit()
         if function.waiting_threads:  # it has started threads that still wait
             self._waiting_depths.remove(function.waiting_depth)
 
@@ -169,7 +170,7 @@ class CallStack:
         return True
 
     def update_alarm(self) -> None:
-        """Set the alarm again if it is set, because a call has entered or left the process."""
+        """Set the alarm again, because a call has left the process."""
         if self._has_alarm:
             self._on_limit()
 
