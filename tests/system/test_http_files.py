@@ -191,7 +191,7 @@ def test_no_response_contradicts_the_document(http: httpx.Client, client: Client
                 content = document["paths"][case.path]["post"]["responses"]["200"]["content"]
                 if response.headers["content-type"] == ["application/json"]:
                     schema = {"components": document["components"], **content["application/json"]["schema"]}
-                    jsonschema.validate(response.json(), schema)
+                    jsonschema.validate(response.json(), schema, format_checker=jsonschema.FormatChecker())
 
         check()
     for name in functions:
