@@ -461,3 +461,5 @@ def _not_loaded(error: Exception) -> BadMessageError:
 
 NOT_FOUND: Final = dumps(("ERROR", cb.GenericResponse(error=cb.FUNC_NOT_FOUND).SerializeToString()))
 """The result of a function that does not exist. Cloudburst sends it without a text."""
+IS_FINAL: Final = cb.Value(error=cb.RemoteError(is_final=True)).SerializeToString()
+"""Appended to an error value if the call may have run, at least in part. Its client must not repeat it."""

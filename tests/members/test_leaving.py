@@ -10,7 +10,9 @@ import pytest
 
 import ray_sched
 from ray_sched.cluster import names
-from ray_sched.errors import StoreDownError
+from ray_sched.errors import FunctionNotFoundError, RaySchedError, StoreDownError
+from ray_sched.executor.code.loaded_functions import Functions
+from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.wire import ports
 from tests.addresses import new_address, new_addresses
 from tests.members.groups import Member
@@ -113,3 +115,34 @@ def test_a_client_resends_its_code_while_the_store_is_down(groups):
         stale.result(WAIT_S)
     with pytest.raises(StoreDownError):
         client.put("key", 1)
+
+
+@pytest.mark.parametrize("error_type", [MissingCodeError, FunctionNotFoundError])
+def test_a_dag_is_not_repeated_if_a_later_function_has_no_code(groups, tmp_path, monkeypatch, error_type):
+    _, member = groups
+    client, runs = member.connect(), tmp_path / "runs"
+    errors, get = [error_type("the code is gone")], Functions.get
+
+    def fail_once(self, name, *args):
+        if "total" in name and errors and runs.exists():
+            errors[0].name = name
+            raise errors.pop()
+        return get(self, name, *args)
+
+    @client.function
+    def note(number):
+        with runs.open("a") as file:
+            file.write(f"{number}\n")
+        return number
+
+    @client.function
+    def total(a, b):
+        return a + b
+
+    monkeypatch.setattr(Functions, "get", fail_once)
+    member.add_executor()
+    dag = client.dag(lambda a, b: total(note(a), note(b)))
+    failure = dag(1, 2).exception(WAIT_S)
+    assert sorted(runs.read_text().split()) == ["1", "2"]
+    assert isinstance(failure, RaySchedError) and not errors
+    assert dag(3, 4).result(WAIT_S) == 7

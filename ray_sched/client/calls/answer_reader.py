@@ -11,7 +11,7 @@ from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.pending_block import Answer, block_with, call_of
 from ray_sched.client.calls.pending_call import PendingCall, PendingCalls, SentArguments
 from ray_sched.client.calls.printed_lines import PrintedLines, show_notice
-from ray_sched.client.calls.sender import Sender
+from ray_sched.client.calls.sender import Sender, may_have_run
 from ray_sched.client.future import LargeResult
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
@@ -225,7 +225,12 @@ class AnswerReader:
                 return call.is_own and self._sender.pass_on(call, StoppingError(str(refused)))
             if value.error.missing_code:
                 return call.is_own and not call.future.key and self._sender.resend_code(call, value.error)
-            if isinstance(refused, FunctionNotFoundError) and self._sender.renew(call, is_new=True):
+            if isinstance(refused, FunctionNotFoundError) and self._sender.renew(
+                call,
+                partial(self._table.finish, call, result)  # the registration is for later calls
+                if may_have_run(call, value.error) and not value.error.input_id
+                else partial(self._sender.send_later, call, 0.0, is_new=True),
+            ):
                 return True
             if names_input(value.error, call.future.id) and self._sender.repeat_with_own_inputs(call):
                 return True

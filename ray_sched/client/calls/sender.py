@@ -55,6 +55,11 @@ MAX_CODE_RESENDS: Final = 10
 """An executor names one missing part at a time: the function, its source files, or a large variable."""
 
 
+def may_have_run(call: PendingCall, error: cb.RemoteError) -> bool:
+    """Return whether a call that has failed for lack of code may have run before, at least in part."""
+    return error.is_final or header_of(call.header).is_continued
+
+
 class Sender:
     """Sends calls, and handles their refusals. Thread-safe.
 
@@ -214,7 +219,9 @@ class Sender:
             if isinstance(error, QueueFullError) and call.mode.retries_if_full:
                 self.send_later(call, with_jitter(RETRY_AFTER_MS / 1000, random.random()))
                 return
-            is_renewed = isinstance(error, NoSuchDagError) and self.renew(call, is_new=False)
+            is_renewed = isinstance(error, NoSuchDagError) and self.renew(
+                call, partial(self.send_later, call, 0.0)
+            )
             if not is_renewed and not self._mend(call, error):
                 self._table.fail(call, error)
 
@@ -320,8 +327,8 @@ class Sender:
             call.change_header(repetition=call.resends.count(Resend.FAILED))
         self._connection.call_later(delay_s, partial(self.send_again, call, may_batch=True))
 
-    def renew(self, call: PendingCall, *, is_new: bool) -> bool:
-        """Register the call's function or DAG again, then send the call.
+    def renew(self, call: PendingCall, then: Callable[[], None]) -> bool:
+        """Register the call's function or DAG again. After that, `then` has to send or end the call.
 
         Return False if that is impossible.
         """
@@ -342,7 +349,7 @@ class Sender:
             except Exception as error:  # for example, the function refers to what cannot be pickled by now
                 self._table.fail(call, error)
             else:
-                self.send_later(call, 0.0, is_new=is_new)
+                then()
 
         # The registration blocks, and this thread has to receive its replies.
         threading.Thread(target=renew, name="renew", daemon=True).start()
@@ -355,9 +362,10 @@ class Sender:
         """
         header = header_of(call.header)
         messages = self._renewals.code.messages(error.missing_code, header.name)
-        inputs_now = call.dependencies.futures.values()
-        awaits_input = not header.is_dag and not all(each.has_ended() for each in inputs_now)
-        has_run = (error.is_final or header.is_continued) and not awaits_input
+        awaits_input = not header.is_dag and not all(
+            map(Future.has_ended, call.dependencies.futures.values())
+        )
+        has_run = may_have_run(call, error) and not awaits_input
         is_repeated = (
             bool(messages) and not has_run and call.resends.count(Resend.CODE_RESENT) < MAX_CODE_RESENDS
         )

@@ -55,7 +55,7 @@ from ray_sched.core.values.arguments import GivenValues
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.core.values.results import Results
 from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
-from ray_sched.serialization.values import failure
+from ray_sched.serialization.values import IS_FINAL, failure
 from ray_sched.wire import answer_forms, blocks
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.calls_pb2 import Outcome
@@ -65,7 +65,6 @@ NO_EXECUTOR_DELAY_S: Final = 5.0
 """A durable job that finds no executor tries again after this time."""
 ARGUMENTS_S: Final = 600.0
 """Time that a running program has to send arguments again. It may be busy, or its computer may sleep."""
-IS_FINAL: Final = cb.Value(error=cb.RemoteError(is_final=True)).SerializeToString()
 NOT_SHARED: Final = "has large arguments that its executor cannot read"
 PROGRAM_GONE: Final = f"{NOT_SHARED}, and its client was closed"
 

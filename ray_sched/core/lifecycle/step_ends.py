@@ -9,11 +9,11 @@ from __future__ import annotations
 from ray_sched.core.calls.call import Call, Header, Result
 from ray_sched.core.calls.states import SUCCEEDED, Ended
 from ray_sched.core.dispatch.dag_runs import DagRun, DagRuns, has_blob_for_next
-from ray_sched.core.lifecycle.attempts import IS_FINAL, Attempts
+from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
 from ray_sched.core.values.blobs import Blobs
 from ray_sched.core.values.results import Results
-from ray_sched.serialization.values import failure
+from ray_sched.serialization.values import IS_FINAL, failure
 from ray_sched.wire.calls_pb2 import Cancellation, Outcome
 
 

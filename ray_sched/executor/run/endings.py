@@ -51,6 +51,7 @@ from ray_sched.observe.logs import fields
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import kind_of, parts_of, place_of, title
 from ray_sched.serialization.values import (
+    IS_FINAL,
     NOT_FOUND,
     dumps,
     dumps_for_all,
@@ -297,9 +298,8 @@ class Endings:
         traceback, retry_on = "", request.header.options.retry_on
         if isinstance(error, NotRegisteredError) and isinstance(error.__cause__, MissingCodeError):
             self._history.request(request, "{} failed: StoreDownError")
-            kind, text = pb.Outcome.NOT_RUN, str(error)
-            missing = cb.RemoteError(missing_code=error.__cause__.name, is_final=request.position > 0)
-            value = failure(text) + cb.Value(error=missing).SerializeToString()
+            missing = cb.Value(error=cb.RemoteError(missing_code=error.__cause__.name)).SerializeToString()
+            kind, text, value = pb.Outcome.NOT_RUN, str(error), failure(str(error)) + missing
         elif isinstance(error, NotRegisteredError):
             self._history.request(request, "{} failed: FunctionNotFoundError")
             kind, text, value = pb.Outcome.NOT_RUN, str(error), NOT_FOUND
@@ -319,7 +319,7 @@ class Endings:
             kind = pb.Outcome.FAILED if _is_fault_of_caller(error) else outcome_after(type(error), retry_on)
             text, traceback, value = self._raised(request, error)
         if kind == pb.Outcome.NOT_RUN and not request.is_first:  # functions before it have run
-            kind = pb.Outcome.FAILED
+            kind, value = pb.Outcome.FAILED, value + IS_FINAL
         self.counts["errors"] += 1
         if is_last_failure_of_job(request, kind):
             self._log_failure(request, error)

@@ -18,7 +18,6 @@ from ray_sched.client.future import Future
 from ray_sched.client.request_builders import Continuation
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.values.arguments import NO_DEPENDENCIES
-from ray_sched.core.lifecycle.attempts import IS_FINAL
 from ray_sched.core.lifecycle.validation import NEEDS_VALUES
 from ray_sched.errors import (
     BadMessageError,
@@ -30,7 +29,7 @@ from ray_sched.errors import (
 )
 from ray_sched.kvs.client import KvsClient
 from ray_sched.reference import CloudburstReference
-from ray_sched.serialization.values import dumps, error_value, failure, from_value
+from ray_sched.serialization.values import IS_FINAL, dumps, error_value, failure, from_value
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports

@@ -37,6 +37,7 @@ def test_a_call_counts_as_not_run_only_if_none_of_its_functions_has_run(bench: B
     ):
         outcome = ingress.outcome(run())
         assert (outcome.kind, outcome.function) == (kind, "missing")
+        assert cb.Value.FromString(outcome.value).error.is_final == (kind == pb.Outcome.FAILED)
 
 
 def test_a_chain_does_not_start_if_a_file_of_a_later_function_cannot_be_read(bench: Bench) -> None:
