@@ -42,7 +42,7 @@ from types import (
 )
 from typing import Any, Final
 
-from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of
+from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of, take_if_large, write_at
 from ray_sched.code.captured import CACHED, CONSTANTS, is_code, is_imported
 from ray_sched.code.served import Served
 from ray_sched.executor.code.read_only import read_only_containers
@@ -66,15 +66,7 @@ def fresh(function: Callable[..., Any]) -> Callable[..., Any]:
     This is the same function if it carries nothing that can be changed, or cannot be copied.
     """
     body, buffers = io.BytesIO(), list[memoryview]()
-
-    def keep(buffer: pickle.PickleBuffer) -> bool:
-        """Return whether the buffer stays in the pickle."""
-        raw = buffer.raw()
-        if raw.nbytes >= LARGE_BYTES:
-            buffers.append(raw)
-        return raw.nbytes < LARGE_BYTES
-
-    pickler = _CopyPickler(body, 5, buffer_callback=keep)
+    pickler = _CopyPickler(body, 5, buffer_callback=functools.partial(take_if_large, buffers))
     try:
         with suppress(Exception):  # an object may raise anything when it is inspected
             pickler.shared = read_only_containers(function, _ids_within)
@@ -356,9 +348,8 @@ class _Memory:
             own = own or self._kept(_unnamed_file())
             start = -(-end // mmap.PAGESIZE) * mmap.PAGESIZE
             end = start + buffer.nbytes
-            while start < end:
-                start += os.pwrite(own, buffer[start - end :], start)
-            self._places.append((own, slice(end - buffer.nbytes, end)))
+            write_at(own, buffer, start)
+            self._places.append((own, slice(start, end)))
 
     def _kept(self, file: int) -> int:
         weakref.finalize(self, os.close, file)
