@@ -61,7 +61,6 @@ class ReleaseCopy:
         self._held: int | None = None
         """The descriptor with this process's lock on the copy."""
         self._finder: ReleaseFinder | None = None
-        self._finder_settings: dict[str, Any] = {}
 
     # --- the files ---
 
@@ -146,20 +145,22 @@ class ReleaseCopy:
 
         Call this after `make`, and after the release's variables are set.
         """
-        self._finder_settings = self._settings_of_finder()
-        self._finder = finder = ReleaseFinder(**self._finder_settings)
+        settings = self._settings_of_finder()
+        self._finder = finder = ReleaseFinder(**settings)
         finder.install()
         sys.path[:] = self._search_path(finder)
         os.chdir(folder := finder.shown(self._base + absolute(self._files)))
         inherited = os.environ.get("PYTHONPATH")
-        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [self._customize_children(), inherited]))
+        os.environ["PYTHONPATH"] = os.pathsep.join(
+            filter(None, [self._customize_children(settings), inherited])
+        )
 
         def repair() -> None:  # the runtime folder may be removed at any time
             if self._held is not None and not os.path.exists(self._folder / "complete"):
                 finder.repair = lambda: None  # writing may import modules
                 try:
                     self.make()
-                    self._customize_children()
+                    self._customize_children(settings)
                     if folder.startswith(self._base):
                         os.chdir(folder)
                 finally:
@@ -209,9 +210,9 @@ class ReleaseCopy:
         log.warning("folder=%s is not the one that was deployed: the release uses its own copy", folder)
         return False
 
-    def _customize_children(self) -> str:
+    def _customize_children(self, finder_settings: dict[str, Any]) -> str:
         """Write the `sitecustomize` of child processes, and return its folder."""
-        settings = json.dumps(self._finder_settings)
+        settings = json.dumps(finder_settings)
         folder = self._folder / f"python-{hashlib.sha256(settings.encode()).hexdigest()[:16]}"
         with _locked(Path(self._base)):
             if not (folder / "sitecustomize.py").exists():

@@ -76,7 +76,7 @@ class IoThread:
                     parts.receiver.stand_in(BUSY_S, **run_thread.wanted())
                     if parts.events.has_pins and run_thread.running.all:
                         parts.events.has_pins = False
-                        threading.Thread(target=self._load_pins, daemon=True).start()
+                        threading.Thread(target=run_thread.load_pins, daemon=True).start()
                 else:
                     is_idle = now - run_thread.last_work > IDLE_S and not run_thread.running.all
                     parts.stopping.wait(IDLE_POLL_S if is_idle else BUSY_S)
@@ -106,10 +106,6 @@ class IoThread:
             except Exception:
                 if not parts.stopping.is_set():
                     logger.exception("The I/O thread of executor %s continues after an error", parts.place)
-
-    def _load_pins(self) -> None:
-        self._parts.thread_settings.apply()
-        self._run_thread.load_pins()
 
     def _return_calls(self, now: float) -> None:
         """Return the queued calls to the Ingress if a function or a block takes much longer than expected."""

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from ray_sched.runtime import nesting
+from ray_sched.runtime.import_log import working_directory
 from ray_sched.runtime.remote_errors import kind_of
 from ray_sched.serialization import own_modules
 
@@ -64,10 +65,7 @@ class ExitHooks:
         vars(atexit).update(register=register, unregister=unregister)
 
     def _add(self, function: Callable[..., object], call: Callable[[], object]) -> None:
-        folder = ""
-        with contextlib.suppress(OSError):
-            folder = os.getcwd()
-        self._hooks.append(_Hook(function, call, folder))
+        self._hooks.append(_Hook(function, call, working_directory()))
 
     def run(self) -> None:
         """Run each hook once, the latest first. Return after `LIMIT_S` at the latest."""

@@ -460,6 +460,7 @@ class RunThread:
 
     def load_pins(self) -> None:
         """Load pinned functions while another function runs, because the creation of a DAG waits for them."""
+        self._parts.thread_settings.apply()  # this is a new thread
         with self._parts.lock:
             self.handle_events()
             while self._queue.has_pins and (load := self._queue.next_work()) is not None:

@@ -65,7 +65,6 @@ class TimeLimits:
         self._parts = parts
         self._stack = parts.stack
         self._return_calls = return_calls
-        self._has_exited = False
         self._exit_process = exit_process
         self._abandoned: list[RunningFunction] = []
         self._stalled_at = math.inf
@@ -79,7 +78,7 @@ class TimeLimits:
                 self._stop(function, requests, failed)
         if self._parts.async_calls.all:
             self._check_async(now)
-        if self._parts.occupancy.restart_reason and not self._has_exited:
+        if self._parts.occupancy.restart_reason and not self._parts.reports.is_ending:
             with self._parts.lock:
                 self._check_abandoned(now)
 
@@ -193,7 +192,6 @@ class TimeLimits:
     def _exit(self) -> None:
         """End the process. The caller holds the lock, so that nothing else starts."""
         parts = self._parts
-        self._has_exited = True
         parts.reports.is_ending = True
         while self._abandoned:
             self._abandoned.pop(0).end_calls()
