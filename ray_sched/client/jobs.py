@@ -23,6 +23,7 @@ from ray_sched.client.stored_values import StoredValues
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.replies import body_in
 from ray_sched.client.values.arguments import parse_given, store_large_values
+from ray_sched.core.slices import in_slices
 from ray_sched.errors import BadMessageError, InvalidArgumentError, RefusedError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.current_call import Progress, progress_in
@@ -183,10 +184,10 @@ class JobRequests:
         if check_count is not None:
             check_count(len(ids))
         is_forced = force and wanted.state != "waiting"
-        for some in _parts(ids[::-1]):
+        for some in in_slices(ids[::-1], IDS_AT_ONCE):
             self.cancel(some, is_forced=is_forced)
         reached = ("cancelled", "running") if is_forced else ("cancelled",)
-        jobs = (job for some in _parts(ids) for job in self.listed(pb.ListJobs(ids=some)))
+        jobs = (job for some in in_slices(ids, IDS_AT_ONCE) for job in self.listed(pb.ListJobs(ids=some)))
         return [job for job in jobs if job.state in reached]
 
     def retry_all(self, wanted: pb.ListJobs) -> list[str]:
@@ -195,7 +196,7 @@ class JobRequests:
         All jobs are listed before the first retry. So a job that fails again at once is not retried twice.
         """
         retried: list[str] = []
-        for some in _parts(self._ids_of(wanted, "failed")):
+        for some in in_slices(self._ids_of(wanted, "failed"), IDS_AT_ONCE):
             retried += self._ask(message_types.RETRY, pb.Retry(ids=some), pb.Retried, "retry jobs").ids
         return retried
 
@@ -572,10 +573,6 @@ class Jobs(StoredValues):
         self.peer.require(Feature.JOBS)
         self._wait_for_own_jobs(self._timeout_s)
         return JobRequests(lambda: self.router.primary().connection, self._timeout_s)
-
-
-def _parts(ids: Sequence[str]) -> Iterator[Sequence[str]]:
-    return (ids[start : start + IDS_AT_ONCE] for start in range(0, len(ids), IDS_AT_ONCE))
 
 
 def limit_message(name: str, concurrency: Any, rate: Any) -> pb.SetLimit:

@@ -100,7 +100,7 @@ class State:
         held = _of_type(key, self.kvs.get(key), SingleCausal, "counter")
         total = 0
         for entry, count in held.vector_clock.items() if held is not None else ():
-            sign, place = ("+", entry.rpartition("+")[2]) if "+" in entry else ("-", entry.rpartition("-")[2])
+            _, sign, place = entry.rpartition("+" if "+" in entry else "-")
             total += (count if sign == "+" else -count) << DIGIT_BITS * int(place)
         return total
 

@@ -292,12 +292,9 @@ class Follower:
         """Yield a connection to each scheduler of the group that greets, except at the `lost` address."""
         for address, is_given in self._candidates():
             named = GroupAddress.parse(address)
-            if lost in (named, named.through_relay) or (group_address := self._reachable(address)) in (
-                None,
-                lost,
-            ):
+            group_address = None if lost in (named, named.through_relay) else self._reachable(address)
+            if group_address is None or group_address == lost:
                 continue
-            assert group_address is not None
             with (
                 contextlib.suppress(RaySchedError),
                 self._trial(group_address, to_primary=to_primary) as trial,

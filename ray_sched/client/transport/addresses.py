@@ -31,6 +31,11 @@ class GroupAddress(NamedTuple):
         """The address of the same group through its relay."""
         return self if self.relay_port else GroupAddress(*ports.endpoint(self.host, ports.RELAY))
 
+    @property
+    def endpoint(self) -> tuple[str, int]:
+        """The host and the TCP port that take connect requests."""
+        return (self.host, self.relay_port) if self.relay_port else ports.endpoint(self.host, ports.CONNECT)
+
     def __str__(self) -> str:
         return f"{self.host}:{self.relay_port}" if self.relay_port else self.host
 

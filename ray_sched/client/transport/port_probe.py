@@ -18,9 +18,8 @@ from typing import Final
 from ray_sched.client.transport.addresses import GroupAddress, hosts_in, resolve
 from ray_sched.errors import AccessDeniedError, NotRunningError, TimedOutError
 from ray_sched.wire.ports import CLASSIC, CONNECT, HIGH, RELAY, endpoint
+from ray_sched.wire.sockets import GREETING
 
-GREETING: Final = b"\xff"
-"""The first byte that ZeroMQ sends on a new connection. Web servers, for example, wait for a request."""
 PROBE_S: Final = 1.0
 """Time for the greeting. It is used up only if something listens that does not greet."""
 DIRECT_S: Final = 0.2
@@ -65,13 +64,8 @@ class Liveness(enum.Enum):
 
 def liveness_of(group_address: GroupAddress) -> Liveness:
     """Probe the scheduler or the relay at an address."""
-    target = (
-        (group_address.host, group_address.relay_port)
-        if group_address.relay_port
-        else endpoint(group_address.host, CONNECT)
-    )
     try:
-        probe = socket.create_connection(target, LIVENESS_S)
+        probe = socket.create_connection(group_address.endpoint, LIVENESS_S)
     except ConnectionRefusedError:
         has_relay = not group_address.relay_port and greeting_address(str(group_address.through_relay))
         return Liveness.STALLED if has_relay else Liveness.GONE

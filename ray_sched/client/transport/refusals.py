@@ -21,7 +21,7 @@ from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import user_name
 from ray_sched.errors import AccessDeniedError, TimedOutError
 from ray_sched.wire.curve import KEYS_VARIABLE, Keys
-from ray_sched.wire.ports import CONNECT, endpoint
+from ray_sched.wire.ports import CONNECT
 from ray_sched.wire.readiness import Readiness, Waker, has_message
 from ray_sched.wire.sockets import new_context
 
@@ -73,15 +73,10 @@ def watching(connection: Connection) -> Iterator[None]:
 
 def check_access(group_address: GroupAddress, keys: Keys | None) -> None:
     """Raise AccessDeniedError if a group runs at the address, and refuses this client."""
-    target = (
-        (group_address.host, group_address.relay_port)
-        if group_address.relay_port
-        else endpoint(group_address.host, CONNECT)
-    )
     with contextlib.suppress(zmq.ZMQError):  # this process can open no further socket
-        reason = _why_refused(target, keys)
+        reason = _why_refused(group_address.endpoint, keys)
         # A scheduler that is killed closes its connections, too, but does not greet again.
-        if reason and reason == _why_refused(target, keys):
+        if reason and reason == _why_refused(group_address.endpoint, keys):
             raise AccessDeniedError(f"the group at {group_address} {reason}")
 
 
