@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import logging
 import threading
 import time
@@ -20,9 +19,9 @@ from ray_sched.core.catalog.function_settings import (
     NO_TRAITS,
     FunctionSettings,
     Traits,
-    checked,
+    check_settings,
 )
-from ray_sched.core.catalog.nameless_releases import FunctionVersions
+from ray_sched.core.catalog.nameless_releases import FunctionVersions, digest_of
 from ray_sched.core.catalog.registry import (
     GENERATED_MARK,
     LASTING_PROGRAM,
@@ -96,7 +95,7 @@ class FunctionCatalog:
         self._store.check_function_name(function.name)
         if function.kind and function.kind not in self._kinds:
             raise InvalidArgumentError(kinds.unknown(function.kind, self._kinds))
-        checked(function.name, function.batch_size, function.batch_wait_s, function.replicas)
+        check_settings(function.name, function.batch_size, function.batch_wait_s, function.replicas)
         with self._lock:
             self._registry.check_capacity_for_function(function.name)
         if key := stored_key(function.body):  # the client has uploaded it, because it is large
@@ -104,7 +103,7 @@ class FunctionCatalog:
         name, traits = function.name, traits_in(function.signature.encode())
         earlier = self._updates.traits.get(name, NO_TRAITS)
         record = FunctionRecord(
-            digest=_digest(function.body),
+            digest=digest_of(function.body),
             kind=function.kind,
             batch_size=function.batch_size,
             batch_wait_s=function.batch_wait_s,
@@ -134,7 +133,7 @@ class FunctionCatalog:
         Raises StoreDownError if the code may differ from what the store has under that name.
         """
         is_named_by_content = is_private(function.name) and function.name not in self._records
-        if not is_named_by_content and self._records.get(function.name, _NO_RECORD).digest != _digest(
+        if not is_named_by_content and self._records.get(function.name, _NO_RECORD).digest != digest_of(
             function.body
         ):
             raise StoreDownError("the key-value store is not running, and has other code for this function")
@@ -328,10 +327,6 @@ class FunctionCatalog:
         with self._lock:
             for name in found.keys() - known.keys():  # a registration may have come meanwhile
                 self._updates.set_traits(name, found[name])
-
-
-def _digest(body: bytes) -> str:
-    return hashlib.sha256(body).hexdigest()[:16]
 
 
 def _settings_in(record: FunctionRecord) -> FunctionSettings:

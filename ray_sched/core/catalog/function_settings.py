@@ -64,15 +64,14 @@ def traits_of(function: str, known: Mapping[str, Traits]) -> Traits:
     return known.get(function) or (NATIVE_FUNCTION if _MARK in function else NO_TRAITS)
 
 
-def checked(function: str, batch_size: int, batch_wait_s: float, replicas: int) -> FunctionSettings:
-    """Return the settings that a message has. Raises InvalidArgumentError."""
+def check_settings(function: str, batch_size: int, batch_wait_s: float, replicas: int) -> None:
+    """Raise InvalidArgumentError if a setting of a function is out of range."""
     if batch_size > MAX_BATCH_SIZE or replicas > MAX_REPLICAS or not 0 <= batch_wait_s <= MAX_BATCH_WAIT_S:
         raise InvalidArgumentError(
             f"function {function[:100]!r}: batch_size must be <= {MAX_BATCH_SIZE}, batch_wait_s between 0 "
             f"and {MAX_BATCH_WAIT_S}, and replicas <= {MAX_REPLICAS}, got {batch_size}, {batch_wait_s:g} "
             f"and {replicas}"
         )
-    return FunctionSettings(batch_size, batch_wait_s, replicas)
 
 
 def private_name(name: str, settings: FunctionSettings) -> str:

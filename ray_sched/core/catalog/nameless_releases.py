@@ -145,7 +145,7 @@ class NamelessReleases:
                 release.functions[function] = code
                 return id
         title = re.sub(r"[^\w.]", "", function.partition(GENERATED_MARK)[0])[-MAX_TITLE:]
-        id = f"{title}{GENERATED_MARK}{_hash(f'{origin} {function} {code}'.encode())[:12]}"
+        id = f"{title}{GENERATED_MARK}{digest_of(f'{origin} {function} {code}'.encode())[:12]}"
         self.releases[id] = NamelessRelease(origin, variables, {function: code})
         return id
 
@@ -203,11 +203,11 @@ def _origin_of(function: str, body: bytes) -> tuple[str, dict[str, str]]:
         value = parse(cb.Value, body)
     except BadMessageError:  # its executor reports that
         value = cb.Value()
-    variables = {each.name: _hash(each.value) for each in value.variables}
+    variables = {each.name: digest_of(each.value) for each in value.variables}
     if not value.setup or RUN not in variables:
-        return _hash(f"{function} {_hash(body)}".encode()), {}
-    files = value.program.rpartition(GENERATED_MARK)[2] or _hash(value.sources)
-    return _hash(f"{variables.pop(RUN)} {files} ".encode() + value.setup + value.surroundings), variables
+        return digest_of(f"{function} {digest_of(body)}".encode()), {}
+    files = value.program.rpartition(GENERATED_MARK)[2] or digest_of(value.sources)
+    return digest_of(f"{variables.pop(RUN)} {files} ".encode() + value.setup + value.surroundings), variables
 
 
 def _family(function: str) -> tuple[str, str]:
@@ -215,5 +215,6 @@ def _family(function: str) -> tuple[str, str]:
     return function.partition(GENERATED_MARK)[0], settings_in(function).program
 
 
-def _hash(content: bytes) -> str:
+def digest_of(content: bytes) -> str:
+    """Return a short hash. The store has such hashes, so the algorithm must not change."""
     return hashlib.sha256(content).hexdigest()[:16]
