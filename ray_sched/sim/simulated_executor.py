@@ -96,14 +96,13 @@ class SimulatedExecutor:
             groups, lambda record: None, iter(range(1, len(groups) + 1)).__next__, 0, clock.now
         )
         self._load = ExecutorLoad()
-        self._busy = False
         self._busy_until = clock.now
         self._utilization = Utilization(clock.now)
         self.is_there = True
         """False while it does not run, in a cluster that grows and shrinks."""
 
     def idle_s(self, now: float) -> float:
-        return 0.0 if self._busy else now - self._busy_until
+        return 0.0 if self._utilization.working else now - self._busy_until
 
     def set_there(self, is_there: bool) -> None:
         self.is_there, self._busy_until = is_there, self._clock.now
@@ -119,8 +118,7 @@ class SimulatedExecutor:
     def receive(self, kind: str | bytes, message: bytes) -> None:
         now = self._clock.now
         if kind == RUN:
-            for request in self._outcomes.on_run(pb.Run.FromString(message), now):
-                self._queue.ready.append(request)
+            self._queue.ready.extend(self._outcomes.on_run(pb.Run.FromString(message), now))
         elif kind == CALL:
             self._queue.ready.append(CloudburstRequest.of_call(cb.FunctionCall.FromString(message), 0))
         elif kind == TRIGGER:
@@ -150,7 +148,9 @@ class SimulatedExecutor:
             return
         load = ThreadStatus(running=self.is_there, busy=utilization)
         self._load.fill_state(load)
-        load.MergeFromString(self._load.take_runs(self._queue.queued + self._busy, self._clock.now))
+        load.MergeFromString(
+            self._load.take_runs(self._queue.queued + self._utilization.working, self._clock.now)
+        )
         for group, of_session in self._outcomes.take(self._clock.now):
             self._world.on_report(
                 group, status, ThreadStatus.FromString(load.SerializeToString() + of_session)
@@ -163,9 +163,9 @@ class SimulatedExecutor:
             self.report()
 
     def _run_next(self) -> None:
-        if self._busy or not isinstance(run := self._queue.next_work(), Run):
+        if self._utilization.working or not isinstance(run := self._queue.next_work(), Run):
             return
-        self._busy, now, (request,) = True, self._clock.now, run.requests
+        now, (request,) = self._clock.now, run.requests
         hits, misses = self._read(references_of(request.arguments().values))
         self._utilization.begin(now)
         run_times_s, ends_at = dict[str, float](), now
@@ -195,7 +195,7 @@ class SimulatedExecutor:
     ) -> None:
         now = self._busy_until = self._clock.now
         self._utilization.end(now)
-        self._busy = self._load.is_late = False
+        self._load.is_late = False
         self._world.on_run(self.address, began_s, hits, misses)
         if request.owner is not None:
             self._outcomes.succeed(request, b"")

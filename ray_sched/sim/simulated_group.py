@@ -112,7 +112,7 @@ class SimulatedGroup:
         self.table.merge_locations(locations_in(message), self._clock.now)
         for name in dags_in(message):
             if name not in self._plans:
-                self._plans[name] = plan_of(self._stored_dags[name])
+                self.create(self._stored_dags[name])
 
     def on_heartbeat(self) -> None:
         now = self._clock.now

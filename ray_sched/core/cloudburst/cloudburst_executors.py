@@ -254,14 +254,14 @@ def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) 
     needs the executor's own status: one that is known only from another scheduler may be native.
     """
     _check_in_message(arguments)
-    if executor.takes_runs:
+    if executor.takes_runs or not executor.reported:
         return
-    if executor.reported and arguments.keywords:
+    if arguments.keywords:
         raise BadMessageError(
             f"{function!r} would run on a Cloudburst executor, which does not support keyword arguments: "
             "pass them by position"
         )
-    if executor.reported and any(value.type in (cb.JSON, cb.BYTES) for value in arguments.values):
+    if any(value.type in (cb.JSON, cb.BYTES) for value in arguments.values):
         raise BadMessageError(
             f"{function!r} would run on a Cloudburst executor, which cannot read the arguments of HTTP "
             "calls: call it from Python"

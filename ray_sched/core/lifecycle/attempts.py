@@ -236,15 +236,14 @@ class Attempts:
     def ask_for_arguments(self, call: Call, now: float, *, into_message: bool = False) -> None:
         """Handle a call whose executor cannot read its large arguments: ask its program to move them."""
         whole = self._dag_runs.whole(call)
-        caller = whole.header.caller
         if isinstance(call.state, Sent) and self._given.note_miss(whole, call, now):
             self.give_back(call, now)
             return
         is_moving = not into_message and self._given.move_linked(whole, now)
-        if self._results.callers.has_departed(caller) and not is_moving:
+        if not self.has_client(whole) and not is_moving:
             self._results.keep([whole], now)  # a program that was only out of reach may send it again
             self.fail(call, Outcome.NOT_RUN, PROGRAM_GONE, failure(PROGRAM_GONE), now)
-        elif caller and not whole.has_ended:
+        elif whole.header.caller and not whole.has_ended:
             self._delays.hold(call, HOLD, NeedsArguments(now + ARGUMENTS_S), now)
             self._given.ask_to_move(whole, now, into_message=into_message)
         else:  # a client of 0.2 makes a new call

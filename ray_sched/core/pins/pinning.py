@@ -154,8 +154,7 @@ class Pinning:
     def waits_for_capacity(self, transaction: int) -> bool:
         """Return whether a creation waits for executors that may start, or that a deleted DAG has."""
         dags = [dag for dag, creation in self._creations.items() if creation.transaction == transaction]
-        pins = [pin for dag in dags for pin in self._pins.of(dag)]
-        wanted = [pin for pin in pins if pin.state is WANTED]
+        wanted = [pin for pin in self._pins.of(*dags) if pin.state is WANTED]
         return any(
             not self._executors.to_add[pin.request.kind] or self._waits_for_former(pin) for pin in wanted
         )

@@ -50,7 +50,7 @@ def needed_by_calls(
             is_loading = is_nameless(kind) and not any(each.is_late for each in table.reporting[kind])
             parts[kind] += number * _part(table.run_us.get(name, 0 if is_loading else LONG_US))
         elif name in plans:
-            parts[kind] += number * _part(sum(table.run_us.get(each, LONG_US) for each in plans[name].names))
+            parts[kind] += number * _part(table.work_us(plans[name].names))
         else:  # the DAG was deleted
             parts[kind] += number * _part(LONG_US)
     needed = {}
