@@ -138,8 +138,9 @@ class Signatures:
         now = time.monotonic()
         if now - self._read_at > _AGE_S:
             self._known, self._read_at = {}, now
+        known = self._known  # another thread may replace it during the read
         wanted = list(names)
-        if missing := [name for name in wanted if name not in self._known]:
+        if missing := [name for name in wanted if name not in known]:
             try:
                 stored = self._kvs.get_many([SIGNATURES + name for name in missing])
             except RaySchedError as error:
@@ -147,8 +148,8 @@ class Signatures:
                 stored = {}
             for name in missing:
                 lattice = stored.get(SIGNATURES + name)
-                self._known[name] = signature_in(None if lattice is None else payload_of(lattice))
-        return {name: self._known[name] for name in wanted}
+                known[name] = signature_in(None if lattice is None else payload_of(lattice))
+        return {name: known[name] for name in wanted}
 
 
 def signature_in(body: bytes | None) -> Signature:

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, timedelta
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
@@ -21,6 +22,7 @@ import pytest
 from ray_sched.client.functions import plain
 from ray_sched.code.annotations import names_in
 from ray_sched.code.signatures import signature_of, with_schemas
+from ray_sched.web import openapi
 from ray_sched.web.openapi import as_page, describe
 from tests.addresses import new_address
 from tests.web.random_functions import random_functions
@@ -195,3 +197,15 @@ with Bench(sys.argv[2], pathlib.Path(sys.argv[1])) as bench:
 assert not [name for name in sys.modules if name.startswith("pydantic")]
 """
     subprocess.run([sys.executable, "-c", program, str(tmp_path), new_address()], check=True, timeout=240)
+
+
+def test_another_request_may_expire_the_signatures_during_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    def get_many(keys: list[str]) -> dict[str, Any]:
+        if keys[-1].endswith("new"):
+            monkeypatch.setattr(openapi, "_AGE_S", -1.0)
+            signatures.of([])
+        return {}
+
+    signatures = openapi.Signatures(SimpleNamespace(get_many=get_many))
+    signatures.of(["cached"])
+    assert signatures.of(["cached", "new"]) == {"cached": {}, "new": {}}
