@@ -71,12 +71,16 @@ def by_value(call: Callable[..., Any], make: Callable[[Any], Any], argument: Any
     return call
 
 
-def dumps(obj: Any, protocol: int, on_buffer: OnBuffer | None = None, *, by_name: bool = False) -> bytes:
+def dumps(
+    obj: Any, protocol: int, buffers: list[memoryview] | None = None, *, by_name: bool = False
+) -> bytes:
     """Return an object's pickle. What cannot be pickled with its code is pickled by name.
 
+    If `buffers` is given, this empty list gets the large buffers, and the pickle omits them.
     Raises what pickling the object raises.
     """
     own_modules.find()
+    on_buffer = None if buffers is None else functools.partial(take_if_large, buffers)
     keeps_files = arrays.in_arguments.get()
     if not by_name:
         try:
@@ -84,8 +88,18 @@ def dumps(obj: Any, protocol: int, on_buffer: OnBuffer | None = None, *, by_name
         except Exception:
             if not own_modules.tops():
                 raise
+            if buffers:  # the next attempt adds them again
+                buffers.clear()
     body, code = dumps_by_name(obj, protocol, on_buffer, is_argument=by_name, keeps_files=keeps_files)
     return variables_for(code)[0] + body if code and by_name and variables_for else body
+
+
+def take_if_large(taken: list[memoryview], buffer: pickle.PickleBuffer) -> bool:
+    """Add a large buffer to `taken`. Return whether it stays in the pickle, as a `buffer_callback` does."""
+    raw = buffer.raw()
+    if raw.nbytes >= arrays.LARGE_BYTES:
+        taken.append(raw)
+    return raw.nbytes < arrays.LARGE_BYTES
 
 
 def call_before(function: Callable[[bytes], None], argument: bytes) -> bytes:

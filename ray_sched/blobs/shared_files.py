@@ -23,7 +23,6 @@ import io
 import itertools
 import mmap
 import os
-import pickle
 import struct
 import sys
 import threading
@@ -32,7 +31,7 @@ import weakref
 from builtins import open  # noqa: UP029 (a test with a local group may mock it)
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -183,16 +182,8 @@ def write_to(path: str, obj: Any, note: int = 0, max_bytes: int = sys.maxsize) -
 def parts_of(obj: Any, *, by_name: bool) -> list[memoryview]:
     """Return an object's pickle, and its large buffers. Raises what pickling the object raises."""
     buffers: list[memoryview] = []
-    body = pickling.dumps(obj, 5, partial(take_if_large, buffers), by_name=by_name)
+    body = pickling.dumps(obj, 5, buffers, by_name=by_name)
     return [memoryview(body), *buffers]
-
-
-def take_if_large(taken: list[memoryview], buffer: pickle.PickleBuffer) -> bool:
-    """Add a large buffer to `taken`. Return whether it stays in the pickle, as a `buffer_callback` does."""
-    raw = buffer.raw()
-    if raw.nbytes >= LARGE_BYTES:
-        taken.append(raw)
-    return raw.nbytes < LARGE_BYTES
 
 
 @contextlib.contextmanager

@@ -5,6 +5,7 @@ import os
 import pickle
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path, PurePosixPath
 
@@ -12,6 +13,7 @@ import cloudpickle
 import pytest
 
 from ray_sched import pickling
+from ray_sched.blobs.shared_files import LARGE_BYTES, parts_of
 from ray_sched.code.type_outlines import OutlineWriter
 from ray_sched.serialization import cloudpickle_internals, own_modules
 from tests.actors.in_process import group_with_executor
@@ -56,6 +58,15 @@ def prices(tmp_path, monkeypatch):
 
 def test_a_pickle_within_an_argument_has_the_code_of_the_program(prices):
     assert b"with its code" in pickling.dumps(Wrapper(prices.net), 4, by_name=True)
+
+
+def test_buffers_keep_their_places_if_only_a_pickle_by_name_works(prices):
+    vars(prices)["lock"] = threading.Lock()
+    exec("def locked(): return lock", vars(prices))
+    first, last = (pickle.PickleBuffer(letter * LARGE_BYTES) for letter in (b"a", b"z"))
+    body, *buffers = parts_of((first, prices.locked, last), by_name=False)
+    loaded = pickle.loads(body, buffers=buffers)
+    assert (bytes(loaded[0][:1]), loaded[1], bytes(loaded[2][:1])) == (b"a", prices.locked, b"z")
 
 
 class InOtherThread:

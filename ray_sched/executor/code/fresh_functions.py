@@ -42,11 +42,11 @@ from types import (
 )
 from typing import Any, Final
 
-from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of, take_if_large, write_at
+from ray_sched.blobs.shared_files import ALIGNMENT, LARGE_BYTES, only_part_of, write_at
 from ray_sched.code.captured import CACHED, CONSTANTS, is_code, is_imported
 from ray_sched.code.served import Served
 from ray_sched.executor.code.read_only import read_only_containers
-from ray_sched.pickling import from_script, installed_variable
+from ray_sched.pickling import from_script, installed_variable, take_if_large
 from ray_sched.serialization import arrays
 from ray_sched.serialization.lazy_annotations import read_signature
 from ray_sched.serialization.own_modules import is_own
