@@ -59,6 +59,13 @@ RUN_TIMES_KEPT: Final = 100_000
 """The most functions whose run time is remembered. Callers choose the names, so this needs a limit."""
 
 
+def load_us(executor: Executor) -> int:
+    """Return the expected time until an executor has finished its work."""
+    unknown_us = (executor.foreign_runs + executor.others) * LONG_US
+    waiting_us = CAPACITY_US if executor.least_depth else 0  # the waiting function will go on
+    return executor.left_us + unknown_us + waiting_us
+
+
 class Availability:
     """The pools of executors that may get a call. `ExecutorTable` adds which executors exist."""
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from ray_sched import policy
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.placement.availability import CAPACITY_US, LONG_US
+from ray_sched.core.placement.availability import load_us
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_pool import ExecutorPool, IndexedSet, by_node
 from ray_sched.core.placement.executor_table import ExecutorTable
@@ -58,9 +58,7 @@ class ReadOnlyExecutor:
 
     @property
     def load_s(self) -> float:
-        unknown_us = (self._executor.foreign_runs + self._executor.others) * LONG_US
-        waiting_us = CAPACITY_US if self._executor.least_depth else 0  # the waiting function will go on
-        return (self._executor.left_us + unknown_us + waiting_us) / 1e6
+        return load_us(self._executor) / 1e6
 
     @property
     def last_call_age_s(self) -> float:

@@ -67,6 +67,11 @@ class Preferences:
         last = self._rules.executor_of(call) if call.header.lock else None
         return () if last is None else (last,)
 
+    def loaded_on(self, call: Call, function: str) -> list[Executor]:
+        last, pinned = self._table.last_executors.get(call.header.name), self._table.functions.get(function)
+        holders = [] if pinned is None else pinned.available.items[:MAX_HOLDERS]
+        return holders if last is None else [last, *holders]
+
     def are_alike(self, one: Call, compares_inputs: bool, other: Call) -> bool:
         """Return whether a policy would choose the same executors for two calls with equal options."""
         if one.header.retries and self.failures_of(one) != self.failures_of(other):
@@ -123,7 +128,4 @@ class ReadOnlyQueuedCall(ReadOnlyCall):
 
     @property
     def loaded_on(self) -> Sequence[policy.ExecutorView]:
-        table = self._views.table
-        last, pinned = table.last_executors.get(self._call.header.name), table.functions.get(self._function)
-        holders = [] if pinned is None else pinned.available.items[:MAX_HOLDERS]
-        return [*map(self._views.__getitem__, holders if last is None else [last, *holders])]
+        return [*map(self._views.__getitem__, self._preferences.loaded_on(self._call, self._function))]

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import CallQueue, DeferredQueue
+from ray_sched.core.placement.availability import load_us
 from ray_sched.core.placement.executor import Executor
 from ray_sched.core.placement.executor_pool import ExecutorPool
 from ray_sched.core.placement.executor_table import ExecutorTable
@@ -17,7 +18,7 @@ from ray_sched.core.scheduling.deferral import Deferrals
 from ray_sched.core.scheduling.filters import Filters, Free
 from ray_sched.core.scheduling.order import Offer
 from ray_sched.core.scheduling.preferences import Preferences, ReadOnlyQueuedCall
-from ray_sched.policy.default import LOADED_CODE
+from ray_sched.policy.default import LOADED_CODE, by_code_and_load
 
 
 class Assignment(NamedTuple):
@@ -53,8 +54,11 @@ class Ranker:
         queue, call, free = offer.queue, offer.call, offer.free
         if isinstance(queue, DeferredQueue) and offer.preferred is not None:
             return Assignment(offer.preferred, queue.reason)
-        if free is self._table.with_capacity[queue.kind] and (obvious := self.obvious(queue.kind, call)):
-            return Assignment(*obvious, depends_on_inputs=len(self._table.nodes[queue.kind]) > 1)
+        native = self._table.with_capacity[queue.kind]
+        if free is native and self._has_no_preference(queue.kind, call):  # this saves the policy's views
+            with_code = filter(native.__contains__, self._preferences.loaded_on(call, function))
+            choice = by_code_and_load(with_code, native.available.items, load_us, self._rng.random)
+            return Assignment(*choice, depends_on_inputs=len(self._table.nodes[queue.kind]) > 1)
         view, ranking = self._ask(offer, function, now)
         for executor in ranking.executors:
             if executor.suspected and isinstance(free, ExecutorPool) and executor in free:
@@ -93,16 +97,18 @@ class Ranker:
     def obvious(self, kind: str, call: Call) -> tuple[Executor, str] | None:
         """Return the default policy's executor and rule for a call without preferences, if they are obvious.
 
-        This shortcut saves the views in the usual case, in which the last executor of the function is idle.
+        This shortcut saves the filters in the usual case, in which the last executor of the function is idle.
         """
-        table, header = self._table, call.header
-        if not self._policy.is_default or header.has_preferences:
-            return None
-        if header.retries and self._preferences.failures_of(call):
-            return None
-        if len(table.nodes[kind]) > 1 and (call.inputs or self._preferences.keys_of(call)):
-            return None
-        last = table.last_executors.get(header.name)
-        if last and last.has_capacity and last.kind == kind and not (last.left_us or last.foreign_runs):
+        last = self._table.last_executors.get(call.header.name)
+        is_idle = last and last.has_capacity and not (last.left_us or last.foreign_runs)
+        if last and is_idle and last.kind == kind and self._has_no_preference(kind, call):
             return last, LOADED_CODE
         return None
+
+    def _has_no_preference(self, kind: str, call: Call) -> bool:
+        """Return whether the policy would choose by loaded code and load alone."""
+        if not self._policy.is_default or call.header.has_preferences:
+            return False
+        if call.header.retries and self._preferences.failures_of(call):
+            return False
+        return len(self._table.nodes[kind]) <= 1 or not (call.inputs or self._preferences.keys_of(call))

@@ -183,7 +183,7 @@ def test_the_shortcut_for_plain_calls_gives_the_answers_of_the_policy(seed, monk
         return ids(group.runs), group.tids(group.runs)
 
     with_shortcut = placed()
-    monkeypatch.setattr(Ranker, "obvious", lambda *_: None)
+    monkeypatch.setattr(Ranker, "_has_no_preference", lambda *_: False)
     assert placed() == with_shortcut
 
 
