@@ -62,6 +62,7 @@ def compare(row: str, client: ray_sched.Client, tasks: list[Any], rounds: int) -
                 assert joblib.Parallel(WORKERS)(tasks) == expected
             wall_s[name].append(time.perf_counter() - began)
             cpu_s[name].append(time.process_time() - cpu_began)
+        assert client.group is not None and client.group.url  # waits until the last actors have started
     ratio = median(wall_s["ours"][1:]) / median(wall_s["loky"][1:])
     print(f"{row}: {ratio:.2f} times loky (limit {MOST_TIMES})")
     for name in backends:
