@@ -20,6 +20,8 @@ from tests.without_extras import extras_hidden
 os.environ.update(OWN_CLUSTER)  # before a test imports Ray
 # Ray then lists its log files twice a second. Ten times take 3 % of a core for each node.
 os.environ["RAY_LOG_MONITOR_MANY_FILES_THRESHOLD"] = "0"
+# Otherwise the threads of NumPy and SciPy spin for a tenth of a second after the import, and after each use.
+os.environ["OPENBLAS_THREAD_TIMEOUT"] = "4"
 keep_clone_readable()
 
 # A shell ignores SIGINT in a background job. Programs that tests interrupt would inherit that.
@@ -73,7 +75,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
-        gc.set_threshold(*gc.get_threshold()[:2], 100)  # or the smaller heap would be walked more often
+        gc.set_threshold(20_000, 10, 10)  # most tests free their objects before a collection sees them
         gc.enable()
 
 
