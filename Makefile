@@ -339,7 +339,7 @@ $(WHEEL)/.built: $(SOURCES) | $(VENV)/.installed
 
 # It needs no environment, so it starts at once.
 $(DEBIAN):
-	rm -rf $(@D)
+	rm -rf $(@D) && mkdir -p $(@D)
 	debootstrap --variant=minbase --include=sudo,hostname,systemd,openssh-server,rsync,e2fsprogs bookworm $(@D) >/dev/null
 	@touch $@
 
