@@ -3,9 +3,6 @@
 A *part* is a set of tests that run in one process, so that their fixtures start only once. It is one file,
 or all files of a package that use its package-scoped fixtures. The longest parts start first, so that none
 of them runs alone at the end.
-
-Every third process begins with the shortest parts instead, which have no real group. Two groups already keep
-two cores busy, and Ray's timers in a third one would take a sixth of a core.
 """
 
 from __future__ import annotations
@@ -85,11 +82,6 @@ class Controller:
 
             def _split_scope(self, nodeid: str) -> str:
                 return self._part_of[file_of(nodeid)]
-
-            def _assign_work_unit(self, node: Any) -> None:
-                if self.nodes.index(node) % 3 == 2:
-                    self.workqueue.move_to_end(next(reversed(self.workqueue)), last=False)
-                super()._assign_work_unit(node)
 
         config.option.loadscopereorder = False
         return ByPart(config, log)

@@ -16,9 +16,7 @@ def item(nodeid: str, packages: Sequence[str] = (), marks: Sequence[str] = ()) -
     )
 
 
-def test_a_shared_fixture_stays_in_one_process_and_the_third_process_takes_the_shortest_part(
-    tmp_path: Path,
-) -> None:
+def test_a_shared_fixture_stays_in_one_process_and_long_parts_start_first(tmp_path: Path) -> None:
     pytest.importorskip("xdist")
     items = [
         item("a/test_alone.py::1"),
@@ -26,8 +24,6 @@ def test_a_shared_fixture_stays_in_one_process_and_the_third_process_takes_the_s
         item("a/test_mixed.py::2", ["a"]),
         item("a/inner/test_inner.py::1", ["a/inner"]),
         item("b/test_slow.py::1", marks=["slow"]),
-        item("b/test_two.py::1"),
-        item("b/test_two.py::2"),
     ]
     workerinput = {"parts_file": str(tmp_path / "parts")}
     parallel.Worker().pytest_collection_modifyitems(Mock(workerinput=workerinput), items)
@@ -40,8 +36,7 @@ def test_a_shared_fixture_stays_in_one_process_and_the_third_process_takes_the_s
         scheduler.add_node(node)
         scheduler.add_node_collection(node, ids)
     scheduler.schedule()
-    first_parts = [node.send_runtest_some.call_args_list[0].args[0] for node in nodes]
-    assert [[ids[index] for index in part] for part in first_parts] == [
+    assert [[ids[index] for index in node.send_runtest_some.call_args.args[0]] for node in nodes] == [
         ["b/test_slow.py::1"],
         ["a/test_mixed.py::1", "a/test_mixed.py::2", "a/inner/test_inner.py::1"],
         ["a/test_alone.py::1"],
