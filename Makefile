@@ -337,10 +337,12 @@ $(WHEEL)/.built: $(SOURCES) | $(VENV)/.installed
 	$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir $(WHEEL) $(WHEEL)/source
 	@touch $@
 
-# It needs no environment, so it starts at once.
+BOOTSTRAP = debootstrap --variant=minbase --include=sudo,hostname,systemd,openssh-server,rsync,e2fsprogs bookworm $(@D) >/dev/null
+
+# It needs no environment, so it starts at once. The second attempt is for a download that has failed.
 $(DEBIAN):
 	rm -rf $(@D) && mkdir -p $(@D)
-	debootstrap --variant=minbase --include=sudo,hostname,systemd,openssh-server,rsync,e2fsprogs bookworm $(@D) >/dev/null
+	$(BOOTSTRAP) || $(BOOTSTRAP)
 	@touch $@
 
 $(MACHINE): $(DEBIAN) $(wildcard cluster*.yaml deploy/*) requirements/cluster.txt $(shell find ray_sched -name '*.py') | $(VENV)/.installed-dev
