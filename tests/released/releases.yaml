@@ -71,6 +71,8 @@ reworded:
   : |2-
         supply = lambda: json.loads(site.command("status", "--json"))["supply"]
         eventually(lambda: max(each["wanted"] for kind, each in supply().items() if kind.startswith("site@")) == 2)
+  # `.ci/run` installs only this browser.
+  'BROWSERS = ("chromium",': 'BROWSERS = ("chromium-headless-shell", "chromium",'
   # Private attributes
   "client._connection.route": "client._connection.group_address"
   # Invalid arguments
