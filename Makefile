@@ -9,7 +9,7 @@
 #   make test-metrics  run the tests of metrics and `ray list`, with ray[default]
 #   make test-deploy   run the commands of the deployment files in simulated containers
 #   make test-cluster  run `ray up` on simulated machines, and reboot them (QUICK=1 for a subset)
-#   make prepare       install what check, test and test-metrics need (prepare-platforms: what the other tests need)
+#   make prepare       install what check, test and test-metrics need (prepare-platforms, prepare-machines: the rest)
 #   make test-lowest   run the version-sensitive tests on the wheel, with the lowest Python and dependencies
 #   make test-latest   the same with the newest Python and dependencies (UNBOUNDED=1: beyond our upper bounds)
 #   make test-released run the black-box tests and examples of the last release (or of RELEASE=0.3.0) on this code
@@ -108,17 +108,20 @@ PARALLEL := $(PLUGINS) -n $(JOBS) --maxfail=10 --durations=25
 # All tests that have no target of their own.
 SUITE := $(PARALLEL) $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED) $(CLUSTER_TESTS) $(BUDGET_TESTS))
 
-# What tests need besides the environment.
+# What tests and checks need besides the environment.
+FOR_PAGE := $(if $(shell command -v npm),web/node_modules/.package-lock.json)
 FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
 FOR_MACHINES := $(if $(and $(shell command -v debootstrap),$(filter 0,$(shell id -u))),$(MACHINE))
 
-.PHONY: prepare prepare-platforms demo test-unit test test-suite test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
+.PHONY: prepare prepare-platforms prepare-machines demo test-unit test test-suite test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
 
 # Collecting the tests caches their bytecode. Otherwise all JOBS processes would compile them at the same time.
-prepare: $(VENV)/.installed-dev $(VENV)/.installed-docs $(PACKAGES)/.installed $(METRICS_VENV)/.installed
+prepare: $(VENV)/.installed-dev $(VENV)/.installed-docs $(PACKAGES)/.installed $(METRICS_VENV)/.installed $(FOR_PAGE)
 	$(BIN)/python -m pytest -qq $(PLUGINS) --collect-only > build/collected || { cat build/collected; exit 1; }
 
-prepare-platforms: $(FOR_MACHINES) $(FOR_CONTAINERS) $(WHEEL)/.built $(LOWEST_VENV)/.installed $(LATEST_VENV)/bin/python
+prepare-machines: $(FOR_MACHINES)
+
+prepare-platforms: $(FOR_CONTAINERS) $(WHEEL)/.built $(LOWEST_VENV)/.installed $(LATEST_VENV)/bin/python
 
 demo: $(VENV)/.installed
 	$(BIN)/python examples/demo.py
@@ -339,7 +342,7 @@ $(WHEEL)/.built: $(SOURCES) | $(VENV)/.installed
 
 BOOTSTRAP = debootstrap --variant=minbase --include=sudo,hostname,systemd,openssh-server,rsync,e2fsprogs bookworm $(@D) >/dev/null
 
-# It needs no environment, so it starts at once. The second attempt is for a download that has failed.
+# The second attempt is for a download that has failed.
 $(DEBIAN):
 	rm -rf $(@D) && mkdir -p $(@D)
 	$(BOOTSTRAP) || $(BOOTSTRAP)
