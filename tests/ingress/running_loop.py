@@ -92,12 +92,16 @@ class Setting:
         yield socket
         socket.close()
 
-    def executors(self) -> list[dict[str, Any]]:
-        """The executors in `ray-sched status`."""
+    def status(self) -> dict[str, Any]:
+        """The loop's status. Only its own thread sees a consistent one."""
         found: list[dict[str, Any]] = []
         self.in_loop(lambda now: found.append(self.loop.status(now)))
         self.until(lambda: bool(found))
-        return list(found[0]["executors"])
+        return found[0]
+
+    def executors(self) -> list[dict[str, Any]]:
+        """The executors in `ray-sched status`."""
+        return list(self.status()["executors"])
 
     def counted(self, what: str, number: int = 1) -> None:
         self.until(lambda: self.loop.counts[what] >= number)

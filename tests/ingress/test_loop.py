@@ -303,7 +303,7 @@ def test_an_executor_whose_sockets_are_full_gets_no_calls_until_they_have_capaci
         replies = [reply() for _ in range(calls)]
         assert replies[0].success and not replies[-1].success
         assert replies[-1].error == cb.NO_RESOURCES
-        assert ingress.loop.status(time.monotonic())["held_messages"]
+        assert ingress.status()["held_messages"]
         accepted = [reply.response_id for reply in replies if reply.success]
         with ingress.executor("schedule") as schedules, ingress.executor("trigger") as triggers:
             received = [cb.DagSchedule.FromString(schedules.recv()) for _ in accepted]
