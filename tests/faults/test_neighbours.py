@@ -64,21 +64,6 @@ while ended.is_alive() or not times:
 print(times)
 """,
 }
-OUTSIDE = {
-    "large values": """
-import hashlib, pickle
-while ended.is_alive() or not times:
-    hashlib.sha256(pickle.dumps(os.urandom(50_000_000)))
-    times += 1
-print(times)
-""",
-    "much memory": """
-while ended.is_alive() or not times:
-    times += bool(b"x" * (3 * 2**30))
-print(times)
-""",
-}
-"""The baseline: similar work outside of the group. On two cores, this alone can double the latency."""
 
 pytestmark = [
     pytest.mark.nightly,
@@ -117,7 +102,7 @@ def slow_s(client: Client) -> float:
 
 
 @contextmanager
-def neighbours(sources: dict[str, str]) -> Iterator[None]:
+def neighbours() -> Iterator[None]:
     """Run the programs meanwhile. Each has to succeed at least once, and never to fail."""
     programs = {
         name: subprocess.Popen(
@@ -127,7 +112,7 @@ def neighbours(sources: dict[str, str]) -> Iterator[None]:
             start_new_session=True,  # as programs of other terminals and services
             text=True,
         )
-        for name, program in sources.items()
+        for name, program in PROGRAMS.items()
     }
     try:
         yield
@@ -144,16 +129,13 @@ def test_programs_that_take_much_do_not_harm_others(group: Foreground) -> None:
     history, before = History(), others(group)
     with ray_sched.connect(HOST) as client:
         with working(client, history):
-            baseline_s = float("inf")
-            if IS_LONG:
-                with neighbours(OUTSIDE):
-                    baseline_s = slow_s(client)
-            with neighbours(PROGRAMS):
+            alone_s = slow_s(client) if IS_LONG else float("inf")
+            with neighbours():
                 beside_s = slow_s(client)
-        log.info("the slowest hundredth takes %.4f s, and %.4f s beside them", baseline_s, beside_s)
+        log.info("the slowest hundredth takes %.4f s, and %.4f s beside them", alone_s, beside_s)
         check(client, history)
     assert [(call.what, call.future.exception()) for call in history.calls if call.outcome == "error"] == []
     assert others(group) == before
     ingress = next(process.pid for process in actors_of(group) if "Ingress" in process.name())
     assert os.getsid(ingress) == ingress, "it has its own share of the cores"
-    assert beside_s <= MOST * baseline_s
+    assert beside_s <= MOST * alone_s
