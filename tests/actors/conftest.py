@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import ray_sched
+from ray_sched.blobs import own_files
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.kvs.client import KvsClient
 from tests.actors.in_process import group_with_executor
@@ -33,6 +34,7 @@ def machine(
         machine.written += [key] * key.startswith(GIVEN)
         put(kvs, key, *rest)
 
+    own_files._by_sample.clear()  # an earlier test's files can be reused until they are collected
     with ExitStack() as stack:
         machine = Machine(stack, tmp_path, is_durable=getattr(request, "param", False))
         monkeypatch.setattr(KvsClient, "put_expiring", noting)
