@@ -15,6 +15,7 @@ from ray_sched.cluster.ray_environment import OWN_CLUSTER
 from tests import parallel
 from tests.addresses import new_address, remove_leftovers
 from tests.namespaces import keep_clone_readable
+from tests.sent_files import OwnFolderOnly
 from tests.without_extras import extras_hidden
 
 os.environ.update(OWN_CLUSTER)  # before a test imports Ray
@@ -58,6 +59,7 @@ def without_extras() -> Iterator[None]:
 def pytest_configure(config: pytest.Config) -> None:
     # Hypothesis looks for the owner of its own generator with `gc.get_referrers`, which skips frozen objects.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+    config.pluginmanager.register(OwnFolderOnly())
     if hasattr(config, "workerinput"):
         # Linux divides the cores among sessions, and each actor has one. In a common session, all processes
         # of pytest together would get as much as one actor.
