@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -17,6 +18,7 @@ import yaml
 from botocore.client import BaseClient
 from ray.autoscaler import sdk
 from ray.autoscaler._private import commands, providers
+from ray.autoscaler._private.aws import node_provider
 
 from ray_sched.cli.node.aws_volume import BLANK_TAG, StoreVolume, VolumeError
 from tests.deploy.cluster.machines import Machine, skip_unless_possible
@@ -65,6 +67,8 @@ def aws(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Aws]:
     monkeypatch.setattr("time.sleep", lambda seconds: None)  # Ray waits 30 s for IAM
     monkeypatch.setattr(commands, "NodeUpdaterThread", lambda **_: mock.Mock(exitcode=0))
     monkeypatch.setattr(commands, "exec_cluster", mock.Mock())
+    # moto takes seconds to list all instance types.
+    monkeypatch.setattr(node_provider, "list_ec2_instances", cache(node_provider.list_ec2_instances))
     with moto.mock_aws(config={"iam": {"load_aws_managed_policies": True}}):
         yield Aws(tmp_path)
 

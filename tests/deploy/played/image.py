@@ -21,7 +21,7 @@ class Image:
         self._steps = re.findall(r"^([A-Z]+) (.*)", text, re.MULTILINE)
         self.home = Path(self._only("WORKDIR"))
         self.env = {
-            "PYTHONPATH": str(ROOT),
+            "PYTHONPATH": f"{ROOT}/tests/without_extras:{ROOT}",  # the image lacks those packages
             **dict(value.split("=", 1) for name, value in self._steps if name == "ENV"),
         }
         self.command = ["/bin/sh", "-c", self._only("CMD")]
