@@ -50,6 +50,7 @@ install-project = $(call pip,$(1),install $(PROJECT))
 
 # Many tests wait for other processes, so two cores have time for three at once.
 JOBS ?= 3
+VERSION_JOBS ?= $(JOBS)
 
 LOCAL_VENV := .venv-local-mode
 LOCAL_TESTS := tests/local_mode tests/core/dispatch/test_dispatch.py tests/core/pins/test_pinning.py tests/core/catalog/test_updates.py
@@ -104,9 +105,9 @@ PAGE := ray_sched/web/static
 # pytest would import and rewrite all packages that bring a plugin, which takes seconds.
 PLUGINS := --disable-plugin-autoload -p xdist -p timeout -p hypothesispytest
 # If a shared group breaks, each of its tests waits for a time limit.
-PARALLEL := $(PLUGINS) -n $(JOBS) --maxfail=10 --durations=25
+PARALLEL := $(PLUGINS) --maxfail=10 --durations=25
 # All tests that have no target of their own.
-SUITE := $(PARALLEL) $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED) $(CLUSTER_TESTS) $(BUDGET_TESTS))
+SUITE := $(PARALLEL) -n $(JOBS) $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED) $(CLUSTER_TESTS) $(BUDGET_TESTS))
 
 # What tests and checks need besides the environment.
 FOR_PAGE := $(if $(shell command -v npm),web/node_modules/.package-lock.json)
@@ -129,7 +130,8 @@ demo: $(VENV)/.installed
 test-unit: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -q $(PLUGINS) -n 2 -m "not slow and not nightly and not cluster" $(UNIT_TESTS)
 
-test: $(VENV)/.installed-dev $(PACKAGES)/.installed $(if $(ARGS),,test-suite test-local)
+# With --jobs, the targets in BESIDE run beside the suite, and end before BUDGET_TESTS start.
+test: $(VENV)/.installed-dev $(PACKAGES)/.installed $(if $(ARGS),,test-suite test-local) $(BESIDE)
 	$(BIN)/python -m pytest $(or $(ARGS),-q $(PLUGINS) $(BUDGET_TESTS))
 
 test-suite: $(VENV)/.installed-dev $(PACKAGES)/.installed
@@ -159,7 +161,7 @@ define test-versions
 	$(call pip,$(1),install --quiet --force-reinstall --no-deps --no-index $(WHEEL)/*.whl)
 	rm -rf $(1)/work && mkdir $(1)/work && cp -r tests benchmarks docs examples pyproject.toml $(1)/work
 	$(1)/bin/python --version
-	cd $(1)/work && ../bin/python -m pytest $(PARALLEL) -W ignore::ResourceWarning $(or $(ARGS),-m "not slow and not nightly" $(VERSION_TESTS))
+	cd $(1)/work && ../bin/python -m pytest $(PARALLEL) -n $(VERSION_JOBS) -W ignore::ResourceWarning $(or $(ARGS),-m "not slow and not nightly" $(VERSION_TESTS))
 endef
 
 test-lowest: $(LOWEST_VENV)/.installed $(WHEEL)/.built
