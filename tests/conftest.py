@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from ray_sched.cluster.ray_environment import OWN_CLUSTER
+from ray_sched.cluster.ray_environment import OWN_CLUSTER, with_node_seed
 from tests import parallel
 from tests.addresses import new_address, remove_leftovers
 from tests.namespaces import keep_clone_readable
@@ -53,6 +53,15 @@ def logging_kept() -> Iterator[None]:
 @pytest.fixture(scope="module")
 def without_extras() -> Iterator[None]:
     with extras_hidden():
+        yield
+
+
+@pytest.fixture(scope="module")
+def seeded_nodes() -> Iterator[None]:
+    """New Ray nodes get a hash seed, as from `ray-sched node start`. Then actors import Ray only once."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in with_node_seed(os.environ).items():
+            patch.setenv(name, value)
         yield
 
 

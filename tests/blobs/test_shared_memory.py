@@ -30,7 +30,6 @@ from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
 from ray_sched.wire import answer_forms
 from tests.blobs.files import read_file, write_file
-from tests.executor.bench import Bench
 from tests.namespaces import CONTAINER
 
 IP = "127.0.0.1"
@@ -134,6 +133,8 @@ def test_the_program_hears_that_large_results_have_no_space(tmp_path: Path) -> N
 
 
 def fill_both_folders() -> None:
+    from tests.executor.bench import Bench  # it imports Ray, which the other containers do not need
+
     with tempfile.TemporaryDirectory() as folder, Bench(IP, Path(folder), "ingress") as bench:
         bench.start(config=bench.config.replace(**{"executor.result_dir": os.environ["RESULTS"]}))
         bench.register("random", lambda library, size: os.urandom(size))

@@ -60,7 +60,7 @@ class Cluster(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
+def cluster(seeded_nodes: None) -> Iterator[Cluster]:
     if not are_possible():
         pytest.skip(LACKING)
     with extras_hidden():

@@ -76,7 +76,7 @@ class Cluster(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory, seeded_nodes: None) -> Iterator[Cluster]:
     if not are_possible():
         pytest.skip(LACKING)
     folder = tmp_path_factory.mktemp("results")

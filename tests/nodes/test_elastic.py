@@ -20,7 +20,11 @@ from tests.nodes.elastic import START_S, STOP_S, config, nodes
 from tests.nodes.state import executors, supply
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.cluster,
+    pytest.mark.usefixtures("without_extras", "seeded_nodes"),
+]
 
 HOST = module_address(__name__)
 TOKEN = "secret"

@@ -25,7 +25,12 @@ from tests.nodes.clusters import UNCLOSED, Nodes
 from tests.nodes.state import all_reserved, answer, executors, pins, policy_status, reserved
 from tests.waiting import WAIT_S, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.usefixtures("without_extras"), UNCLOSED]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.cluster,
+    pytest.mark.usefixtures("without_extras", "seeded_nodes"),
+    UNCLOSED,
+]
 
 HOST, NODE = module_addresses(__name__, 2)
 CONFIG = Config(host=HOST, start_timeout_s=240.0).replace(

@@ -29,7 +29,7 @@ from tests.nodes.state import answer, executors, pins, reserved, supply
 from tests.ray_pages import ray_page
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("without_extras"), UNCLOSED]
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("without_extras", "seeded_nodes"), UNCLOSED]
 
 HEAD, RIGHT, LEFT, LATER, LAST = module_addresses(__name__, 5)
 CONFIG = Config(host=HEAD, start_timeout_s=240.0).replace(
