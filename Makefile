@@ -92,6 +92,9 @@ VERSION_TESTS := tests/serialization tests/code tests/wire_format tests/executor
 # They run alone, because timers add to each call on an overloaded machine.
 BUDGET_TESTS := tests/actors/test_call_budget.py
 
+# They need no Ray cluster, and wait for sockets and timers more than half of the time. So four run at once.
+COMPONENT_TESTS := $(addprefix tests/,actors blobs client executor ingress kvs)
+
 UNIT_TESTS := $(addprefix tests/,core wire_format config serialization code web journal runtime test_architecture.py)
 
 # Code that uses the public types.
@@ -108,17 +111,21 @@ PLUGINS := --disable-plugin-autoload -p xdist -p timeout -p hypothesispytest
 PARALLEL := $(PLUGINS) --maxfail=10 --durations=25
 # All tests that have no target of their own.
 SUITE := $(PARALLEL) -n $(JOBS) $(addprefix --ignore=,$(METRICS_TESTS) $(PLAYED) $(CLUSTER_TESTS) $(BUDGET_TESTS))
+SELECTED := -m "$(if $(SLOW),,not slow and )not nightly"
 
 # What tests and checks need besides the environment.
 FOR_PAGE := $(if $(shell command -v npm),web/node_modules/.package-lock.json)
 FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
 FOR_MACHINES := $(if $(and $(shell command -v debootstrap),$(filter 0,$(shell id -u))),$(MACHINE))
 
-.PHONY: prepare prepare-platforms prepare-machines demo test-unit test test-suite test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
+.PHONY: prepare prepare-platforms prepare-debian prepare-machines demo test-unit test test-suite test-components test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
 
 # Collecting the tests caches their bytecode. Otherwise all JOBS processes would compile them at the same time.
-prepare: $(VENV)/.installed-dev $(VENV)/.installed-docs $(PACKAGES)/.installed $(METRICS_VENV)/.installed $(FOR_PAGE)
+prepare: $(VENV)/.installed-dev $(VENV)/.installed-docs $(PACKAGES)/.installed $(LOCAL_VENV)/.installed $(FOR_PAGE)
 	$(BIN)/python -m pytest -qq $(PLUGINS) --collect-only > build/collected || { cat build/collected; exit 1; }
+	$(MAKE) --no-print-directory $(METRICS_VENV)/.installed
+
+prepare-debian: $(if $(FOR_MACHINES),$(DEBIAN))
 
 prepare-machines: $(FOR_MACHINES)
 
@@ -131,11 +138,14 @@ test-unit: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -q $(PLUGINS) -n 2 -m "not slow and not nightly and not cluster" $(UNIT_TESTS)
 
 # With --jobs, the targets in BESIDE run beside the suite, and end before BUDGET_TESTS start.
-test: $(VENV)/.installed-dev $(PACKAGES)/.installed $(if $(ARGS),,test-suite test-local) $(BESIDE)
+test: $(VENV)/.installed-dev $(PACKAGES)/.installed $(if $(ARGS),,test-suite $(BESIDE) test-components test-local)
 	$(BIN)/python -m pytest $(or $(ARGS),-q $(PLUGINS) $(BUDGET_TESTS))
 
 test-suite: $(VENV)/.installed-dev $(PACKAGES)/.installed
-	$(BIN)/python -m pytest $(SUITE) -m "$(if $(SLOW),,not slow and )not nightly"
+	$(BIN)/python -m pytest $(SUITE) $(SELECTED) $(addprefix --ignore=,$(COMPONENT_TESTS))
+
+test-components: $(VENV)/.installed-dev $(PACKAGES)/.installed
+	$(BIN)/python -m pytest $(SUITE) $(SELECTED) -n 4 $(COMPONENT_TESTS)
 
 test-slow: $(VENV)/.installed-dev $(PACKAGES)/.installed
 	$(BIN)/python -m pytest $(SUITE) -m "slow and not nightly"
@@ -323,7 +333,7 @@ $(PACKAGES)/.installed: requirements/packages.txt | $(BIN)/uv
 	$(call install,$(VENV),packages,--target $(PACKAGES))
 	@touch $@
 
-# One after the other, because setuptools writes into one folder for all of them.
+# After the main environment, because setuptools writes into one folder for both.
 $(LOCAL_VENV)/.installed: requirements/local-mode.txt pyproject.toml | $(LOCAL_VENV)/bin/python $(VENV)/.installed
 	$(call install,$(LOCAL_VENV),local-mode)
 	$(call install-project,$(LOCAL_VENV))
@@ -364,8 +374,9 @@ $(OTHER_PYTHON)/.installed: requirements/run.txt | $(BIN)/uv
 		flock $(CONDA) $(CONDA) create --quiet --yes --prefix $(@D) --channel conda-forge "python<3.15,!=$$version.*" && \
 		$(call install,$(@D),run) && touch $@
 
-$(METRICS_VENV)/.installed: requirements/cluster.txt requirements/dev.txt pyproject.toml | $(METRICS_VENV)/bin/python $(LOCAL_VENV)/.installed
+# The main environment with ray[default]. Hard links save a second installation, and bring the bytecode along.
+$(METRICS_VENV)/.installed: requirements/cluster.txt $(VENV)/.installed-dev | $(METRICS_VENV)/bin/python
+	rm -rf $(METRICS_VENV)/lib
+	cp -al $(VENV)/lib $(METRICS_VENV) || cp -a --remove-destination $(VENV)/lib $(METRICS_VENV)
 	$(call install,$(METRICS_VENV),cluster)
-	$(call install,$(METRICS_VENV),dev)
-	$(call install-project,$(METRICS_VENV))
 	@touch $@
