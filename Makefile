@@ -138,7 +138,7 @@ test-unit: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -q $(PLUGINS) -n 2 -m "not slow and not nightly and not cluster" $(UNIT_TESTS)
 
 # With --jobs, the targets in BESIDE run beside the suite, and end before BUDGET_TESTS start.
-test: $(VENV)/.installed-dev $(PACKAGES)/.installed $(if $(ARGS),,test-suite $(BESIDE) test-components test-local)
+test: $(VENV)/.installed-dev $(PACKAGES)/.installed $(if $(ARGS),,test-suite test-local $(BESIDE) test-components)
 	$(BIN)/python -m pytest $(or $(ARGS),-q $(PLUGINS) $(BUDGET_TESTS))
 
 test-suite: $(VENV)/.installed-dev $(PACKAGES)/.installed

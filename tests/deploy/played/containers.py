@@ -159,6 +159,7 @@ class Pod:
             # This machine may be busy.
             "RAY_raylet_start_wait_time_s": "300",
             "RAY_agent_register_timeout_ms": "300000",
+            "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",  # see tests/conftest.py
             **system.env,
             **(env or {}),
         }
