@@ -9,7 +9,7 @@
 #   make test-metrics  run the tests of metrics and `ray list`, with ray[default]
 #   make test-deploy   run the commands of the deployment files in simulated containers
 #   make test-cluster  run `ray up` on simulated machines, and reboot them (QUICK=1 for a subset)
-#   make prepare       install what check, test and test-metrics need (prepare-platforms, prepare-machines: the rest)
+#   make prepare       install what check and test need (prepare-platforms, prepare-machines: the rest)
 #   make test-lowest   run the version-sensitive tests on the wheel, with the lowest Python and dependencies
 #   make test-latest   the same with the newest Python and dependencies (UNBOUNDED=1: beyond our upper bounds)
 #   make test-released run the black-box tests and examples of the last release (or of RELEASE=0.3.0) on this code
@@ -118,12 +118,11 @@ FOR_PAGE := $(if $(shell command -v npm),web/node_modules/.package-lock.json)
 FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
 FOR_MACHINES := $(if $(and $(shell command -v debootstrap),$(filter 0,$(shell id -u))),$(MACHINE))
 
-.PHONY: prepare prepare-platforms prepare-debian prepare-machines demo test-unit test test-suite test-components test-released nightly test-nightly test-slow test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
+.PHONY: prepare prepare-platforms prepare-debian prepare-machines demo test-unit test test-suite test-components test-released nightly test-nightly test-slow test-ray-local test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
 
 # Collecting the tests caches their bytecode. Otherwise all JOBS processes would compile them at the same time.
 prepare: $(VENV)/.installed-dev $(VENV)/.installed-docs $(PACKAGES)/.installed $(LOCAL_VENV)/.installed $(FOR_PAGE)
 	$(BIN)/python -m pytest -qq $(PLUGINS) --collect-only > build/collected || { cat build/collected; exit 1; }
-	$(MAKE) --no-print-directory $(METRICS_VENV)/.installed
 
 prepare-debian: $(if $(FOR_MACHINES),$(DEBIAN))
 
@@ -138,7 +137,7 @@ test-unit: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -q $(PLUGINS) -n 2 -m "not slow and not nightly and not cluster" $(UNIT_TESTS)
 
 # With --jobs, the targets in BESIDE run beside the suite, and end before BUDGET_TESTS start.
-test: $(VENV)/.installed-dev $(PACKAGES)/.installed $(if $(ARGS),,test-suite test-local $(BESIDE) test-components)
+test: $(VENV)/.installed-dev $(PACKAGES)/.installed $(if $(ARGS),,test-suite test-ray-local $(BESIDE) test-components test-local)
 	$(BIN)/python -m pytest $(or $(ARGS),-q $(PLUGINS) $(BUDGET_TESTS))
 
 test-suite: $(VENV)/.installed-dev $(PACKAGES)/.installed
@@ -152,8 +151,10 @@ test-slow: $(VENV)/.installed-dev $(PACKAGES)/.installed
 	$(MAKE) --no-print-directory test-metrics
 
 # That version of Ray leaves files open.
-test-local: $(LOCAL_VENV)/.installed $(VENV)/.installed-dev
+test-ray-local: $(LOCAL_VENV)/.installed
 	$(LOCAL_VENV)/bin/python -m pytest -q -W ignore::ResourceWarning $(LOCAL_TESTS)
+
+test-local: test-ray-local $(VENV)/.installed-dev
 	LOCAL_GROUP=1 $(BIN)/python -m pytest -q $(PLUGINS) -m "not slow and not nightly" $(IN_BOTH_MODES)
 
 test-metrics: $(METRICS_VENV)/.installed
@@ -300,7 +301,7 @@ web/node_modules/.package-lock.json: web/package-lock.json
 	@touch $@
 
 # These need no pip of their own, which would take seconds to install.
-$(addsuffix /bin/python,$(LOCAL_VENV) $(METRICS_VENV) $(LOWEST_VENV) $(LATEST_VENV)): %/bin/python:
+$(addsuffix /bin/python,$(LOCAL_VENV) $(LOWEST_VENV) $(LATEST_VENV)): %/bin/python:
 	$(PYTHON) -m venv --without-pip $*
 
 # Some systems have Python without `ensurepip`.
@@ -375,8 +376,8 @@ $(OTHER_PYTHON)/.installed: requirements/run.txt | $(BIN)/uv
 		$(call install,$(@D),run) && touch $@
 
 # The main environment with ray[default]. Hard links save a second installation, and bring the bytecode along.
-$(METRICS_VENV)/.installed: requirements/cluster.txt $(VENV)/.installed-dev | $(METRICS_VENV)/bin/python
-	rm -rf $(METRICS_VENV)/lib
+$(METRICS_VENV)/.installed: requirements/cluster.txt $(VENV)/.installed-dev
+	$(BIN)/python -m venv --clear --without-pip $(METRICS_VENV)
 	cp -al $(VENV)/lib $(METRICS_VENV) || cp -a --remove-destination $(VENV)/lib $(METRICS_VENV)
 	$(call install,$(METRICS_VENV),cluster)
 	@touch $@
