@@ -157,7 +157,9 @@ test-ray-local: $(LOCAL_VENV)/.installed
 test-local: test-ray-local $(VENV)/.installed-dev
 	LOCAL_GROUP=1 $(BIN)/python -m pytest -q $(PLUGINS) -m "not slow and not nightly" $(IN_BOTH_MODES)
 
-test-metrics: $(METRICS_VENV)/.installed
+# With a prerequisite that is not built yet, `make --jobs` would start this target after all others.
+test-metrics: $(VENV)/.installed-dev
+	$(MAKE) --no-print-directory $(METRICS_VENV)/.installed
 	$(METRICS_VENV)/bin/python -m pytest -q $(PLUGINS) $(METRICS_TESTS)
 
 # The tests say what is missing.
