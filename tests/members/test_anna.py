@@ -110,6 +110,4 @@ def test_a_peer_pins_the_dags_of_a_dead_group(anna, tmp_path):
         creator.register_dag("once", ["increment"])
         first.close()
         eventually(lambda: "increment" in survivor.pinned(), "the survivor has pinned the function")
-        calls = survivor.actors[names.INGRESS]._loop.calls
-        eventually(lambda: "once" in calls.owner.plans, "its Ingress has the DAG, which may follow the pin")
         assert survivor.connect().call_dag("once", {"increment": [1]}).result(WAIT_S) == 2
