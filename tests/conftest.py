@@ -58,7 +58,7 @@ def without_extras() -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def seeded_nodes() -> Iterator[None]:
-    """New Ray nodes get a hash seed, as from `ray-sched node start`. Then actors import Ray only once."""
+    """New Ray nodes get a hash seed, as from `ray-sched node start`. Then fewer actors import Ray twice."""
     with pytest.MonkeyPatch.context() as patch:
         for name, value in with_node_seed(os.environ).items():
             patch.setenv(name, value)
