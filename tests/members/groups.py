@@ -50,10 +50,9 @@ class Member(ExitStack):
         return not self.actors[names.POLICY].unknown([(other.host, 0)])
 
     def pinned(self) -> set[str]:
-        """Return the functions that are pinned on the executors that this group knows."""
-        return {
-            name for each in self.actors[names.INGRESS].status()["executors"] for name in each["functions"]
-        }
+        """Return the functions that are pinned on this group's executors. It also knows those of peers."""
+        executors = self.actors[names.INGRESS].status()["executors"]
+        return {name for each in executors if each["ip"] == self.host for name in each["functions"]}
 
     def _close_shared_client(self) -> None:
         if (client := connecting._shared.pop(self.config.address, None)) is not None:
