@@ -70,14 +70,14 @@ def after_shutdown(undo: Callable[[], None]) -> None:
 
 
 @contextlib.contextmanager
-def without_helpers(later: list[Callable[[], None]], *, is_head_node: bool = False) -> Iterator[None]:
+def without_helpers(later: list[Callable[[], None]], *, in_ray_start: bool = False) -> Iterator[None]:
     """Let `ray.init` leave out three processes that no call needs. Each takes a second of CPU time to start.
 
     `later` gets functions that start those for logs and for `ray status`. The third one serves the dashboard
     and sends usage statistics, which are both turned off. Fallback: `ray.init` starts them.
 
-    `is_head_node` is for `ray start --head`. Its autoscaler starts at once, and `later` gets the processes
-    for logs, Ray Client and the dashboard.
+    With `in_ray_start`, a head node's autoscaler starts at once, and `later` gets the processes for
+    logs, Ray Client and the dashboard.
     """
 
     def put_off(start: Callable[..., None]) -> Callable[..., None]:
@@ -92,11 +92,11 @@ def without_helpers(later: list[Callable[[], None]], *, is_head_node: bool = Fal
         with _guarded("skip its helper processes"):
             from ray._private.node import Node
 
-            first = "start_ray_client_server" if is_head_node else "start_monitor"
+            first = "start_ray_client_server" if in_ray_start else "start_monitor"
             for name in (first, "start_log_monitor", "start_api_server"):
                 start = getattr(Node, name)
                 undo.callback(setattr, Node, name, start)
-                is_unused = name == "start_api_server" and not is_head_node
+                is_unused = name == "start_api_server" and not in_ray_start
                 setattr(Node, name, (lambda *_, **__: None) if is_unused else put_off(start))
         yield
 

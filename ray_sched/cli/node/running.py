@@ -19,9 +19,9 @@ from typing import Any, Final
 from ray_sched.cli import starting
 from ray_sched.cli.node import autoscaling, leftovers
 from ray_sched.cli.node.definition import Node, node_file
-from ray_sched.cli.node.head_start import HeadStart
 from ray_sched.cli.node.progress import report
 from ray_sched.cli.node.ray_command import RayCommand, is_loopback_name, ray_program
+from ray_sched.cli.node.ray_start import RayStart
 from ray_sched.cli.stopping import drain_lines
 from ray_sched.cluster import ray_environment, ray_sessions
 from ray_sched.cluster.launch import processes, running_groups
@@ -88,22 +88,18 @@ def _only_node() -> Iterator[None]:
         file.truncate(0)
 
 
-def _start_ray(ray: RayCommand, ip: str, cluster_file: Path | None = None) -> HeadStart | None:
-    words, head = ray.words(ip, cluster_file), None
+def _start_ray(ray: RayCommand, ip: str, cluster_file: Path | None = None) -> RayStart:
+    words = ray.words(ip, cluster_file)
     # Not a pipe: Ray's processes would keep it open.
     with node_file("ray-start.log").open("w+", errors="replace") as output:
-        if ray.is_head:
-            head = HeadStart(words, output)
-            is_up = head.is_up
-        else:
-            is_up = subprocess.call(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output) == 0
-        if not is_up:
+        start = RayStart(words, output)
+        if not start.is_up:
             output.seek(0)
             raise NotRunningError("`ray start` failed:\n" + "".join(output.readlines()[-_ERROR_LINES:]))
     for session in leftovers.sessions_of_node(ray.node_port):  # removing many files must not delay the start
         threading.Thread(target=ray_sessions.adopt, args=(Path(session),), name="old-sessions").start()
         keep_from_ageing(Path(session))  # it has the packages of kinds and releases
-    return head
+    return start
 
 
 def _run_head(ray: RayCommand, config: Config) -> int:
@@ -128,7 +124,6 @@ def _run_head(ray: RayCommand, config: Config) -> int:
         os.environ.update(autoscaling.write_copy(ray.cluster_file, copy, config))
     os.environ.update(ray_environment.with_node_seed(os.environ))
     head = _start_ray(ray, config.host, copy)
-    assert head is not None
     return starting.start(config, detach=False, on_event=_HeadEvents(config, token, head).show)
 
 
@@ -145,7 +140,7 @@ def _first_value(file: Path, value: str) -> str:
 class _HeadEvents:
     """Reports the events of the group's supervisor. It omits the HTTP token, because logs are persisted."""
 
-    def __init__(self, config: Config, token: str, head: HeadStart) -> None:
+    def __init__(self, config: Config, token: str, head: RayStart) -> None:
         self._head = head
         self._config = config
         self._token = token
@@ -177,7 +172,7 @@ def _run_worker(ray: RayCommand, config: Config) -> int:
     # A head that refuses connections comes back as a new Ray cluster.
     needed = f"tcp://{ip}:{ray.node_port}", f"tcp://{ray.head_address}"
     try:
-        _start_ray(ray, ip)
+        _start_ray(ray, ip).finish()
         report(f"This node has joined the head at {ray.head_address}.", is_ready=True)
         while not any(map(refuses, needed)):
             time.sleep(_CHECK_S)

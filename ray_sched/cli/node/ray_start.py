@@ -1,6 +1,6 @@
-"""Runs `ray start --head` so that the group can start before Ray's dashboard, client server and log monitor.
+"""Runs `ray start` with the import hook, and postpones Ray's dashboard, client server and log monitor.
 
-No call needs these. But Ray starts its node only after the dashboard, which takes several seconds.
+No call needs these helpers. But Ray starts a head node only after the dashboard, which takes several seconds.
 
 A process runs this module with a socket as its standard input. It sends a byte when Ray's node is up, and
 starts the helpers when it gets one back.
@@ -22,7 +22,7 @@ from ray_sched.cluster.launch.import_hook.sitecustomize import hook_variables
 _NEXT: Final = b"."
 
 
-class HeadStart:
+class RayStart:
     """Runs a `ray start` command, and returns when the node is up or the command has failed."""
 
     def __init__(self, words: Sequence[str], output: IO[str]) -> None:
@@ -48,7 +48,7 @@ def _main() -> None:
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     later: list[Callable[[], None]] = []
     ray_main = entry_points(group="console_scripts")["ray"].load()
-    with ray_environment.variables(hook_variables()), ray_internals.without_helpers(later, is_head_node=True):
+    with ray_environment.variables(hook_variables()), ray_internals.without_helpers(later, in_ray_start=True):
         try:
             ray_main()
         except SystemExit as exit:
