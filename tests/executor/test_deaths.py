@@ -29,8 +29,6 @@ from tests.waiting import WAIT_S, eventually
 
 PROGRAM = """
 import pickle, sys, threading
-from ray_sched.cluster.launch.import_hook.sitecustomize import import_ray
-import_ray()  # as in a group
 from ray_sched.core.runs import load
 from ray_sched.executor.executor_server import ExecutorServer
 load.LATE_S = float('inf')  # as on a `Bench`

@@ -10,7 +10,7 @@ from typing import Any
 
 from ray_sched.config import Config
 from ray_sched.core.jobs.rows import Commit
-from ray_sched.core.lifecycle.attempts import encode_backoff
+from ray_sched.core.runs.retry_rule import encode_backoff
 from ray_sched.core.values.results import IN_ROW_BYTES
 from ray_sched.errors import KvsError, RaySchedError
 from ray_sched.serialization.values import failure

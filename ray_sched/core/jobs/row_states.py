@@ -13,12 +13,9 @@ from ray_sched.core.calls.states import MARKS, SEND, SENT, STORE, Delayed, Ended
 from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.kept_inputs import KeptInputs
 from ray_sched.core.jobs.rows import Row
-from ray_sched.core.lifecycle.attempts import (
-    NO_EXECUTOR_DELAY_S,
-    encode_backoff,
-    requested_backoff_s,
-)
+from ray_sched.core.lifecycle.attempts import NO_EXECUTOR_DELAY_S
 from ray_sched.core.lifecycle.owner import CallOwner
+from ray_sched.core.runs.retry_rule import encode_backoff, requested_backoff_s
 from ray_sched.core.values import idempotency_keys
 from ray_sched.core.values.results import NOT_IN_STORE
 from ray_sched.serialization.values import failure

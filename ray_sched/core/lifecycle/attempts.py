@@ -18,7 +18,6 @@ A *step* is the call of one function of a DAG.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
 from typing import Final
 
@@ -47,14 +46,14 @@ from ray_sched.core.cloudburst.cloudburst_executors import SharedArgumentError
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.mode import GroupMode
-from ray_sched.core.lifecycle.options import is_delay
 from ray_sched.core.policies import Rng
+from ray_sched.core.runs.retry_rule import requested_backoff_s
 from ray_sched.core.runs.run_log import CANCELLED
 from ray_sched.core.stats.call_stats import CallStats
 from ray_sched.core.values.arguments import GivenValues
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.core.values.results import Results
-from ray_sched.errors import BadMessageError, NoResourcesError, RaySchedError
+from ray_sched.errors import NoResourcesError, RaySchedError
 from ray_sched.serialization.values import IS_FINAL, failure
 from ray_sched.wire import answer_forms, blocks
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -67,20 +66,6 @@ ARGUMENTS_S: Final = 600.0
 """Time that a running program has to send arguments again. It may be busy, or its computer may sleep."""
 NOT_SHARED: Final = "has large arguments that its executor cannot read"
 PROGRAM_GONE: Final = f"{NOT_SHARED}, and its client was closed"
-
-
-def requested_backoff_s(answer: bytes) -> float | None:
-    """Return the backoff that a function has requested with `Retry`, from its error value; else None."""
-    with contextlib.suppress(BadMessageError):
-        error = parse(cb.Value, answer).error
-        if error.HasField("retry_after_s") and is_delay(error.retry_after_s):
-            return error.retry_after_s
-    return None
-
-
-def encode_backoff(seconds: float) -> bytes:
-    """Return the bytes to append to an error value, so that `requested_backoff_s` finds this backoff."""
-    return cb.Value(error=cb.RemoteError(retry_after_s=seconds)).SerializeToString()
 
 
 class Attempts:

@@ -14,11 +14,11 @@ from ray_sched.core.calls.states import STREAM, Ended
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.dispatch.blocks import BlockSplitter
 from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.lifecycle.attempts import Attempts, requested_backoff_s
+from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.placement.executor import Address, Executor
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.rules import Rules
-from ray_sched.core.runs.retry_rule import outcome_after
+from ray_sched.core.runs.retry_rule import outcome_after, requested_backoff_s
 from ray_sched.core.scheduling.meter import Meter
 from ray_sched.core.scheduling.preferences import Preferences
 from ray_sched.core.stats.call_stats import CallStats

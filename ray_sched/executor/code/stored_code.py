@@ -12,7 +12,6 @@ from typing import Final
 from ray_sched.blobs.reader import Kind, Ref
 from ray_sched.blobs.shared_files import Content
 from ray_sched.cluster import names
-from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.config import Config
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import RaySchedError, StoreDownError
@@ -35,7 +34,11 @@ class StoredCode:
     ) -> None:
         self._read = read
         self._open = open_value
-        self._scheduler = ActorClient(config.group_name, names.SCHEDULER) if config.join else None
+        self._scheduler = None
+        if config.join:
+            from ray_sched.cluster.actor_client import ActorClient  # nothing else in the executor needs Ray
+
+            self._scheduler = ActorClient(config.group_name, names.SCHEDULER)
 
     def read(self, key: str) -> Lattice | None:
         try:

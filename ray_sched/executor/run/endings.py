@@ -19,9 +19,8 @@ from typing import Any, Final
 from ray_sched.blobs import shared_files
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.registry import is_private
-from ray_sched.core.lifecycle.attempts import encode_backoff
 from ray_sched.core.runs.requests import CloudburstRequest, RunRequest
-from ray_sched.core.runs.retry_rule import outcome_after
+from ray_sched.core.runs.retry_rule import encode_backoff, outcome_after
 from ray_sched.core.runs.run_log import RunLog
 from ray_sched.core.values.blobs import COPY, blob_name
 from ray_sched.errors import HttpError, RaySchedError, Retry, TimeLimitError

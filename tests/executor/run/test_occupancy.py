@@ -26,8 +26,6 @@ from tests.waiting import WAIT_S, eventually
 LIMITED = pb.CallOptions(time_limit_ms=600_000)
 EXECUTOR = """
 import pickle, sys, threading
-from ray_sched.cluster.launch.import_hook.sitecustomize import import_ray
-import_ray()  # as in a group
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.executor.run import occupancy
 occupancy.THREADS_S, occupancy.BOUND_S = 2.0, 0.5
