@@ -47,6 +47,8 @@ upgrade = $(call pip,$(1),install --quiet --upgrade $(2),--upgrade-strategy eage
 # package if the clone is named `ray_sched` and lies in the working directory.
 PROJECT := --quiet --no-deps --no-build-isolation --config-settings editable_mode=compat --editable .
 install-project = $(call pip,$(1),install $(PROJECT))
+# These libraries are over half of Ray's code. Nothing here imports them, so they get no bytecode.
+NOT_COMPILED := site-packages/ray/(air|data|llm|rllib|serve|train|tune)/
 
 # Many tests wait for other processes, so two cores have time for three at once.
 JOBS ?= 3
@@ -126,7 +128,9 @@ prepare: $(VENV)/.installed-dev $(VENV)/.installed-docs $(PACKAGES)/.installed $
 
 prepare-debian: $(if $(FOR_MACHINES),$(DEBIAN))
 
-prepare-machines: $(FOR_MACHINES)
+# `.ci/run` starts this in the background, so test-cluster may have to wait for it.
+prepare-machines: $(VENV)/.installed-dev
+	$(if $(FOR_MACHINES),flock $(CLUSTER_TESTS) $(MAKE) --no-print-directory $(MACHINE))
 
 prepare-platforms: $(FOR_CONTAINERS) $(WHEEL)/.built $(LOWEST_VENV)/.installed $(LATEST_VENV)/bin/python
 
@@ -166,7 +170,8 @@ test-metrics: $(VENV)/.installed-dev
 test-deploy: $(VENV)/.installed-dev $(FOR_CONTAINERS)
 	$(BIN)/python -m pytest $(PLUGINS) --timeout=1200 -m "$(if $(NIGHTLY),,not )nightly" $(PLAYED) $(ARGS)
 
-test-cluster: $(VENV)/.installed-dev $(FOR_MACHINES) $(if $(QUICK),,$(if $(CONDA),$(KUBERNETES)/bin/kube-apiserver))
+test-cluster: $(VENV)/.installed-dev $(if $(QUICK),,$(if $(CONDA),$(KUBERNETES)/bin/kube-apiserver))
+	$(MAKE) --no-print-directory prepare-machines
 	$(BIN)/python -m pytest $(PLUGINS) --timeout=1200 -m "$(if $(QUICK),not nightly)" $(CLUSTER_TESTS) $(ARGS)
 
 # $(call test-versions,ENVIRONMENT) installs the wheel, and runs the tests in a folder without the package's source.
@@ -317,10 +322,10 @@ $(BIN)/uv: | $(BIN)/python
 		$(BIN)/python -m pip install --quiet --require-hashes --requirement /dev/stdin
 
 # With byte code, for shells in which Python does not write it.
-$(VENV)/.installed: export UV_COMPILE_BYTECODE := 1
 $(VENV)/.installed: requirements/run.txt pyproject.toml | $(BIN)/uv
 	$(call install,$(VENV),run)
 	$(call install-project,$(VENV))
+	-$(BIN)/python -m compileall -q -j 0 -x '$(NOT_COMPILED)' $(VENV)/lib
 	@touch $@
 
 $(VENV)/.installed-dev: requirements/dev.txt $(VENV)/.installed
@@ -364,7 +369,7 @@ $(DEBIAN):
 	@touch $@
 
 $(MACHINE): $(DEBIAN) $(wildcard cluster*.yaml deploy/*) requirements/cluster.txt $(shell find ray_sched -name '*.py') | $(VENV)/.installed-dev
-	$(BIN)/python -m tests.deploy.cluster.image
+	$(BIN)/python -m tests.deploy.cluster.image '$(NOT_COMPILED)'
 
 # Without it, its test is skipped.
 $(KUBERNETES)/bin/kube-apiserver:

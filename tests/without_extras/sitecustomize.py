@@ -4,6 +4,8 @@ import sys
 from importlib.machinery import PathFinder
 
 HIDDEN = {"pyarrow", "wcwidth"}
+if "--minimal" in sys.orig_argv:  # without ray[default], Ray's agent imports it only for unused modules
+    HIDDEN.add("pydantic")
 
 
 class WithoutExtras(PathFinder):
