@@ -369,7 +369,7 @@ $(DEBIAN):
 	@touch $@
 
 $(MACHINE): $(DEBIAN) $(wildcard cluster*.yaml deploy/*) requirements/cluster.txt $(shell find ray_sched -name '*.py') | $(VENV)/.installed-dev
-	$(BIN)/python -m tests.deploy.cluster.image '$(NOT_COMPILED)'
+	$(BIN)/python -m tests.deploy.cluster.image
 
 # Without it, its test is skipped.
 $(KUBERNETES)/bin/kube-apiserver:

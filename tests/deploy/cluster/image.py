@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Sequence
 from typing import Final
 
@@ -40,8 +39,7 @@ def as_ray_does(command: str) -> list[str]:
     return ["bash", "--login", "-c", "-i", f"source ~/.bashrc; ({command})"]
 
 
-def install(not_compiled: str) -> None:
-    """Run the setup commands. Files that match the regular expression get no bytecode."""
+def install() -> None:
     home = FOLDER / HOME.lstrip("/")
     INSTALLED.unlink(missing_ok=True)
     if not home.exists():
@@ -54,10 +52,8 @@ def install(not_compiled: str) -> None:
         shutil.rmtree(home / name, ignore_errors=True)
         shutil.copytree(ROOT, home / name, ignore=shutil.ignore_patterns(*cluster["rsync_exclude"]))
     _run(["chown", "-R", f"{USER_ID}:{GROUP_ID}", HOME])
-    os.environ["PIP_COMPILE"] = "0"
-    compiling = f"~/venv/bin/python -m compileall -q -x '{not_compiled}' ~/venv/lib"
     kept = ",".join(name for name in os.environ if name.startswith("PIP_") or name.endswith("_CA_BUNDLE"))
-    for command in (*cluster["setup_commands"], *cluster["head_setup_commands"], compiling):
+    for command in (*cluster["setup_commands"], *cluster["head_setup_commands"]):
         _run(["sudo", "-iu", USER, f"--preserve-env={kept}", *as_ray_does(command)])
     # Only the packages stay. `ray up` has to bring the rest.
     shutil.rmtree(home / "ray_sched")
@@ -77,4 +73,4 @@ def _run(command: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    install(sys.argv[1])
+    install()
