@@ -43,3 +43,10 @@ def test_a_process_has_its_own_path_and_packages_afterwards(
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     command = [sys.executable, "-c", PROGRAM, str(tmp_path)]
     subprocess.run(command, env=os.environ | hook_variables(), check=True, timeout=WAIT_S)
+
+
+def test_a_star_import_gets_the_names_of_the_real_package() -> None:
+    """Ray's own tasks on a node keep the proxies. `tqdm` has `__all__`, and `yaml` does not."""
+    command = [sys.executable, "-c", "from tqdm import *; from yaml import *; print(dir())"]
+    names = subprocess.check_output(command, env=os.environ | hook_variables(), timeout=WAIT_S)
+    assert names == subprocess.check_output(command, timeout=WAIT_S)

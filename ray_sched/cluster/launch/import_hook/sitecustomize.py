@@ -74,7 +74,10 @@ class _ModuleProxy(ModuleType):
     def __getattr__(self, name: str) -> Any:
         if name == "__file__":  # `inspect` asks all modules for it
             return self.__spec__ and self.__spec__.origin
-        return getattr(self._module(), name)
+        module = self._module()
+        if name == "__all__" and not hasattr(module, name):  # `import *` would read the proxy's `__dict__`
+            return [each for each in vars(module) if not each.startswith("_")]
+        return getattr(module, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self._module(), name, value)
