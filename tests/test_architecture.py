@@ -177,3 +177,10 @@ def test_long_programs_are_files_and_not_strings() -> None:
     files = [file for folder in ("tests", "benchmarks") for file in (project / folder).rglob("*.py")]
     found = [f"{file}:{line}" for file in files for line in long_programs(file.read_text())]
     assert not found, "move these programs into files, in a folder `scripts` beside the test"
+
+
+def test_clients_and_executors_import_neither_ray_nor_the_schedulers_state() -> None:
+    """Each of these modules would delay the start of every program and executor."""
+    program = "import sys, ray_sched.client.declared, ray_sched.executor.executor_server; print(*sys.modules)"
+    loaded = {*subprocess.check_output([sys.executable, "-c", program], text=True).split()}
+    assert not loaded & {"ray", "ray_sched.core.policies", "ray_sched.core.values.blobs"}

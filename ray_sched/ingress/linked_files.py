@@ -21,7 +21,7 @@ from ray_sched.blobs.shared_memory import address_path
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.destination import GIVEN
-from ray_sched.core.values.blobs import STORED_S
+from ray_sched.core.values.blob_names import STORED_S
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.job_handler import InLoop
 from ray_sched.kvs.client import KvsClient

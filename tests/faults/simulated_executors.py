@@ -15,7 +15,7 @@ from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.outcomes import Outcomes, Record
 from ray_sched.core.runs.requests import CloudburstRequest, DagRequest, RunRequest
 from ray_sched.core.runs.run_queue import ExecutorQueue
-from ray_sched.core.values.blobs import blob_name
+from ray_sched.core.values.blob_names import blob_name
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb

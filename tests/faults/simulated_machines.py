@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ray_sched.core.values.blobs import BLOBS, COPY, REVOKED
+from ray_sched.core.values.blob_names import BLOBS, COPY, REVOKED
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -32,7 +32,7 @@ from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.cli import key_files
 from ray_sched.client.client import Client
 from ray_sched.config import Config
-from ray_sched.core.values.blobs import BLOBS
+from ray_sched.core.values.blob_names import BLOBS
 from ray_sched.errors import ResultLostError
 from ray_sched.executor.executor_server import ExecutorServer
 from ray_sched.wire.ports import RELAY

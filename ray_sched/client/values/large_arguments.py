@@ -48,7 +48,7 @@ from ray_sched.client.values.arguments import (
 )
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.destination import GIVEN
-from ray_sched.core.values.blobs import STORED_S
+from ray_sched.core.values.blob_names import STORED_S
 from ray_sched.errors import BadMessageError, KvsError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime.asyncio_internals import running_loop

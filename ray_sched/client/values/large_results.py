@@ -30,7 +30,7 @@ from ray_sched.client.transport.replies import body_in
 from ray_sched.client.unused import when_unused
 from ray_sched.core.backoff import Backoff
 from ray_sched.core.calls.destination import ONCE
-from ray_sched.core.values.blobs import BLOBS
+from ray_sched.core.values.blob_names import BLOBS
 from ray_sched.errors import KvsError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime import nesting

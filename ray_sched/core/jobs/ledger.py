@@ -55,7 +55,7 @@ from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.limits import PAUSE_PREFIX, LimitSettings, Start
 from ray_sched.core.slices import SLICE, Work, in_slices
 from ray_sched.core.values import idempotency_keys
-from ray_sched.core.values.blobs import STORED_S
+from ray_sched.core.values.blob_names import STORED_S
 from ray_sched.errors import RaySchedError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms

@@ -19,7 +19,6 @@ which repairs lost messages and shows a restarted Ingress where the copies are.
 from __future__ import annotations
 
 import math
-import zlib
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -34,6 +33,7 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import MAX_STALL_S
+from ray_sched.core.values.blob_names import BLOBS, COPY, REVOKED
 from ray_sched.core.values.blob_states import (
     CACHE,
     CONFIRM,
@@ -60,17 +60,6 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.message_types import BLOB_ORDERS
 
-BLOBS: Final = "ray_sched/blobs/"
-"""Prefix of the store keys of blobs."""
-REVOKED: Final = "ray_sched/revoked/"
-"""Prefix of the store keys that cancel a machine's write of a result.
-
-The machine counts as failed, but it may come back and try the write.
-"""
-COPY: Final = ".copy"
-"""Suffix of the name of a blob's copy."""
-STORED_S: Final = 30 * 86_400
-"""The store removes a blob after this time, unless a call holds it: see `Ledger.use_old_values`."""
 MAX_ORIGINS: Final = 3
 MAX_MAKERS: Final = 10_000
 MAKERS_S: Final = 60.0
@@ -83,15 +72,6 @@ LINGER_S: Final = 10.0
 """Time for which the blob of a stored result stays without a holder. A call that reads it often comes soon.
 """
 LOST: Final = "its result was lost with its machine"
-
-
-def blob_prefix(scheduler: str) -> str:
-    """Return the prefix of the names of a scheduler's blobs. An executor may serve several schedulers."""
-    return f"{zlib.crc32(scheduler.encode()):x}-"
-
-
-def blob_name(scheduler: str, session: int, run: int) -> str:
-    return f"{blob_prefix(scheduler)}{session:x}-{run:x}"
 
 
 def why_not_again(call: Call) -> str:

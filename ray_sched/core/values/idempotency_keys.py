@@ -12,17 +12,19 @@ from __future__ import annotations
 
 import heapq
 import itertools
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from ray_sched.core.calls.call import Call, Header, Holder
 from ray_sched.core.calls.states import RunsSteps, Sent
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.values.holds import Holds
 from ray_sched.errors import InvalidArgumentError, QueueFullError
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import advised, parse
+
+if TYPE_CHECKING:  # clients import this module, too
+    from ray_sched.core.values.holds import Holds
 
 REMEMBERED_S: Final = 3600.0
 """The default of `key_ttl_s`.

@@ -27,7 +27,7 @@ from ray_sched.core.runs.outcomes import MAX_SAVED_BYTES, Outcomes
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_block import RunBlock
 from ray_sched.core.runs.sharing import SchedulerTurns
-from ray_sched.core.values.blobs import blob_prefix
+from ray_sched.core.values.blob_names import blob_prefix
 from ray_sched.errors import BadMessageError
 from ray_sched.journal.journal_file import Journal
 from ray_sched.observe.logs import RateLimitedWarnings

@@ -22,7 +22,7 @@ from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.runs.requests import CloudburstRequest, RunRequest
 from ray_sched.core.runs.retry_rule import encode_backoff, outcome_after
 from ray_sched.core.runs.run_log import RunLog
-from ray_sched.core.values.blobs import COPY, blob_name
+from ray_sched.core.values.blob_names import COPY, blob_name
 from ray_sched.errors import HttpError, RaySchedError, Retry, TimeLimitError
 from ray_sched.executor.cloudburst.cloudburst_answers import CloudburstAnswers
 from ray_sched.executor.code.loaded_functions import Functions, LoadError

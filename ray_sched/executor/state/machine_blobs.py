@@ -24,7 +24,7 @@ from ray_sched.blobs.transfers import BlobServer, Fetcher
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.runs.load import CacheLog
-from ray_sched.core.values.blobs import BLOBS, REVOKED, STORED_S
+from ray_sched.core.values.blob_names import BLOBS, REVOKED, STORED_S
 from ray_sched.errors import KvsError, RaySchedError, TimedOutError
 from ray_sched.executor.process.memory_guard import usable_memory
 from ray_sched.journal.runtime_folder import make_again, runtime_folder

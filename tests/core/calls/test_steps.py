@@ -7,7 +7,7 @@ import pytest
 from ray_sched.core.calls.states import QUEUED, SENT, Ended
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.runs.requests import RunRequest
-from ray_sched.core.values.blobs import blob_name
+from ray_sched.core.values.blob_names import blob_name
 from ray_sched.policy.default import RETRY_WAIT_S
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb

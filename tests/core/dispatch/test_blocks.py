@@ -9,7 +9,7 @@ import pytest
 from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.placement.limits import LimitSettings
 from ray_sched.core.runs.requests import RunRequest
-from ray_sched.core.values.blobs import blob_name
+from ray_sched.core.values.blob_names import blob_name
 from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.ingress import call_reports
 from ray_sched.serialization.values import loads

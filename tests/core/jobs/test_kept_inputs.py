@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ray_sched.core.calls.destination import GIVEN
-from ray_sched.core.values.blobs import BLOBS
+from ray_sched.core.values.blob_names import BLOBS
 from ray_sched.ingress import job_handler
 from ray_sched.kvs.store import Store
 from ray_sched.wire import answer_forms

@@ -12,7 +12,7 @@ from ray_sched.core.jobs import ledger
 from ray_sched.core.jobs.input_aliases import NamedInputs
 from ray_sched.core.jobs.rows import Commit
 from ray_sched.core.slices import finish
-from ray_sched.core.values.blobs import BLOBS, STORED_S
+from ray_sched.core.values.blob_names import BLOBS, STORED_S
 from ray_sched.errors import RaySchedError
 from ray_sched.journal import journal_file
 from ray_sched.kvs.lattices import LWW

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ray_sched.core.runs.requests import RunRequest
-from ray_sched.core.values.blobs import COPY, blob_name
+from ray_sched.core.values.blob_names import COPY, blob_name
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

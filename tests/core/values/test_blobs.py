@@ -2,7 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from ray_sched.core.values.blobs import BLOBS, REFUSED_S, REPEAT_S, blob_name
+from ray_sched.core.values.blob_names import BLOBS, blob_name
+from ray_sched.core.values.blobs import REFUSED_S, REPEAT_S
 from ray_sched.core.values.held_futures import CLAIM_S, FUTURES_S
 from ray_sched.core.values.inputs import LOST, UNKNOWN
 from ray_sched.core.values.machines import AWAY_S, RESTART_S

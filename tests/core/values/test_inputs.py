@@ -8,7 +8,7 @@ import pytest
 
 from ray_sched.core.calls.call import Result
 from ray_sched.core.calls.states import QUEUED, SUCCEEDED, NeedsInputs
-from ray_sched.core.values.blobs import BLOBS, blob_name
+from ray_sched.core.values.blob_names import BLOBS, blob_name
 from ray_sched.core.values.inputs import BLOCKED, FREED, LOST, NOT_STORED
 from ray_sched.errors import BadMessageError, QueueFullError, UnknownInputError
 from ray_sched.wire import answer_forms

@@ -8,7 +8,8 @@ import pytest
 
 from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.core.lifecycle.mode import STORE_DELAY_S
-from ray_sched.core.values.blobs import COPY, LINGER_S, LOST, REPEAT_S
+from ray_sched.core.values.blob_names import COPY
+from ray_sched.core.values.blobs import LINGER_S, LOST, REPEAT_S
 from ray_sched.core.values.results import NOT_IN_STORE, STORE_AWAY_S
 from ray_sched.errors import QueueFullError
 from ray_sched.wire import answer_forms

@@ -12,7 +12,7 @@ import pytest
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.reader import Kind, NowhereError, Ref
 from ray_sched.blobs.transfers import BlobServer
-from ray_sched.core.values.blobs import REVOKED
+from ray_sched.core.values.blob_names import REVOKED
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.kvs.lattices import SetLattice
 from ray_sched.serialization.values import dumps, loads
