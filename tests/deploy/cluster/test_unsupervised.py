@@ -13,11 +13,10 @@ from tests.waiting import eventually
 
 FAIL_ONCE = """
 rm ~/venv/installed
-for file in ~/venv/lib/*/site-packages/pip/__main__.py ~/venv/bin/ray; do
-    flag=~/fail-$(basename $file)
-    touch $flag
-    sed -i "1a import os; os.path.exists('$flag') and (os.remove('$flag'), os._exit(1))" $file
-done
+once() { touch $1; echo "import os; os.path.exists('$1') and (os.remove('$1'), os._exit(1))"; }
+cd ~/venv/lib/*/site-packages
+sed -i "1a $(once ~/fail-pip)" pip/__main__.py
+sed -i "s|^    return cli()$|    $(once ~/fail-ray); return cli()|" ray/scripts/scripts.py
 """
 WHERE = "import ray_sched, socket; print(ray_sched.connect('head').submit(socket.gethostname).result())"
 
