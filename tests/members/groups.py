@@ -50,7 +50,7 @@ class Member(ExitStack):
         return not self.actors[names.POLICY].unknown([(other.host, 0)])
 
     def pinned(self) -> set[str]:
-        """Return the functions that are pinned on this group's executors. It also knows those of peers."""
+        """Return the functions that are pinned on this group's own executors, not on those of its peers."""
         executors = self.actors[names.INGRESS].status()["executors"]
         return {name for each in executors if each["ip"] == self.host for name in each["functions"]}
 

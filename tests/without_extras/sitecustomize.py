@@ -21,7 +21,8 @@ gc.set_threshold(20_000, 10, 10)  # as in conftest.py: imports leave hardly any 
 
 # Nodes that a test starts with Ray's own commands lack the hook of a group's own cluster.
 if any(word.endswith("/bin/ray") or "/site-packages/ray/" in word for word in sys.orig_argv[1:3]):
-    package = find_spec("ray_sched").submodule_search_locations[0]  # as there, Ray is imported first
+    # Load the hook from its file, so that Ray is imported before ray_sched.
+    package = find_spec("ray_sched").submodule_search_locations[0]
     spec = spec_from_file_location("hook", f"{package}/cluster/launch/import_hook/sitecustomize.py")
     spec.loader.exec_module(hook := module_from_spec(spec))
     hook.import_ray()
