@@ -159,7 +159,9 @@ class KvsServer:
         storage: zmq.Socket[bytes],
     ) -> None:
         # Clients choose these addresses. Looking up a host name would delay everybody's answers.
-        self._clients = Channels(context, connections, host_names=False, keys=self._keys)
+        self._clients = Channels(
+            context, connections, host_names=False, keys=self._keys, detects_refusals=True
+        )
         readiness = Readiness([*routing, storage], self._wake)
         try:
             while not self._stopping:

@@ -199,6 +199,26 @@ def send_parts(socket: Socket, parts: Sequence[bytes]) -> None:
     send_part(socket, parts[-1], DONTWAIT)
 
 
+def _connect_watched(socket: Socket, address: str) -> bool:
+    """Connect a socket. Returns False if the connection has ended before `connect` returned.
+
+    After a refused handshake, ZeroMQ never reconnects, and sends fail. But libzmq 4.3.5 misses a refusal that
+    comes this early: the socket goes on taking messages.
+    """
+    try:
+        ends = socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
+    except zmq.ZMQError:  # no files are left for a monitor
+        socket.disable_monitor()
+        socket.connect(address)
+        return True
+    try:
+        socket.connect(address)
+        return not has_message(ends)
+    finally:
+        socket.disable_monitor()  # an event without a reader would block ZeroMQ's thread
+        ends.close(0)
+
+
 class Channels:
     """One channel, a PUSH socket, for each peer's address. Not thread-safe.
 
@@ -210,6 +230,7 @@ class Channels:
         keys: Encrypts all sockets.
         evicted_linger_ms: How long an evicted socket may go on sending what waits in it, unless many do so.
         only_connected: A socket takes messages only while it is connected.
+        detects_refusals: Sends always fail after a refused handshake. Connecting takes longer.
     """
 
     def __init__(
@@ -221,6 +242,7 @@ class Channels:
         keys: Keys | None = None,
         evicted_linger_ms: int = 0,
         only_connected: bool = False,
+        detects_refusals: bool = False,
     ) -> None:
         self._context = context
         self._limit = limit
@@ -228,6 +250,7 @@ class Channels:
         self._keys = keys
         self._evicted_linger_ms = evicted_linger_ms
         self._only_connected = only_connected
+        self._detects_refusals = detects_refusals
         self._evicted_at: deque[float] = deque(maxlen=MAX_LINGERING)
         """When the latest lingering sockets were evicted."""
         self._freed_at = -math.inf
@@ -241,8 +264,8 @@ class Channels:
     def send(self, address: str, *parts: bytes) -> bool:
         """Send a message without waiting.
 
-        Returns False if the socket's queue is full or the process has no capacity for another socket. Raises
-        BadMessageError if the address is not valid.
+        Returns False if the socket's queue is full, the peer has refused the handshake, or the process has no
+        capacity for another socket. Raises BadMessageError if the address is not valid.
         """
         socket = self._socket(address)
         if socket is None:
@@ -329,7 +352,12 @@ class Channels:
         try:
             if self._keys is not None:
                 self._keys.connect(socket, int(parts[2]), parts[3] or "")
-            socket.connect(f"tcp://{parts[1]}:{parts[2]}")
+            endpoint = f"tcp://{parts[1]}:{parts[2]}"
+            if not self._detects_refusals:
+                socket.connect(endpoint)
+            elif not _connect_watched(socket, endpoint):
+                socket.close(0)
+                return None
         except zmq.ZMQError as error:
             socket.close(0)
             raise BadMessageError(f"cannot connect to {address}: {error}") from error
