@@ -10,6 +10,7 @@ import pytest
 
 import ray_sched
 from ray_sched.cluster import names
+from ray_sched.cluster.messages import SupplyOfKind
 from ray_sched.errors import FunctionNotFoundError, RaySchedError, StoreDownError
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.stored_code import MissingCodeError
@@ -26,8 +27,14 @@ def groups(tmp_path):
     with Member(first, tmp_path) as primary, Member(second, tmp_path, join=first) as member:
         for each in primary, member:
             each.actors[names.INGRESS].set_members((first, second))
-            each.actors[names.INGRESS]._loop.calls.table.to_add["cpu"] = ""  # calls wait for an executor
+            let_calls_wait(each)
         yield primary, member
+
+
+def let_calls_wait(group):
+    """Let the Policy report that executors start by themselves."""
+    group.actors[names.POLICY]._on_supply({"cpu": SupplyOfKind(to_add="")})
+    eventually(lambda: not group.actors[names.INGRESS]._loop.calls.table.to_add["cpu"])
 
 
 def drain(group):
