@@ -126,9 +126,10 @@ FOR_MACHINES := $(if $(and $(shell command -v debootstrap),$(filter 0,$(shell id
 prepare: $(VENV)/.installed-dev $(VENV)/.installed-docs $(PACKAGES)/.installed $(LOCAL_VENV)/.installed $(FOR_PAGE)
 	$(BIN)/python -m pytest -qq $(PLUGINS) --collect-only > build/collected || { cat build/collected; exit 1; }
 
-prepare-debian: $(if $(FOR_MACHINES),$(DEBIAN))
+# `.ci/run` starts these two in the background, so test-cluster may have to wait for them.
+prepare-debian:
+	$(if $(FOR_MACHINES),flock $(CLUSTER_TESTS) $(MAKE) --no-print-directory $(DEBIAN))
 
-# `.ci/run` starts this in the background, so test-cluster may have to wait for it.
 prepare-machines: $(VENV)/.installed-dev
 	$(if $(FOR_MACHINES),flock $(CLUSTER_TESTS) $(MAKE) --no-print-directory $(MACHINE))
 
