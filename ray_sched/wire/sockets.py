@@ -230,7 +230,8 @@ class Channels:
         keys: Encrypts all sockets.
         evicted_linger_ms: How long an evicted socket may go on sending what waits in it, unless many do so.
         only_connected: A socket takes messages only while it is connected.
-        detects_refusals: Sends always fail after a refused handshake. Connecting takes longer.
+        detects_refusals: Discard a socket whose handshake is refused during `connect`. The check needs two
+            spare sockets, and is skipped without them.
     """
 
     def __init__(
