@@ -255,7 +255,7 @@ def test_results_are_freed_as_they_are_used(client):
 
     counts = [dask.delayed(count)(dask.delayed(np.ones)(500_000)) for _ in range(200)]
     assert 0 < dask.delayed(max)(counts).compute(scheduler=client) < 100
-    eventually(lambda: not results_here(), "all are freed")
+    eventually(lambda: not results_here(), "all are freed", details=lambda: [*map(os.stat, results_here())])
 
 
 @pytest.mark.slow

@@ -162,6 +162,26 @@ def test_a_result_can_be_read_after_close(group):
     eventually(lambda: not results_here(), "the other one is freed")
 
 
+@pytest.mark.parametrize("is_read", [False, True])
+def test_a_closed_client_repeats_a_release_that_has_timed_out(group, monkeypatch, is_read):
+    def time_out_once(*args, **keywords):
+        monkeypatch.undo()
+        raise ray_sched.TimedOutError("the group is busy")
+
+    with ray_sched.connect(group) as client:
+        future = client.submit(np.ones, 100_000)
+        future.exception()
+    assert results_here()
+    monkeypatch.setattr(client.calls.large_results, "_reconnect", time_out_once)
+    if is_read:
+        future.result()
+    else:
+        del future
+        gc.collect()
+    eventually(lambda: not results_here(), "it is freed")
+    assert client.calls.large_results._reconnect is not time_out_once
+
+
 def test_the_result_of_a_closed_client_is_an_argument_again_and_again(client, group):
     with ray_sched.connect(group) as closed:
         future = closed.submit(np.ones, 100_000)

@@ -253,7 +253,8 @@ class LargeResults:
             self._reconnect = None
         if self._unread is not None:
             return
-        unread = {id for id, result in [*self.held.items()] if not result.is_read}
+        held = [*self.held.items()]  # keeps them alive, so that none is released before `_unread` is set
+        unread = {id for id, result in held if not result.is_read}
         self._unread = {*unread}
         if self._callbacks is not None:
             self._callbacks.shutdown(wait=False)
@@ -261,7 +262,7 @@ class LargeResults:
             self._unread.clear()
             _remove_all(self._kvs, {id: key for id, key in self._keys.copy().items() if id not in unread})
         elif self._unread:
-            self._keep_only(self._unread)
+            self._keep_only(unread, 5 * LAST_REQUEST_S)
             at_exit(self._let_go)
         else:
             self._free()
@@ -270,20 +271,29 @@ class LargeResults:
         if self._unread is not None and id in self._unread and os.getpid() == self._pid:
             self._unread.discard(id)
             if not self._unread:
-                self._keep_only(set())
+                self._release_all()
                 self._free()
+
+    def _release_all(self) -> None:
+        """Wait only briefly, because the group may have stopped. A thread tries again, in case it is busy."""
+        if not self._keep_only(set(), LAST_REQUEST_S) and self._reconnect is not None:
+            again = partial(self._keep_only, set(), REQUEST_S)
+            with contextlib.suppress(RuntimeError):  # the program ends
+                threading.Thread(target=again, name="release", daemon=True).start()
 
     def _let_go(self) -> None:
         if self._unread:
             self._unread.clear()
-            self._keep_only(set())
+            self._keep_only(set(), LAST_REQUEST_S)
 
-    def _keep_only(self, ids: set[str]) -> None:
+    def _keep_only(self, ids: set[str], timeout_s: float) -> bool:
+        """Release all other results. Return whether the scheduler has replied."""
         parts = [pb.Release(caller=self._caller, ids=ids, all_others=True).SerializeToString(), RELEASE]
-        timeout_s = 5 * LAST_REQUEST_S if ids else LAST_REQUEST_S
         # A program that ends cannot start threads. Then the results expire.
         with contextlib.suppress(RaySchedError, RuntimeError), self._connected(timeout_s) as (connection, _):
             connection.request(ports.FUNCTION_CALL, parts, "release results", timeout_s)
+            return True
+        return False
 
     def _free(self) -> None:
         self._fetcher.close()
