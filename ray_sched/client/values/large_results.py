@@ -275,7 +275,10 @@ class LargeResults:
                 self._free()
 
     def _release_all(self) -> None:
-        """Wait only briefly, because the group may have stopped. A thread tries again, in case it is busy."""
+        """Release all results after `close`.
+
+        The timeout is short, because the group may have stopped. In case it is only busy, a thread retries.
+        """
         if not self._keep_only(set(), LAST_REQUEST_S) and self._reconnect is not None:
             again = partial(self._keep_only, set(), REQUEST_S)
             with contextlib.suppress(RuntimeError):  # the program ends
