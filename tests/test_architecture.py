@@ -184,3 +184,10 @@ def test_clients_and_executors_import_neither_ray_nor_the_schedulers_state() -> 
     program = "import sys, ray_sched.client.declared, ray_sched.executor.executor_server; print(*sys.modules)"
     loaded = {*subprocess.check_output([sys.executable, "-c", program], text=True).split()}
     assert not loaded & {"ray", "ray_sched.core.policies", "ray_sched.core.values.blobs"}
+
+
+def test_an_executor_starts_with_the_client_and_without_opentelemetry() -> None:
+    """A lazy import of the client would count against a call's time limit, again after each restart."""
+    program = "import sys, ray_sched.executor.executor_server; print(*sys.modules)"
+    loaded = {*subprocess.check_output([sys.executable, "-c", program], text=True).split()}
+    assert "ray_sched.client.client" in loaded and "opentelemetry" not in loaded

@@ -7,30 +7,33 @@ sent in nanoseconds of Unix time.
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, Final
 
 from ray_sched.runtime.remote_errors import title
-
-try:
-    from opentelemetry import trace
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-except ImportError:
-    trace = None  # type: ignore[assignment]
 
 _NAME: Final = "ray_sched"
 _HAS_VARIABLE: Final = "OTEL_PYTHON_TRACER_PROVIDER" in os.environ
 OnError = Callable[[BaseException], None]
 
+# The import is slow. Without the variable, only a program that has imported it can have a provider.
+if _HAS_VARIABLE:
+    with suppress(ImportError):
+        import opentelemetry.trace  # noqa: F401
+
 
 def are_on() -> bool:
     """Return whether this program records spans."""
+    loaded = sys.modules.get("opentelemetry.trace")
     # Without a provider, `get_tracer_provider` looks at the environment each time, which is slow.
-    if trace is None or (getattr(trace, "_TRACER_PROVIDER", True) is None and not _HAS_VARIABLE):
+    if loaded is None or (getattr(loaded, "_TRACER_PROVIDER", True) is None and not _HAS_VARIABLE):
         return False
+    import opentelemetry.trace as trace  # waits if another thread is still importing it
+
     return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
 
@@ -39,6 +42,9 @@ def of_call(what: str, future: Future[Any]) -> str:
 
     Returns "" if tracing is off, as with OTEL_SDK_DISABLED.
     """
+    from opentelemetry import trace
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
     span = trace.get_tracer(_NAME).start_span(f"call {what}", kind=trace.SpanKind.CLIENT)
     future.add_done_callback(lambda _: span.end())
     carrier: dict[str, str] = {}
@@ -62,6 +68,9 @@ def of_run(function: str, context: str, is_first: bool) -> AbstractContextManage
 
 @contextmanager
 def _run(function: str, context: str, is_first: bool) -> Iterator[OnError]:
+    from opentelemetry import trace
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
     traceparent, _, sent_ns = context.partition(" ")
     parent = TraceContextTextMapPropagator().extract({"traceparent": traceparent})
     tracer = trace.get_tracer(_NAME)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from concurrent.futures import Future
 from typing import Any
 
@@ -46,3 +49,27 @@ def test_calls_have_no_traces_if_these_are_switched_off(monkeypatch: pytest.Monk
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", TracerProvider(shutdown_on_exit=False))
     assert spans.are_on()
     assert spans.of_call("function 'f'", Future()) == ""
+
+
+LATE_PROVIDER = """
+from ray_sched.runtime import spans
+print(spans.are_on())
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+print(spans.are_on())
+trace.set_tracer_provider(TracerProvider())
+print(spans.are_on())
+"""
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [({}, "False False True"), ({"OTEL_PYTHON_TRACER_PROVIDER": "sdk_tracer_provider"}, "True True True")],
+)
+def test_a_provider_is_found_in_the_environment_or_when_it_is_set(
+    variables: dict[str, str], expected: str
+) -> None:
+    printed = subprocess.check_output(
+        [sys.executable, "-c", LATE_PROVIDER], env=os.environ | variables, text=True
+    )
+    assert printed.split() == expected.split()
