@@ -50,3 +50,20 @@ def test_a_star_import_gets_the_names_of_the_real_package() -> None:
     command = [sys.executable, "-c", "from tqdm import *; from yaml import *; print(dir())"]
     names = subprocess.check_output(command, env=os.environ | hook_variables(), timeout=WAIT_S)
     assert names == subprocess.check_output(command, timeout=WAIT_S)
+
+
+FILE_LOCKS = """
+import sys
+
+assert not [name for name in sys.modules if "filelock" in name]
+from ray._private.runtime_env.packaging import FileLock
+
+with FileLock(sys.argv[1], timeout=1) as lock:
+    import filelock
+    assert isinstance(lock, filelock.FileLock) and lock.is_locked and lock.timeout == 1
+"""
+
+
+def test_ray_imports_file_locks_when_it_uses_them(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", FILE_LOCKS, str(tmp_path / "lock")]
+    subprocess.run(command, env=os.environ | hook_variables(), check=True, timeout=WAIT_S)

@@ -1,4 +1,4 @@
-"""Imports Ray without its packages for TPUs, usage statistics, tables and progress bars.
+"""Imports Ray without its packages for TPUs, usage statistics, tables, progress bars and file locks.
 
 A group has a dozen processes that import Ray. These packages and the garbage collector take a third of that
 time, and 7 MB in each process.
@@ -16,11 +16,12 @@ import importlib
 import importlib.util
 import os
 import sys
+from collections.abc import Iterator
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, Final
 
-POSTPONED: Final = {"requests": (), "tqdm": ("auto",), "wcwidth": (), "yaml": ()}
+POSTPONED: Final = {"filelock": (), "requests": (), "tqdm": ("auto",), "wcwidth": (), "yaml": ()}
 """The packages, each with the submodules that Ray imports."""
 _FOLDER: Final = os.path.dirname(__file__)
 _SEARCH_PATH: Final = "PYTHONPATH"
@@ -43,11 +44,31 @@ def import_ray() -> None:
     was_collecting = gc.isenabled()
     gc.disable()
     try:
-        importlib.import_module("ray")
+        with _lazy_file_locks():
+            importlib.import_module("ray")
     finally:
         gc.freeze()
         if was_collecting:
             gc.enable()
+
+
+@contextlib.contextmanager
+def _lazy_file_locks() -> Iterator[None]:
+    """Let `from filelock import FileLock` give a factory within the block. Ray only calls that name."""
+    proxy = sys.modules.get("filelock")
+    if isinstance(proxy, _ModuleProxy):
+
+        def create(*args: Any, **keywords: Any) -> Any:
+            return proxy._module().FileLock(*args, **keywords)
+
+        # `from` reads `__path__`, too.
+        vars(proxy).update(
+            FileLock=create, __path__=proxy.__spec__ and proxy.__spec__.submodule_search_locations
+        )
+    try:
+        yield
+    finally:
+        _remove_proxies_of("filelock")
 
 
 def remove_proxies() -> None:
