@@ -15,7 +15,7 @@ from ray_sched.cluster.ray_environment import OWN_CLUSTER, with_node_seed
 from tests import parallel
 from tests.addresses import new_address, remove_leftovers
 from tests.namespaces import keep_clone_readable
-from tests.sent_files import OwnFolderOnly
+from tests.sent_files import send_only_folder_of
 from tests.without_extras import extras_hidden
 
 os.environ.update(OWN_CLUSTER)  # before a test imports Ray
@@ -68,7 +68,6 @@ def seeded_nodes() -> Iterator[None]:
 def pytest_configure(config: pytest.Config) -> None:
     # Hypothesis looks for the owner of its own generator with `gc.get_referrers`, which skips frozen objects.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
-    config.pluginmanager.register(OwnFolderOnly())
     if hasattr(config, "workerinput"):
         # Linux divides the cores among sessions, and each actor has one. In a common session, all processes
         # of pytest together would get as much as one actor.
@@ -88,6 +87,11 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(20_000, 10, 10)  # most tests free their objects before a collection sees them
         gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    send_only_folder_of(item.path)
 
 
 def pytest_unconfigure() -> None:

@@ -2,7 +2,7 @@
 
 A client sends the whole packages of its program, which here are `tests` and `benchmarks`. Each new executor
 would unpack and hash their 800 files. So a test sends only its own folder, and the modules that this imports.
-The programs that tests start are not affected.
+The programs that tests start are not affected, unless they call `send_only_folder_of`.
 """
 
 from __future__ import annotations
@@ -12,14 +12,13 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-import pytest
-
 from ray_sched.code import sources
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = (ROOT / "tests", ROOT / "benchmarks")
 _IMPORT = re.compile(r"(?:from|import) ((?:tests|benchmarks)[\w.]*)(?: import (\([^)]*\)|.*))?")
 _all_files_of = sources._files_of
+_place: Path | None = None
 
 
 def _imported_by(file: Path) -> Iterator[Path]:
@@ -42,21 +41,17 @@ def needed_by(place: Path) -> list[Path]:
     return sorted(filter(Path.is_file, seen))
 
 
-class OwnFolderOnly:
-    """The plugin. All tests below one folder of `tests` send the same files, because they share clients."""
+def send_only_folder_of(test_file: Path) -> None:
+    """All tests below one folder of `tests` send the same files, because they share clients."""
+    global _place
+    place = next((each for each in (test_file, *test_file.parents) if each.parent in PACKAGES), None)
+    if place != _place:
+        _place = place
+        sources._files_of = _files_of
+        sources._edits += 1  # the next call collects the files again
 
-    def __init__(self) -> None:
-        self._place: Path | None = None
 
-    @pytest.hookimpl(tryfirst=True)
-    def pytest_runtest_setup(self, item: pytest.Item) -> None:
-        place = next((each for each in (item.path, *item.path.parents) if each.parent in PACKAGES), None)
-        if place != self._place:
-            self._place = place
-            sources._files_of = self._files_of
-            sources._edits += 1  # the next call collects the files again
-
-    def _files_of(self, module: Path) -> list[Path]:
-        if self._place is None or module not in PACKAGES:
-            return _all_files_of(module)
-        return [file for file in needed_by(self._place) if file.is_relative_to(module)]
+def _files_of(module: Path) -> list[Path]:
+    if _place is None or module not in PACKAGES:
+        return _all_files_of(module)
+    return [file for file in needed_by(_place) if file.is_relative_to(module)]

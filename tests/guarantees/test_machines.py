@@ -23,6 +23,7 @@ from benchmarks.machines import HEAD, LACKING, Machine, Network, are_possible
 from ray_sched.client.client import Client
 from ray_sched.config import Constants
 from tests.guarantees.calls import SLOW_S, Calls, each, lines, note, outcome, wait_for
+from tests.sent_files import send_only_folder_of
 from tests.waiting import eventually
 from tests.without_extras import extras_hidden
 
@@ -78,6 +79,7 @@ def cluster(seeded_nodes: None) -> Iterator[Cluster]:
 
 
 def main(name: str, folder: str) -> None:
+    send_only_folder_of(Path(__file__))
     client = ray_sched.connect(HEAD, timeout_s=SLOW_S)
     try:
         globals()[name](client, Path(folder))

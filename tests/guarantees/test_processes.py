@@ -34,7 +34,9 @@ from pathlib import Path
 from typing import Any
 import ray_sched
 from tests.guarantees.calls import note
+from tests.sent_files import send_only_folder_of
 
+send_only_folder_of(Path({__file__!r}))
 client, folder = ray_sched.connect("{HOST}"), Path(sys.argv[1])
 """
 

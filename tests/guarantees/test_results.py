@@ -41,6 +41,7 @@ from tests.addresses import new_addresses
 from tests.guarantees.calls import SLOW_S, lines, note, wait_for
 from tests.guarantees.steps import MB, SIZE, address, clean, load, occupy, place, total, used_memory
 from tests.memory_limit import memory_limit
+from tests.sent_files import send_only_folder_of
 from tests.waiting import eventually
 from tests.without_extras import extras_hidden
 
@@ -100,6 +101,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, seeded_nodes: None) -> Ite
 
 def main() -> None:
     """Run each program that the input names with a client of its own, and print its error or nothing."""
+    send_only_folder_of(Path(__file__))
     for name, folder, *arguments in map(json.loads, sys.stdin):
         error = ""
         try:
