@@ -118,18 +118,15 @@ SELECTED := -m "$(if $(SLOW),,not slow and )not nightly"
 # What tests and checks need besides the environment.
 FOR_PAGE := $(if $(shell command -v npm),web/node_modules/.package-lock.json)
 FOR_CONTAINERS := $(if $(CONDA),$(OTHER_PYTHON)/.installed)
-FOR_MACHINES := $(if $(and $(shell command -v debootstrap),$(filter 0,$(shell id -u))),$(MACHINE))
+FOR_MACHINES := $(if $(and $(shell command -v mmdebstrap),$(filter 0,$(shell id -u))),$(MACHINE))
 
-.PHONY: prepare prepare-platforms prepare-debian prepare-machines demo test-unit test test-suite test-components test-released nightly test-nightly test-slow test-ray-local test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
+.PHONY: prepare prepare-platforms prepare-machines demo test-unit test test-suite test-components test-released nightly test-nightly test-slow test-ray-local test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
 
 # Collecting the tests caches their bytecode. Otherwise all JOBS processes would compile them at the same time.
 prepare: $(VENV)/.installed-dev $(VENV)/.installed-docs $(PACKAGES)/.installed $(LOCAL_VENV)/.installed $(FOR_PAGE)
 	$(BIN)/python -m pytest -qq $(PLUGINS) --collect-only > build/collected || { cat build/collected; exit 1; }
 
-# `.ci/run` starts these two in the background, so test-cluster may have to wait for them.
-prepare-debian:
-	$(if $(FOR_MACHINES),flock $(CLUSTER_TESTS) $(MAKE) --no-print-directory $(DEBIAN))
-
+# `.ci/run` starts this in the background, so test-cluster may have to wait for it.
 prepare-machines: $(VENV)/.installed-dev
 	$(if $(FOR_MACHINES),flock $(CLUSTER_TESTS) $(MAKE) --no-print-directory $(MACHINE))
 
@@ -361,12 +358,14 @@ $(WHEEL)/.built: $(SOURCES) | $(VENV)/.installed
 	$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir $(WHEEL) $(WHEEL)/source
 	@touch $@
 
-BOOTSTRAP = debootstrap --variant=minbase --include=sudo,hostname,systemd,openssh-server,rsync,e2fsprogs bookworm $(@D) >/dev/null
+# With `unshare`, an interrupted run leaves no mounts in the folder. Without the hook, Debian installs Perl to merge /usr.
+BOOTSTRAP = rm -rf $(@D) && mkdir -p $(@D) && unshare --mount mmdebstrap --quiet --variant=minbase \
+	--hook-dir=/usr/share/mmdebstrap/hooks/merged-usr --skip=cleanup/apt/lists \
+	--include=sudo,hostname,systemd,openssh-server,rsync,e2fsprogs bookworm $(@D) </dev/null
 
 # The second attempt is for a download that has failed.
 $(DEBIAN):
-	rm -rf $(@D) && mkdir -p $(@D)
-	$(BOOTSTRAP) || $(BOOTSTRAP)
+	($(BOOTSTRAP)) || ($(BOOTSTRAP))
 	@touch $@
 
 $(MACHINE): $(DEBIAN) $(wildcard cluster*.yaml deploy/*) requirements/cluster.txt $(shell find ray_sched -name '*.py') | $(VENV)/.installed-dev

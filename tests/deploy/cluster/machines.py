@@ -65,7 +65,7 @@ def skip_unless_possible() -> None:
     """Skip the test, with the reason, if machines cannot run here."""
     containers.skip_unless_possible()
     if not image.INSTALLED.exists():
-        pytest.skip("there is no bare Debian: apt-get install debootstrap, then make test-cluster")
+        pytest.skip("there is no bare Debian: apt-get install mmdebstrap, then make test-cluster")
     if "overlay" not in Path("/proc/filesystems").read_text():
         pytest.skip("this kernel has no overlay file system")
     if (cgroup := _own_cgroup()) is None or not os.access(cgroup, os.W_OK):
