@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import IO, Final
 
 from ray_sched.cluster import ray_environment, ray_internals
-from ray_sched.cluster.launch.import_hook.sitecustomize import hook_variables
+from ray_sched.cluster.launch.import_hook.sitecustomize import hook_variables, import_ray
 
 _NEXT: Final = b"."
 
@@ -47,6 +47,7 @@ def _main() -> None:
     parent = os.dup(0)  # Ray's processes must not inherit the socket
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     later: list[Callable[[], None]] = []
+    import_ray()
     ray_main = entry_points(group="console_scripts")["ray"].load()
     with ray_environment.variables(hook_variables()), ray_internals.without_helpers(later, in_ray_start=True):
         try:
@@ -56,8 +57,9 @@ def _main() -> None:
                 raise
     os.write(parent, _NEXT)
     if os.read(parent, 1):
-        for start in reversed(later):  # the log monitor need not wait for the dashboard
-            start()
+        with ray_environment.variables(hook_variables()):
+            for start in reversed(later):  # the log monitor need not wait for the dashboard
+                start()
 
 
 if __name__ == "__main__":

@@ -32,8 +32,9 @@ _helpers: list[Callable[[], None]] = []
 
 def start_helpers() -> None:
     """Start Ray's processes for logs and `ray status`, which `start_local_cluster` has left out."""
-    while _helpers:
-        _helpers.pop()()
+    with ray_environment.variables(hook_variables()):
+        while _helpers:
+            _helpers.pop()()
 
 
 def start_local_cluster(folder: str, show_logs: bool = False) -> str:
