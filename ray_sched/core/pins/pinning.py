@@ -452,7 +452,7 @@ class Pinning:
             before = sum(other.state is SENT for other in self._pins.of(executor.address))
             pin.due = now + self._pin_timeout_s * (before + 1)  # it loads one after the other
             self._pins.move(pin, SENT, now, "is asked", executor.address)
-        elif self._may_come_free(pin):
+        elif self._may_come_free(pin) or (pin.creation and self._placement.waits_for_answer(pin)):
             return
         elif pin.creation and (pin.rejected or self._executors.to_add[pin.request.kind]):
             self._fail(pin.dag, self._placement.why_none(pin, self._executors.to_add), now)

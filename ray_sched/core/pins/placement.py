@@ -71,9 +71,7 @@ class Placement:
 
     def may_keep(self, pin: TrackedPin, address: Address) -> bool:
         """Return whether the pin may go to an executor that has its function already."""
-        placed = self._placed(address)
-        has_capacity = not self._capacity or len(placed) < self._capacity
-        return has_capacity and not _conflicts(pin, placed)
+        return self._has_capacity(address) and not _conflicts(pin, self._placed(address))
 
     def to_share(self, pin: TrackedPin, former: Iterable[TrackedPin]) -> Address | None:
         """Return the executor of one of a deleted DAG's `former` pins that can serve this pin, too."""
@@ -100,6 +98,19 @@ class Placement:
             other.address not in pin.tried and self._delays(other, pin.function)
             for other in self._pins.of(LEAVING, CANCELLED)
         )
+
+    def waits_for_answer(self, pin: TrackedPin) -> bool:
+        """Return whether an executor must first answer another DAG's pin of this function."""
+        return any(
+            other.function == pin.function
+            and other.dag != pin.dag
+            and other.address not in pin.tried
+            and self._has_capacity(other.address)
+            for other in self._pins.of(SENT)
+        )
+
+    def _has_capacity(self, address: Address) -> bool:
+        return not self._capacity or len(self._placed(address)) < self._capacity
 
     def _delays(self, leaving: TrackedPin, function: str) -> bool:
         """Return whether a new pin of `function` must wait until the executor has unpinned `leaving`."""

@@ -403,6 +403,19 @@ def test_an_executor_that_loads_one_function_after_the_other_has_time_for_each()
     assert len(finished(effects).pins) == 3
 
 
+@pytest.mark.parametrize("capacity", [0, 2])
+@pytest.mark.parametrize("is_accepted", [True, False])
+def test_a_new_dag_waits_for_the_answer_to_another_pin_of_its_function(
+    capacity: int, is_accepted: bool
+) -> None:
+    c = Cluster(A, local=True, capacity=capacity)
+    c.pinning.on_actor(A)
+    (first,) = c.create("one", "f")
+    assert c.create("two", "f") == []
+    (second,) = [effect for effect in c.answer(is_accepted, first) if isinstance(effect, SendPin)]
+    assert len(finished(c.answer(True, second)).pins) == 1
+
+
 def test_where_executors_hold_any_number_of_functions_only_new_dags_need_one() -> None:
     c = Cluster(local=True, capacity=0)
     c.table.to_add["cpu"] = ""
