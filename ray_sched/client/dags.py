@@ -208,6 +208,8 @@ class _Registration:
 
     def _register_parts(self, parts: _Parts, callees: dict[str, str], traced: list[str]) -> str:
         """Register the functions and the DAG, and return its name."""
+        # A call cannot be repeated if it finds only its first functions.
+        self._client.renew_if_lost(parts.functions)
         source = arguments_of(self.title)
         # The old DAG serves until the callees are loaded, and needs its own function for the arguments.
         may_wait = callees and self._public_name and self._client.kvs.existing([FUNCTIONS + source])

@@ -210,6 +210,16 @@ class Session:
         if is_constant:
             self._on_registered(known, now)
 
+    def renew_if_lost(self, messages: Iterable[cb.Function]) -> None:
+        """Internal: start a renewal if the store has lost code that `register_message` would skip."""
+        names = {name for message in messages for name in (message.name, message.program)}
+        keys, now = [FUNCTIONS + name for name in names if self._is_registered(name)], time.monotonic()
+        if not keys or self._connection.is_in_callback() or self._kvs.is_in_callback():
+            return
+        with contextlib.suppress(TimedOutError):
+            if len(self._kvs.existing(keys)) < len(keys):
+                self.router.renewals.begin(now)
+
     def register_program(self, message: cb.Function, timeout_s: float | None = None) -> None:
         """Upload the source files that a function needs, unless that was done a short time ago."""
         if message.program and not self._is_registered(message.program):

@@ -111,3 +111,48 @@ def test_a_peer_pins_the_dags_of_a_dead_group(anna, tmp_path):
         first.close()
         eventually(lambda: "increment" in survivor.pinned(), "the survivor has pinned the function")
         assert survivor.connect().call_dag("once", {"increment": [1]}).result(WAIT_S) == 2
+
+
+@pytest.mark.parametrize("name", ["steps", None])
+def test_a_changed_dag_brings_back_its_unchanged_functions_if_they_are_lost(anna, tmp_path, name):
+    runs = str(tmp_path / "runs")
+
+    def add(x, more):
+        with open(runs, "a") as file:
+            file.write(f"{more} ")
+        return x + more
+
+    with Member(A, tmp_path, **ON_ANNA) as group:
+        executor = group.add_executor()
+        client = group.connect()
+        first, second = client.function(add), client.function(lambda x: 2 * x)
+
+        def dag_with(more):
+            return client.dag(lambda x: second(first(x, more)), name=name)
+
+        assert dag_with(1)(1).result(WAIT_S) == 4
+        for key in [key for key in anna.stored.copy() if key.startswith("funcs/")]:
+            del anna.stored[key]
+        executor.stop()
+        eventually(lambda: not group.knows_executor_of(group))
+        group.add_executor()
+        assert dag_with(2)(1).result(WAIT_S) == 6
+        assert (tmp_path / "runs").read_text() == "1 2 "
+
+
+def test_a_dag_is_registered_whole_after_an_empty_restart(anna, tmp_path):
+    with Member(A, tmp_path, **ON_ANNA) as group:
+        executor = group.add_executor()
+        client = group.connect()
+        double = client.function(lambda x: 2 * x)
+
+        def twice(x):
+            return double(double(x))
+
+        assert client.dag(twice, name="twice")(1).result(WAIT_S) == 4
+        anna.stored.clear()
+        eventually(lambda: "twice" in anna.stored)
+        executor.stop()
+        eventually(lambda: not group.knows_executor_of(group))
+        group.add_executor()
+        assert client.dag(twice, name="twice")(2).result(WAIT_S) == 8
