@@ -122,9 +122,7 @@ FOR_MACHINES := $(if $(and $(shell command -v mmdebstrap),$(filter 0,$(shell id 
 
 .PHONY: prepare prepare-platforms prepare-machines demo test-unit test test-suite test-components test-released nightly test-nightly test-slow test-ray-local test-local test-metrics test-deploy test-cluster test-lowest test-latest faults check docs build lock proto reference page bench bench-quick bench-released fuzz soak clean
 
-# Collecting the tests caches their bytecode. Otherwise all JOBS processes would compile them at the same time.
 prepare: $(VENV)/.installed-dev $(VENV)/.installed-docs $(PACKAGES)/.installed $(LOCAL_VENV)/.installed $(FOR_PAGE)
-	$(BIN)/python -m pytest -qq $(PLUGINS) --collect-only > build/collected || { cat build/collected; exit 1; }
 
 # `.ci/run` starts this in the background, so test-cluster may have to wait for it.
 prepare-machines: $(VENV)/.installed-dev
@@ -143,6 +141,7 @@ test: $(VENV)/.installed-dev $(PACKAGES)/.installed $(if $(ARGS),,test-suite tes
 	$(BIN)/python -m pytest $(or $(ARGS),-q $(PLUGINS) $(BUDGET_TESTS))
 
 test-suite: $(VENV)/.installed-dev $(PACKAGES)/.installed
+	$(MAKE) --no-print-directory $(VENV)/.collected
 	$(BIN)/python -m pytest $(SUITE) $(SELECTED) $(addprefix --ignore=,$(COMPONENT_TESTS))
 
 test-components: $(VENV)/.installed-dev $(PACKAGES)/.installed
@@ -329,6 +328,10 @@ $(VENV)/.installed: requirements/run.txt pyproject.toml | $(BIN)/uv
 $(VENV)/.installed-dev: requirements/dev.txt $(VENV)/.installed
 	$(call install,$(VENV),dev)
 	@touch $@
+
+# Collecting the tests caches their bytecode. Otherwise all JOBS processes would compile them at the same time.
+$(VENV)/.collected: $(VENV)/.installed-dev
+	$(BIN)/python -m pytest -qq $(PLUGINS) --collect-only > $@ || { cat $@; rm $@; exit 1; }
 
 $(VENV)/.installed-docs: requirements/docs.txt $(VENV)/.installed
 	$(call install,$(VENV),docs)
