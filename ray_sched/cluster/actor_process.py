@@ -20,7 +20,7 @@ from typing import Final
 
 import ray
 
-from ray_sched.cluster import actor_runtime, names, node_logs, ray_internals
+from ray_sched.cluster import actor_runtime, names, node_logs, ray_internals, signal_polling
 from ray_sched.cluster.launch.import_hook.sitecustomize import remove_proxies
 from ray_sched.cluster.launch.processes import MARK, raise_file_limit
 from ray_sched.config import Config
@@ -72,6 +72,7 @@ def prepare_hot_process(config: Config, role: str) -> None:
         set_kill_order(role)
         take_own_share()
         outlast_sigterm()
+        signal_polling.slow_down()
         threading.Thread(target=_watch_file_limit, name="file-limit", daemon=True).start()
 
 
