@@ -27,6 +27,7 @@ from ray_sched.errors import InvalidArgumentError, RefusedError, TimedOutError
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization.values import from_value, loads
+from ray_sched.sleeping import sleep
 from ray_sched.wire import answer_forms
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -62,13 +63,17 @@ class _SkippingClock:
         self._skipped_before: dict[tuple[str, int], timedelta] = {}
         """The time that was skipped before each delay began, by job and attempt."""
 
-    def skip_to_first(self, delayed: list[Job], now: datetime) -> Job:
+    def skip_to_first(self, delayed: list[Job], now: datetime, wake_s: float) -> Job | None:
+        """Return the job whose delay ends first; None if a real wait of `wake_s` ends earlier."""
+
         def due_at(job: Job) -> datetime:
             return (job.due_at or now) + self._skipped_before.setdefault(
                 (job.id, job.attempts), self._skipped
             )
 
         first = min(delayed, key=due_at)
+        if (due_at(first) - now - self._skipped).total_seconds() > wake_s:
+            return None
         self._skipped = max(self._skipped, due_at(first) - now)
         return first
 
@@ -120,9 +125,9 @@ class TestGroup:
         """Run all jobs to their end, including retries and the jobs that they enqueue.
 
         Whenever no function runs, the earliest delay or backoff of a job is skipped. Rate limits and the
-        backoff of plain calls take their real time. Returns the jobs that have ended since the previous
-        `run_jobs`. If jobs were held, they are held again afterwards. If a plain call enqueues a job, wait
-        for that call first.
+        backoff of plain calls take their real time, and longer delays are skipped after them. Returns the
+        jobs that have ended since the previous `run_jobs`. If jobs were held, they are held again afterwards.
+        If a plain call enqueues a job, wait for that call first.
 
         Args:
             raises: If some of these jobs have failed, raise the exception of the oldest.
@@ -160,9 +165,7 @@ class TestGroup:
                     return jobs
             elif timeout_s is not None and time.monotonic() - began > timeout_s:
                 raise TimedOutError(f"jobs have not ended within {timeout_s:g} s: {_listed(pending)}")
-            elif (
-                self._is_idle() and self._pending() == pending and (job := self._next_delayed(pending, clock))
-            ):
+            elif job := self._next_delayed(pending, clock):
                 if skips >= max_skips:
                     raise TimedOutError(
                         f"jobs are still delayed after max_skips = {max_skips}: {_listed(pending)}. Does one "
@@ -172,18 +175,22 @@ class TestGroup:
                 with contextlib.suppress(RefusedError):  # its time has just come
                     self.client.run_now(job.id)
             else:
-                time.sleep(POLL_S)
+                sleep(POLL_S)
 
     def _pending(self) -> list[Job]:
         return [job for state in _OPEN for job in self.client.jobs(state=state)]
 
     def _next_delayed(self, pending: list[Job], clock: _SkippingClock) -> Job | None:
-        """Return the job whose delay ends first. Raises RefusedError if there is none, and a pause blocks."""
-        now = datetime.now(timezone.utc)
+        """Return the job whose delay may be skipped now. Raises RefusedError if only a pause blocks."""
+        _, earlier_wake_s = self._ask(names.INGRESS, "job_times")  # that wait may end during the checks
+        if not self._is_idle() or self._pending() != pending:
+            return None
+        unix_s, wake_s = self._ask(names.INGRESS, "job_times")
+        now = datetime.fromtimestamp(unix_s, timezone.utc)  # the group follows a clock's step only later
         delayed = [job for job in pending if job.due_at is not None and job.due_at > now]
         if not delayed and (paused := [name for name, held in self.client.pauses().items() if held]):
             raise RefusedError(f"{paused[0]!r} is paused, so jobs cannot end: call client.resume first")
-        return clock.skip_to_first(delayed, now) if delayed else None
+        return clock.skip_to_first(delayed, now, min(earlier_wake_s, wake_s)) if delayed else None
 
     def _is_idle(self) -> bool:
         """Return whether each running call only waits for another call."""
@@ -208,7 +215,7 @@ class TestGroup:
         while not self._is_idle():
             if time.monotonic() > self._settle_by:
                 return sorted({title(each["function"]) for each in self._running()})
-            time.sleep(POLL_S)
+            sleep(POLL_S)
         return []
 
     def _cancel_plain_calls(self) -> None:
@@ -230,14 +237,18 @@ class TestGroup:
         self.settle()
         if not was_held:
             while self._pending():  # a job that waits for a cancelled one goes on, and may be retried
-                with contextlib.suppress(RefusedError):  # none is waiting
-                    self.client.cancel(state="waiting")
+                self.cancel_waiting_jobs()
                 if time.monotonic() > deadline:
                     break
-                time.sleep(POLL_S)
+                sleep(POLL_S)
             self.client.resume(ALL_JOBS)
         if time.monotonic() < deadline:  # the calls of finalizers get their own time
             self._settle_by = None
+
+    def cancel_waiting_jobs(self) -> None:
+        """Internal: drop the jobs that a test has left."""
+        with contextlib.suppress(RefusedError):  # none is waiting
+            self.client.cancel(state="waiting")
 
     def _ask(self, role: str, method: str, *args: Any) -> Any:
         timeout_s = self._group.config.constants.request_timeout_s
@@ -266,6 +277,8 @@ def local_group(settings: Mapping[str, Any] | None = None) -> Iterator[TestGroup
             yield group
         finally:
             running = group.settle()
+            if not started.config.kvs.path:  # the stop would log these jobs as failures
+                group.cancel_waiting_jobs()
             for client in _clients_of(group.host):
                 client.close()
     if running:

@@ -31,7 +31,7 @@ LAYERS = (
     {"core"},
     {"blobs", "serialization", "journal", "config", "pickling", "policy", "reference"},
     {"wire"},
-    {"errors", "moved"},
+    {"errors", "moved", "sleeping"},
 )
 """A folder, or a module beside the folders, may import from its own layer and from those below."""
 FOR_FUNCTIONS = ("ray_sched.client.connecting", "ray_sched.client.state")

@@ -168,6 +168,13 @@ class IngressActor:
         [row] = self._in_loop(lambda now: self._loop.calls.jobs.file.by_ids([id]))
         return row.header, row.arguments
 
+    def job_times(self) -> tuple[float, float]:
+        """Return the Unix time that jobs follow, and `call_reports.next_wake_s`, for `ray_sched.testing`."""
+        from ray_sched.ingress.call_reports import next_wake_s
+
+        calls = self._loop.calls
+        return self._in_loop(lambda now: (calls.jobs.ledger.unix_s(now), next_wake_s(calls.owner, now)))
+
     def samples(self) -> list[Sample]:
         """Return the metrics of this actor."""
         return list(self._loop.samples())

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any, Final
 
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import Lattice, MultiCausal, SingleCausal
 from ray_sched.kvs.objects import object_in
 from ray_sched.serialization.values import loads
+from ray_sched.sleeping import sleep
 from ray_sched.wire.authentication import Authenticator, Users
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_EXECUTORS
@@ -33,7 +33,7 @@ class CloudburstFuture:
     def get(self) -> Any:
         """Wait for the result, and return it. That of a failed call is a pair `("ERROR: ...", bytes)`."""
         while (lattice := self._kvs.get_future(self.obj_id, WAIT_S).result()) is None:
-            time.sleep(POLL_S)
+            sleep(POLL_S)
         return stored_object(lattice)
 
 

@@ -28,6 +28,7 @@ from ray_sched.inside_ray import group_host
 from ray_sched.kvs.circuit_breaker import CircuitBreaker
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime import nesting
+from ray_sched.sleeping import sleep
 from ray_sched.wire import ports
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.relay_protocol import REACH
@@ -258,7 +259,7 @@ def open_connection(
                 failure = error
         if time.monotonic() >= deadline or isinstance(failure, AccessDeniedError):
             raise failure
-        time.sleep(POLL_S)
+        sleep(POLL_S)
 
 
 def _open_with_keys(

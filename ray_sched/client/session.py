@@ -55,6 +55,7 @@ from ray_sched.kvs.value_parts import PART_BYTES
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization.values import loads_stored
+from ray_sched.sleeping import sleep
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.answer_forms import stored_at
@@ -354,7 +355,7 @@ class Session:
                 left_s = deadline - time.monotonic()
                 if left_s <= 0:
                     raise
-            time.sleep(min(CREATE_RETRY_S, left_s))
+            sleep(min(CREATE_RETRY_S, left_s))
 
     def _renew_dag(self, name: str, functions: Sequence[str], register: Callable[[], object]) -> None:
         """Recreate a DAG after the group has restarted. Raises NoSuchDagError if it was deleted."""

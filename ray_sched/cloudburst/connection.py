@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import builtins
 import logging
-import time
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
@@ -21,6 +20,7 @@ from ray_sched.errors import KeyMissingError
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime.anna_client import AnnaClient, put_as_cloudburst
 from ray_sched.serialization.values import dumps_as_cloudburst
+from ray_sched.sleeping import sleep
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports, shared_pb2
 from ray_sched.wire.codec import check_name, parse
@@ -220,7 +220,7 @@ class CloudburstConnection:
             response = parse(cb.GenericResponse, raw)
             if not response.retry_after_ms:
                 break
-            time.sleep(response.retry_after_ms / 1000)
+            sleep(response.retry_after_ms / 1000)
         reason = b"".join(reasons).decode(errors="replace") or f"error {response.error}"
         if not response.success and response.error != cb.DAG_ALREADY_EXISTS:
             log.warning("%s was refused: %s", what, reason)  # the return values have no field for it

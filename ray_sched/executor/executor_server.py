@@ -32,6 +32,7 @@ from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.observe.logs import entry_logger
+from ray_sched.sleeping import sleep
 from ray_sched.wire.kinds import CPU, is_nameless, is_release
 
 logger = logging.getLogger(__name__)
@@ -201,7 +202,7 @@ class ExecutorServer:
             return
         self._parts.reports.stopped()
         if self._config.shares_executors:
-            time.sleep(IN_FLIGHT_S)
+            sleep(IN_FLIGHT_S)
         self._parts.stopping.set()
         deadline = time.monotonic() + (min(timeout_s, LOCAL_STOP_S) if self._is_local else timeout_s)
         self._parts.receiver.wake()

@@ -135,6 +135,21 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
     }
 
 
+def next_wake_s(owner: CallOwner, now: float) -> float:
+    """Return the time until a rate limit or a plain call's backoff lets a job or a nested call go on."""
+    backoffs = (
+        delay.until
+        for call, delay in owner.table.held.retrying.items()
+        if call.header.depth and not call.header.is_job
+    )
+    rates = (
+        limit.wakes_at
+        for limit in owner.rules.limits.values()
+        if any(call.header.depth or call.header.is_job for call in limit.waiting)
+    )
+    return min((*backoffs, *rates), default=math.inf) - now
+
+
 def _limit(limit: NamedLimit, now: float) -> dict[str, Any]:
     return {
         "name": limit.name,

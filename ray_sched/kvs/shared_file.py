@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from ray_sched.errors import KvsError
+from ray_sched.sleeping import sleep
 
 SUFFIXES: Final = ("-wal", "-shm", "-journal", "-lock", "-reserve")
 """The files beside an open store."""
@@ -99,7 +100,7 @@ class _Locks:
         while not self.set(byte):
             if time.monotonic() > deadline:
                 raise sqlite3.OperationalError("database is locked")
-            time.sleep(_POLL_S)
+            sleep(_POLL_S)
 
     def release(self, byte: int) -> None:
         self.set(byte, fcntl.F_UNLCK)

@@ -22,6 +22,7 @@ from ray_sched.core.runs.load import LATE_S
 from ray_sched.core.stats.history import REQUEST
 from ray_sched.errors import RaySchedError
 from ray_sched.scheduler.catalog import Catalog
+from ray_sched.sleeping import sleep
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +84,7 @@ class DrainingDags:
         dag = dag_of_arguments(function)
         began = [drain.began for id, drain in self._drains.copy().items() if id.name == dag]
         if began:
-            time.sleep(max(0.0, max(began) + SENT_CALLS_S - time.monotonic()))
+            sleep(max(0.0, max(began) + SENT_CALLS_S - time.monotonic()))
 
     def begin(self, name: str) -> None:
         """Let a DAG drain that the store does not have any more. The caller has reserved its name."""

@@ -36,6 +36,27 @@ def parent(waits: bool) -> None:
         child.result()
 
 
+@ray_sched.function(retries=1, retry_delay_s=0.3)
+def fail_once() -> None:
+    seen.append("attempt")
+    if seen.count("attempt") == 1:
+        raise ray_sched.Retry
+
+
+@ray_sched.function
+def with_reminder() -> None:
+    reminder = note.options(delay_s=600).enqueue("reminder")
+    fail_once().result()
+    seen.append(reminder.cancel())
+
+
+@ray_sched.function
+def polite() -> float:
+    began = time.perf_counter()
+    time.sleep(30)
+    return time.perf_counter() - began
+
+
 @ray_sched.function
 def forever() -> None:
     forever.options(delay_s=3600).enqueue()

@@ -16,6 +16,7 @@ import uuid
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timedelta
 from typing import Any
 from unittest import mock
 
@@ -115,6 +116,50 @@ def test_jobs_run_in_the_order_of_their_times_and_are_held_again(group: TestGrou
     assert tasks.seen == ["now", "child", "tomorrow"]
     tasks.note.enqueue()
     assert len(group.enqueued()) == 1
+
+
+def test_a_long_delay_is_skipped_after_the_backoff_of_a_nested_call(group: TestGroup) -> None:
+    tasks.with_reminder.enqueue()
+    group.run_jobs(timeout_s=WAIT_S)
+    assert tasks.seen == ["attempt", "attempt", True]
+
+
+def test_a_long_delay_is_skipped_after_a_rate_limit(group: TestGroup) -> None:
+    group.hold_jobs()
+    group.client.limit("slow", rate="2/s")
+    tasks.note.options(delay_s=600).enqueue("later")
+    for number in range(3):
+        tasks.note.options(limit="slow").enqueue(number)
+    group.run_jobs(timeout_s=WAIT_S)
+    assert tasks.seen == [0, 1, 2, "later"]
+
+
+def test_a_delay_is_skipped_after_time_travel(group: TestGroup) -> None:
+    class Tomorrow(datetime):
+        @classmethod
+        def now(cls, tz=None):
+            return datetime.now(tz) + timedelta(days=1)
+
+    tasks.note.options(delay_s=600).enqueue("later")
+    with mock.patch.object(testing, "datetime", Tomorrow):
+        group.run_jobs(timeout_s=WAIT_S)
+    assert tasks.seen == ["later"]
+
+
+def test_only_functions_call_the_mocks_of_sleep_and_perf_counter(group: TestGroup) -> None:
+    group.hold_jobs()
+    with mock.patch("time.sleep") as sleep, mock.patch("time.perf_counter", side_effect=[100, 105]):
+        job = tasks.polite.enqueue()
+        group.run_jobs(timeout_s=WAIT_S)
+        assert job.result(WAIT_S) == 5
+    sleep.assert_called_once_with(30)
+
+
+def test_a_held_job_is_not_logged_as_a_failure_at_the_end(caplog: pytest.LogCaptureFixture) -> None:
+    with local_group() as group:
+        group.hold_jobs()
+        tasks.note.enqueue("held")
+    assert not tasks.seen and "a job has failed" not in caplog.messages
 
 
 def test_a_delay_is_skipped_for_a_threaded_parent(group: TestGroup) -> None:

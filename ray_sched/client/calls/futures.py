@@ -17,6 +17,7 @@ from ray_sched.client.transport.connection import Connection
 from ray_sched.core.calls.states import DONE, SENT
 from ray_sched.errors import NotRunningError, RaySchedError
 from ray_sched.runtime.current_call import Progress, progress_in
+from ray_sched.sleeping import sleep
 from ray_sched.wire import calls_pb2 as pb
 
 CANCEL_S: Final = 2.0
@@ -62,7 +63,7 @@ class Futures:
         """Return whether a call is still open after `ENDING_S`. This implements `Future.stays_open`."""
         until = time.monotonic() + ENDING_S
         while (is_open := self.is_open(id, timeout_s)) and time.monotonic() < until:
-            time.sleep(POLL_S)
+            sleep(POLL_S)
         return is_open
 
     def _is_running(self, future: Future[Any]) -> bool:

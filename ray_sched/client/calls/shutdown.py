@@ -28,6 +28,7 @@ from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.core.calls.call import header_of
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.exchange import SLOWEST_BYTES_PER_S
+from ray_sched.sleeping import sleep
 
 POLL_S: Final = 0.05
 FOR_EVER_S: Final = 1e9
@@ -166,7 +167,7 @@ class ClientShutdown:
             wait_s = unaccepted[0].timeout_s + size / SLOWEST_BYTES_PER_S
             self._channel.answers.confirm(min(wait_s, max(0.0, deadline - time.monotonic())))
             if not all(call.is_accepted or call.future.has_ended() for call in unaccepted):
-                time.sleep(POLL_S)
+                sleep(POLL_S)
 
 
 def _note_unanswered(errors: list[BaseException], call: PendingCall, error: BaseException) -> None:

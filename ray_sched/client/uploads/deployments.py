@@ -29,6 +29,7 @@ from ray_sched.errors import (
     NotRunningError,
     TimedOutError,
 )
+from ray_sched.sleeping import sleep
 from ray_sched.wire import kinds
 from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, ReleaseFiles, ReleaseSettings
 from ray_sched.wire.codec import check_name, parse
@@ -279,7 +280,7 @@ class Deployments(Jobs):
             if release.note not in ("", note):
                 note = release.note
                 log.warning("release %d of %s: %s", release.number, release.app, note)
-            time.sleep(POLL_S)
+            sleep(POLL_S)
             found = self._ask_patiently(AppRequest(name=request.name))
 
     def _warn_of_schedules(self, removed: Set[str]) -> None:
@@ -306,7 +307,7 @@ class Deployments(Jobs):
             except (TimedOutError, NoResourcesError, NotRunningError):
                 if time.monotonic() >= deadline or self._connection.is_closed:
                     raise
-            time.sleep(POLL_S)
+            sleep(POLL_S)
 
     def _ask_for_apps(self, request: AppRequest) -> builtins.list[AppRelease]:
         return [*self._reply_to(request, self._timeout_s).releases]

@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -35,6 +34,7 @@ from ray_sched.errors import KvsError, NotRunningError, RaySchedError, TimedOutE
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime import nesting
 from ray_sched.serialization.values import value_in
+from ray_sched.sleeping import sleep
 from ray_sched.wire import answer_forms, ports
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -193,7 +193,7 @@ class LargeResults:
                     ports.FUNCTION_CALL, parts, what, REQUEST_S, attempts=READ_ATTEMPTS
                 )
                 if not body_in(reply, what):
-                    time.sleep(backoff_s)
+                    sleep(backoff_s)
                     backoff_s = BACKOFF.next_s(backoff_s)
                     continue
                 if not answer_forms.is_blob(reply[0]):

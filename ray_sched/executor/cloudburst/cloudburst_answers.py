@@ -32,6 +32,7 @@ from ray_sched.kvs.fallback_error import fallback_errors, is_fallback_error
 from ray_sched.kvs.lattices import Lattice, MultiCausal, parse_lattice
 from ray_sched.observe.logs import fields
 from ray_sched.serialization.values import failure
+from ray_sched.sleeping import sleep
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.ports import CONTINUATION, tcp
@@ -261,7 +262,7 @@ class CloudburstAnswers:
         if writes:
             wait(writes, self._write_timeout_s, FIRST_COMPLETED)
         elif self._retries:
-            time.sleep(BACKOFF_S)
+            sleep(BACKOFF_S)
         if len(self._retries) > MAX_RETRIES:
             to, *_ = self._retries.popleft()
             # The entry stays open: the next process answers the call.

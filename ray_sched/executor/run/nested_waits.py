@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.runtime import nesting
+from ray_sched.sleeping import sleep
 
 POLL_S: Final = 0.001
 
@@ -79,6 +79,6 @@ class NestedWaits:
         # This is rare, so the functions do not pay for a notification at their ends.
         while parts.occupancy.has_working_call(besides=function) and not function.is_abandoned:
             with parts.unlocked:
-                time.sleep(POLL_S)
+                sleep(POLL_S)
         if not function.is_abandoned:
             parts.programs.resume(*function.needs)

@@ -119,12 +119,12 @@ class MachineBlobs:
 
     def open_input(self, ref: Ref) -> shared_files.Content:
         """Open a large input of a call, and record the cache hit or miss. Raises as `open` does."""
-        began = time.perf_counter()
+        began = time.monotonic()
         opened = self._find_or_fetch(ref)
         if opened.was_fetched:
             self.log.count_miss(len(opened.content.whole))
             if ref.kind is Kind.ARGUMENT:  # the Ingress already knows where the copies of results are
-                self.log.fetched(ref.name, time.perf_counter() - began, is_cached=opened.is_cached)
+                self.log.fetched(ref.name, time.monotonic() - began, is_cached=opened.is_cached)
         else:
             self.log.count_hit()
         return opened.content

@@ -116,9 +116,9 @@ class ValueCache:
             return found
         timestamps = {key: value.timestamp for key, value in known.items()}
         counts = {key: self._changes.count(key) for key in wanted}
-        began = time.perf_counter()
+        began = time.monotonic()
         lattices = self._kvs.get_many(wanted, timestamps)
-        read_s = time.perf_counter() - began
+        read_s = time.monotonic() - began
         fetched: dict[str, Lattice] = {}
         for key, lattice in lattices.items():
             value = known.get(key)
@@ -177,11 +177,11 @@ class ValueCache:
         if isinstance(lattice, CachedValue):
             self._log.count_hit()
             return load(lattice)
-        began = time.perf_counter()
+        began = time.monotonic()
         obj = load(lattice) if deserialize else _bytes_in(lattice, as_cloudburst)
         is_cached = deserialize and self.keep(key, lattice, obj)
         if (read_s := self._read_s.pop((key, id(lattice)), None)) is not None:
-            self._log.fetched(key, read_s + time.perf_counter() - began, is_cached=is_cached)
+            self._log.fetched(key, read_s + time.monotonic() - began, is_cached=is_cached)
             if (size := size_of(lattice)) >= shared_files.LARGE_BYTES:
                 self._log.count_miss(size)
         return obj
