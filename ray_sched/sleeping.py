@@ -7,4 +7,6 @@ import threading
 
 def sleep(seconds: float) -> None:
     """Wait without calling `time.sleep`. gevent's patches still apply, whenever they were made."""
-    threading.Event().wait(seconds)
+    lock = threading.Lock()  # Ctrl-C can make `Event.wait` raise another error
+    lock.acquire()
+    lock.acquire(timeout=max(0.0, seconds))

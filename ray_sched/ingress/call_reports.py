@@ -145,7 +145,7 @@ def next_wake_s(owner: CallOwner, now: float) -> float:
     rates = (
         limit.wakes_at
         for limit in owner.rules.limits.values()
-        if any(call.header.depth or call.header.is_job for call in limit.waiting)
+        if limit.has_used_rate and any(call.header.depth or call.header.is_job for call in limit.waiting)
     )
     return min((*backoffs, *rates), default=math.inf) - now
 

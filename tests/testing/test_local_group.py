@@ -134,6 +134,19 @@ def test_a_long_delay_is_skipped_after_a_rate_limit(group: TestGroup) -> None:
     assert tasks.seen == [0, 1, 2, "later"]
 
 
+def test_a_rate_that_is_not_used_up_holds_no_delay_back(group: TestGroup) -> None:
+    group.hold_jobs()
+    group.client.limit("one", concurrency=1, rate="100/h")
+
+    def parent() -> None:
+        tasks.note.options(delay_s=86_400).enqueue("child").result()
+
+    for _ in range(2):
+        group.client.function(parent).options(limit="one").enqueue()
+    group.run_jobs(timeout_s=WAIT_S)
+    assert tasks.seen == ["child"] * 2
+
+
 def test_a_delay_is_skipped_after_time_travel(group: TestGroup) -> None:
     class Tomorrow(datetime):
         @classmethod

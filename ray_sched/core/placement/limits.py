@@ -74,6 +74,10 @@ class NamedLimit:
             (rate or math.inf) - len(self.starts) - len(self.unstarted),
         )
 
+    @property
+    def has_used_rate(self) -> bool:
+        return 0 < self.settings.rate <= len(self.starts) + len(self.unstarted)
+
     def more_capacity_at(self, now: float) -> float:
         """Return when time alone gives the limit more capacity."""
         if now < self.opens_at:
