@@ -91,6 +91,8 @@ class TestGroup:
         self._group = group
         self._reported: set[tuple[str, datetime | None]] = set()
         """The ends of jobs that `run_jobs` has returned or raised."""
+        self._dropped: set[str] = set()
+        """The jobs that the end of the test has found pending. A parent fails if its child is cancelled."""
         self._settle_by: float | None = None
 
     @property
@@ -124,10 +126,10 @@ class TestGroup:
     ) -> list[Job]:
         """Run all jobs to their end, including retries and the jobs that they enqueue.
 
-        Whenever no function runs, the earliest delay or backoff of a job is skipped. Rate limits and the
-        backoff of plain calls take their real time, and longer delays are skipped after them. Returns the
-        jobs that have ended since the previous `run_jobs`. If jobs were held, they are held again afterwards.
-        If a plain call enqueues a job, wait for that call first.
+        Whenever no function runs, the earliest delay or backoff of a job is skipped. Rate limits,
+        `batch_wait_s` and the backoff of plain calls take their real time, and longer delays are skipped
+        after them. Returns the jobs that have ended since the previous `run_jobs`. If jobs were held, they
+        are held again afterwards. If a plain call enqueues a job, wait for that call first.
 
         Args:
             raises: If some of these jobs have failed, raise the exception of the oldest.
@@ -148,7 +150,7 @@ class TestGroup:
         ended = [job for job in jobs if (job.id, job.ended_at) not in self._reported]
         self._reported.update((job.id, job.ended_at) for job in ended)
         for job in ended:
-            if raises and job.state == "failed":
+            if raises and job.state == "failed" and job.id not in self._dropped:
                 self.client.future(job.id).result()
         return ended
 
@@ -182,15 +184,17 @@ class TestGroup:
 
     def _next_delayed(self, pending: list[Job], clock: _SkippingClock) -> Job | None:
         """Return the job whose delay may be skipped now. Raises RefusedError if only a pause blocks."""
-        _, earlier_wake_s = self._ask(names.INGRESS, "job_times")  # that wait may end during the checks
+        before = self._ask(names.INGRESS, "activity")
         if not self._is_idle() or self._pending() != pending:
             return None
-        unix_s, wake_s = self._ask(names.INGRESS, "job_times")
-        now = datetime.fromtimestamp(unix_s, timezone.utc)  # the group follows a clock's step only later
+        after = self._ask(names.INGRESS, "activity")
+        if after.counts != before.counts:
+            return None
+        now = datetime.fromtimestamp(after.unix_s, timezone.utc)  # it follows a clock's step only later
         delayed = [job for job in pending if job.due_at is not None and job.due_at > now]
         if not delayed and (paused := [name for name, held in self.client.pauses().items() if held]):
             raise RefusedError(f"{paused[0]!r} is paused, so jobs cannot end: call client.resume first")
-        return clock.skip_to_first(delayed, now, min(earlier_wake_s, wake_s)) if delayed else None
+        return clock.skip_to_first(delayed, now, min(before.wake_s, after.wake_s)) if delayed else None
 
     def _is_idle(self) -> bool:
         """Return whether each running call only waits for another call."""
@@ -236,7 +240,9 @@ class TestGroup:
         self._settle_by = deadline = time.monotonic() + SETTLE_S
         self.settle()
         if not was_held:
-            while self._pending():  # a job that waits for a cancelled one goes on, and may be retried
+            # A job that waits for a cancelled one goes on, and may be retried.
+            while pending := self._pending():
+                self._dropped.update(job.id for job in pending)
                 self.cancel_waiting_jobs()
                 if time.monotonic() > deadline:
                     break

@@ -37,7 +37,7 @@ from ray_sched.observe.metrics import Sample
 from ray_sched.wire import ports
 
 if TYPE_CHECKING:
-    from ray_sched.ingress.call_reports import CallReport
+    from ray_sched.ingress.call_reports import Activity, CallReport
 
 T = TypeVar("T")
 
@@ -168,12 +168,12 @@ class IngressActor:
         [row] = self._in_loop(lambda now: self._loop.calls.jobs.file.by_ids([id]))
         return row.header, row.arguments
 
-    def job_times(self) -> tuple[float, float]:
-        """Return the Unix time that jobs follow, and `call_reports.next_wake_s`, for `ray_sched.testing`."""
-        from ray_sched.ingress.call_reports import next_wake_s
+    def activity(self) -> Activity:
+        """Return the time and the progress of calls, for `ray_sched.testing`."""
+        from ray_sched.ingress.call_reports import activity
 
         calls = self._loop.calls
-        return self._in_loop(lambda now: (calls.jobs.ledger.unix_s(now), next_wake_s(calls.owner, now)))
+        return self._in_loop(lambda now: activity(calls.owner, calls.jobs.ledger.unix_s(now), now))
 
     def samples(self) -> list[Sample]:
         """Return the metrics of this actor."""

@@ -135,8 +135,25 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
     }
 
 
-def next_wake_s(owner: CallOwner, now: float) -> float:
-    """Return the time until a rate limit or a plain call's backoff lets a job or a nested call go on."""
+class Activity(NamedTuple):
+    """What `ray_sched.testing` must know before it skips a delay."""
+
+    unix_s: float
+    """The time that jobs follow."""
+    wake_s: float
+    """The time until a batch, a rate limit or the backoff of a nested plain call lets work go on."""
+    counts: tuple[int, ...]
+    """They change when a call arrives, is sent or ends."""
+
+
+def activity(owner: CallOwner, unix_s: float, now: float) -> Activity:
+    table, queued = owner.table, owner.dispatcher.waiting.count
+    counts = table.ended, queued, len(table.held.calls), len([*owner.sessions.sent_calls()])
+    return Activity(unix_s, _next_wake_at(owner) - now, counts)
+
+
+def _next_wake_at(owner: CallOwner) -> float:
+    batch = owner.dispatcher.steps.order.batch_due_at if owner.dispatcher.waiting.count else math.inf
     backoffs = (
         delay.until
         for call, delay in owner.table.held.retrying.items()
@@ -147,7 +164,7 @@ def next_wake_s(owner: CallOwner, now: float) -> float:
         for limit in owner.rules.limits.values()
         if limit.has_used_rate and any(call.header.depth or call.header.is_job for call in limit.waiting)
     )
-    return min((*backoffs, *rates), default=math.inf) - now
+    return min((batch, *backoffs, *rates))
 
 
 def _limit(limit: NamedLimit, now: float) -> dict[str, Any]:

@@ -147,6 +147,25 @@ def test_a_rate_that_is_not_used_up_holds_no_delay_back(group: TestGroup) -> Non
     assert tasks.seen == ["child"] * 2
 
 
+def test_a_long_delay_is_skipped_after_the_wait_for_a_batch(group: TestGroup) -> None:
+    def note_all(items: list[str]) -> list[str]:
+        tasks.note.function(*items)
+        return items
+
+    group.hold_jobs()
+    group.client.function(note_all, batch_size=4, batch_wait_s=0.3).enqueue("batch")
+    tasks.note.options(delay_s=600).enqueue("later")
+    group.run_jobs(timeout_s=WAIT_S)
+    assert tasks.seen == ["batch", "later"]
+
+
+def test_a_finalizer_gets_no_error_of_a_dropped_parent(group: TestGroup) -> None:
+    tasks.parent.enqueue(True)
+    eventually(lambda: len(group.client.jobs()) == 2, "the child exists")
+    group.end_test()
+    assert [job.state for job in group.run_jobs()] == ["failed", "cancelled"]
+
+
 def test_a_delay_is_skipped_after_time_travel(group: TestGroup) -> None:
     class Tomorrow(datetime):
         @classmethod
