@@ -18,9 +18,12 @@ import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-import ray
+from ray_sched.cluster.bulk_imports import without_collections
 
-from ray_sched.client import connecting, declared
+with without_collections():
+    import ray
+
+    from ray_sched.client import connecting, declared
 from ray_sched.cluster import actor_runtime, local_mode, names
 from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
 from ray_sched.cluster.group import Group, OnReady
