@@ -18,7 +18,7 @@ import zmq
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.observe.metrics import REFUSED
-from ray_sched.wire.codec import WANTS_REASON, Reply, error_name, refusal
+from ray_sched.wire.codec import ACCEPTED, WANTS_REASON, Reply, error_name, refusal
 from ray_sched.wire.local_channels import LocalChannel
 from ray_sched.wire.readiness import Socket, has_message
 from ray_sched.wire.sockets import (
@@ -237,14 +237,20 @@ def reply_to(peer: Peer, reply: AnyReply, drop: Drop) -> None:
         parts, last = [*parts, last], reason.encode()
     if isinstance(socket, LocalChannel):
         if not socket.send([*parts[1:], last]):
-            drop("reply", "the client has disconnected, or is not reading replies")
+            _on_unsent(parts, "the client has disconnected, or is not reading replies", drop)
         return
     try:
         for part in parts:
             send_part(socket, part, DONTWAIT_SNDMORE)
         send_part(socket, last, DONTWAIT)
     except zmq.ZMQError as error:
-        drop("reply", error)
+        _on_unsent(parts, error, drop)
+
+
+def _on_unsent(envelope: list[bytes], why: object, drop: Drop) -> None:
+    """Count a lost reply. Acceptances are sent late, so a client may have its results and be gone by then."""
+    if envelope[1:2] != [ACCEPTED]:
+        drop("reply", why)
 
 
 def count_refusal(counts: Counter[str], reply: Reply) -> None:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import socket
 from collections import Counter
 from collections.abc import Iterator
 
 import pytest
 import zmq
 
-from ray_sched.ingress.request_ports import REPLIES_TOGETHER, Limit, Peer, request_handler
-from ray_sched.wire.codec import Reply
+from ray_sched.ingress.request_ports import REPLIES_TOGETHER, Limit, Peer, reply_to, request_handler
+from ray_sched.wire.codec import ACCEPTED, Reply
+from ray_sched.wire.local_channels import LocalChannel
 from tests.waiting import WAIT_S
 
 WAIT_MS = int(WAIT_S * 1000)
@@ -82,3 +84,16 @@ def test_replies_are_sent_after_their_calls_are_saved(
     assert not serve(port, 0.0)
     replies += [client.recv_multipart()[1] for _ in range(len(bodies) - len(replies))]
     assert replies == saved == bodies
+
+
+@pytest.mark.parametrize(("number", "expected"), [(ACCEPTED, []), (b"\x01" * 8, ["reply", "reply"])])
+def test_a_client_may_leave_before_its_acceptances_but_not_before_other_replies(sockets, number, expected):
+    port = sockets[0]
+    port.setsockopt(zmq.ROUTER_MANDATORY, 1)
+    near, far = socket.socketpair()
+    far.close()
+    dropped = []
+    with contextlib.closing(LocalChannel(near, LIMIT.max_bytes)) as channel:
+        for each in (port, channel):
+            reply_to((each, [b"gone", number, b""], False), b"body", lambda what, why: dropped.append(what))
+    assert dropped == expected
