@@ -35,7 +35,7 @@ SLOWED_S: Final = 0.01
 """How long back-pressure delays a call at most. Its thread may hold a lock that the receiver needs."""
 _header: Final = attrgetter("header")
 _sends: Final = attrgetter("sends")
-_inputs: Final = attrgetter("dependencies.inputs")
+_inputs: Final = attrgetter("sent_inputs")
 _BATCHES: Final = pb.Submit.BATCHES_FIELD_NUMBER
 _HEADER: Final = pb.Batch.HEADER_FIELD_NUMBER
 _IDS: Final = pb.Batch.IDS_FIELD_NUMBER
@@ -183,13 +183,12 @@ class Batches:
         self.send()
 
     def _submit(self, calls: list[PendingCall]) -> None:
+        sends = [*map(_sends, calls)]  # first, so that the reply is stale if a resend changes the message
         message, first = b"".join(starmap(_batch_field, groupby(calls, _header))), calls[0]
         what = f"call {first.future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
         self._unaccepted.update(calls)
         try:
-            self._request(
-                message, first.timeout_s, what, partial(self._on_reply, calls, [*map(_sends, calls)])
-            )
+            self._request(message, first.timeout_s, what, partial(self._on_reply, calls, sends))
         except BaseException:
             self._unaccepted.difference_update(calls)
             raise
@@ -254,9 +253,9 @@ def _on_replaced(
 def _batch_field(header: bytes, alike: Iterable[PendingCall]) -> bytes:
     """Return a serialized `Submit` with one batch. Message objects would take longer."""
     calls, fields = [*alike], [delimited(_HEADER, header)]
+    named = [*map(_inputs, calls)]  # before the arguments: see `inputs.py`
     for call in calls:
         fields += delimited(_IDS, call.future.id.encode()), delimited(_ARGUMENTS, call.sent_arguments)
-    if any(map(_inputs, calls)):
-        inputs = [call.dependencies.inputs or pb.InputIds() for call in calls]
-        fields.append(pb.Batch(inputs=inputs).SerializeToString())
+    if any(named):
+        fields.append(pb.Batch(inputs=[each or pb.InputIds() for each in named]).SerializeToString())
     return delimited(_BATCHES, b"".join(fields))

@@ -148,6 +148,8 @@ class PendingCall:
     dependencies: ArgumentDependencies = NO_DEPENDENCIES
     large: SentArguments | None = None
     """Set when the call is sent, if it has large arguments."""
+    sent_inputs: pb.InputIds | None = None
+    """The inputs that the scheduler has to add to `sent_arguments`. It is set after them: see `inputs.py`."""
 
     # --- its progress ---
     state: State = NEW

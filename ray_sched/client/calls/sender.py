@@ -100,12 +100,12 @@ class Sender:
             return
         if self.is_left and call.state not in (SENT, ACCEPTED) and self.pass_on(call, None):
             return
-        if call.dependencies.futures:
-            if (results := inputs.split(call.dependencies, table, self._connection.host)) is None:
-                self._defer(call)
-                return
-            call.arguments += results
+        if call.dependencies.futures and not inputs.split(call, table, self._connection.host):
+            self._defer(call)
+            return
+        named = call.dependencies.inputs
         self._large_arguments.prepare(call)
+        call.sent_inputs = named
         call.on_send(time.monotonic())
         if not call.mode.wants_result:
             self._hand_over(call)
@@ -144,7 +144,7 @@ class Sender:
 
     def _resolve(self, call: PendingCall) -> None:
         """Send a call whose futures are done, with those results that the scheduler may not have."""
-        call.arguments += inputs.resolved(call.dependencies)
+        inputs.resolve(call)
         self.send(call)
 
     def _hand_over(self, call: PendingCall) -> None:

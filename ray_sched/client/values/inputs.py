@@ -3,6 +3,9 @@
 A call is sent at once, with the names of its pending inputs and of its large ones. Small results that the
 program has already go into the message. The call waits in the program for its futures only if the scheduler
 lacks an input. That happens if the input has failed, is not accepted yet, or belongs to another group.
+
+A resend may move a result into the message while another thread still serializes the earlier send. So the
+arguments get a result before its name is dropped, and `batches.py` reads the names before the arguments.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ray_sched.client.calls.job_calls import JobFuture
-from ray_sched.client.calls.pending_call import PendingCalls
+from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
 from ray_sched.client.future import Future
 from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.core.calls.call import header_of
@@ -27,28 +30,36 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
 
-def split(needs: ArgumentDependencies, table: PendingCalls, host: str) -> bytes | None:
+def split(call: PendingCall, table: PendingCalls, host: str) -> bool:
     """Divide a call's futures into those that the scheduler resolves, and those that are sent as values.
 
-    The former go into `needs.inputs`. The latter are returned serialized, to be appended to the arguments.
+    The former go into `dependencies.inputs`. The latter are appended to the arguments.
 
-    Returns None if the call has to wait in the client. `host` is that of its scheduler.
+    Returns False if the call has to wait in the client. `host` is that of its scheduler.
     """
+    needs = call.dependencies
     if needs.must_wait:
-        return None
-    in_group, results = {}, {}
-    for name, future in (needs.futures | needs.stand_ins).items():
+        return False
+    futures, in_group, results = needs.futures, {}, {}
+    for name, future in (futures | needs.stand_ins).items():
         can_be_named = future.id == name or future.host == host
         if can_be_named and _is_in_group(future, needs, table):
             in_group[name] = future
         elif (result := future.at_hand) is not None and error_in(parse(cb.Value, result)) is None:
             results[name] = result
         else:
-            return None
-    needs.futures = {name: needs.futures[name] for name in in_group}
-    needs.stand_ins = {name: each for name, each in needs.stand_ins.items() if name in in_group}
+            return False
+    _append(call, results)
     needs.inputs = pb.InputIds(ids=[*in_group], aliases=_aliases(in_group, host)) if in_group else None
-    return cb.Arguments(inputs=results).SerializeToString() if results else b""
+    needs.futures = {name: futures[name] for name in in_group}
+    needs.stand_ins = {name: each for name, each in needs.stand_ins.items() if name in in_group}
+    return True
+
+
+def _append(call: PendingCall, results: dict[str, bytes]) -> None:
+    if results:
+        serialized = cb.Arguments(inputs=results).SerializeToString()
+        call.arguments += serialized  # no call in this line, so no other thread runs within it
 
 
 def _aliases(futures: dict[str, Future[Any]], host: str) -> list[pb.InputAlias]:
@@ -89,14 +100,15 @@ def is_of_other_client(future: Future[Any], table: PendingCalls) -> bool:
     return not future.has_ended() and future.number >= Future.first_own
 
 
-def resolved(needs: ArgumentDependencies) -> bytes:
+def resolve(call: PendingCall) -> None:
     """Do what `split` does, after `when_done` has waited for its futures."""
+    needs = call.dependencies
     futures = needs.futures
     ids = [name for name, each in futures.items() if needs.refusals < 2 and _is_at_scheduler(name, each)]
     results = {name: value_of(each).SerializeToString() for name, each in futures.items() if name not in ids}
-    needs.futures, needs.stand_ins, needs.must_wait = {name: futures[name] for name in ids}, {}, False
+    _append(call, results)
     needs.inputs = pb.InputIds(ids=ids) if ids else None
-    return cb.Arguments(inputs=results).SerializeToString()
+    needs.futures, needs.stand_ins, needs.must_wait = {name: futures[name] for name in ids}, {}, False
 
 
 def when_done(
