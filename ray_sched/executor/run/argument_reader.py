@@ -123,7 +123,7 @@ class ArgumentReader:
                 request.dependencies = Dependencies(message.dependencies)
             with self._unlocked:
                 inputs = self._inputs_of_chain(request) if header.is_dag else message.inputs
-                if inputs:
+                if inputs or header.has_futures:
                     arguments = self._with_inputs(values, request, inputs)
                 else:
                     arguments = self._objects(values, request)
@@ -161,6 +161,8 @@ class ArgumentReader:
 
         def result_of(id: str) -> Any:
             try:
+                if id not in inputs and id not in request.inputs:  # the function must not get a `Placeholder`
+                    raise ExecutionError(f"the result of call {id}, which this call needs, was not sent")
                 if id not in results:
                     results[id] = (request.inputs.get(id) or self._input(request, id, inputs[id]))()
             except BaseException as error:

@@ -83,3 +83,12 @@ def test_a_result_that_is_too_large_is_an_error(bench: Bench, monkeypatch: pytes
     bench.start()
     text, _ = failure(bench.result(bench.call("large")))
     assert text.startswith("ERROR: a result of ") and "the limit is 100000; return it in parts" in text
+
+
+def test_a_function_does_not_run_without_the_result_of_its_input(bench: Bench) -> None:
+    bench.register("write", lambda library, value: library.put("ran", True))
+    bench.start()
+    header = pb.CallHeader(name="write", has_futures=True)
+    (run,) = bench.ingress.send(header, [cb.Arguments(values=[cb.Value(input="other")])])
+    assert "the result of call other, which this call needs, was not sent" in bench.ingress.outcome(run).error
+    assert bench.kvs.get("ran") is None
