@@ -17,7 +17,6 @@ from ray_sched.client.client import Client
 from ray_sched.client.future import Future
 from ray_sched.client.request_builders import Continuation
 from ray_sched.client.transport.connection import Connection
-from ray_sched.client.values.arguments import NO_DEPENDENCIES
 from ray_sched.core.lifecycle.validation import NEEDS_VALUES
 from ray_sched.errors import (
     BadMessageError,
@@ -302,7 +301,7 @@ def test_a_shutdown_that_does_not_wait_lets_calls_end_and_refuses_new_ones(ingre
 def test_a_call_that_is_sent_again_for_two_reasons_is_only_once_in_a_message() -> None:
     connection, call = (
         mock.Mock(),
-        mock.Mock(header=b"", sent_arguments=b"", dependencies=NO_DEPENDENCIES, sent_at=0, timeout_s=1),
+        mock.Mock(header=b"", sent_arguments=b"", sent_inputs=None, sent_at=0, timeout_s=1),
     )
     call.future.id = "again"
     waiting = batches.Batches(connection, mock.Mock(), is_for_server=True)
