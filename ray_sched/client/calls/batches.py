@@ -183,12 +183,16 @@ class Batches:
         self.send()
 
     def _submit(self, calls: list[PendingCall]) -> None:
-        sends = [*map(_sends, calls)]  # first, so that the reply is stale if a resend changes the message
-        message, first = b"".join(starmap(_batch_field, groupby(calls, _header))), calls[0]
-        what = f"call {first.future.what}" if len(calls) == 1 else f"send {len(calls)} calls"
+        first = calls[0]
         self._unaccepted.update(calls)
         try:
-            self._request(message, first.timeout_s, what, partial(self._on_reply, calls, sends))
+            self._request(
+                # First, so that the reply is stale if a resend changes the message.
+                on_reply=partial(self._on_reply, calls, [*map(_sends, calls)]),
+                body=b"".join(starmap(_batch_field, groupby(calls, _header))),
+                timeout_s=first.timeout_s,
+                what=f"call {first.future.what}" if len(calls) == 1 else f"send {len(calls)} calls",
+            )
         except BaseException:
             self._unaccepted.difference_update(calls)
             raise
@@ -253,9 +257,9 @@ def _on_replaced(
 def _batch_field(header: bytes, alike: Iterable[PendingCall]) -> bytes:
     """Return a serialized `Submit` with one batch. Message objects would take longer."""
     calls, fields = [*alike], [delimited(_HEADER, header)]
-    named = [*map(_inputs, calls)]  # before the arguments: see `inputs.py`
+    if any(map(_inputs, calls)):  # before the arguments: see `inputs.py`
+        inputs = [call.sent_inputs or pb.InputIds() for call in calls]
+        fields.append(pb.Batch(inputs=inputs).SerializeToString())
     for call in calls:
         fields += delimited(_IDS, call.future.id.encode()), delimited(_ARGUMENTS, call.sent_arguments)
-    if any(named):
-        fields.append(pb.Batch(inputs=[each or pb.InputIds() for each in named]).SerializeToString())
     return delimited(_BATCHES, b"".join(fields))

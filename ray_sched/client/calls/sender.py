@@ -25,6 +25,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.transport.connection import Connection, MovedError
 from ray_sched.client.transport.replies import response_in
 from ray_sched.client.values import inputs
+from ray_sched.client.values.arguments import NO_DEPENDENCIES
 from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.core.backoff import with_jitter
 from ray_sched.core.calls.call import header_of
@@ -100,12 +101,11 @@ class Sender:
             return
         if self.is_left and call.state not in (SENT, ACCEPTED) and self.pass_on(call, None):
             return
-        if call.dependencies.futures and not inputs.split(call, table, self._connection.host):
+        if call.dependencies is NO_DEPENDENCIES:
+            self._large_arguments.prepare(call)
+        elif not self._prepare_with_inputs(call):
             self._defer(call)
             return
-        named = call.dependencies.inputs
-        self._large_arguments.prepare(call)
-        call.sent_inputs = named
         call.on_send(time.monotonic())
         if not call.mode.wants_result:
             self._hand_over(call)
@@ -135,6 +135,15 @@ class Sender:
             for call in calls:
                 table.remove(call)
             raise
+
+    def _prepare_with_inputs(self, call: PendingCall) -> bool:
+        """Prepare the arguments of a call that may have futures. Return False if it has to wait for them."""
+        if call.dependencies.futures and not inputs.split(call, self._table, self._connection.host):
+            return False
+        named = call.dependencies.inputs
+        self._large_arguments.prepare(call)
+        call.sent_inputs = named
+        return True
 
     def _defer(self, call: PendingCall) -> None:
         """Let a call wait in the client until its futures are done."""
