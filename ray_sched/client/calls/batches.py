@@ -187,7 +187,7 @@ class Batches:
         self._unaccepted.update(calls)
         try:
             self._request(
-                # First, so that the reply is stale if a resend changes the message.
+                # Read `sends` before building the body. If a resend changes the body, its reply is stale.
                 on_reply=partial(self._on_reply, calls, [*map(_sends, calls)]),
                 body=b"".join(starmap(_batch_field, groupby(calls, _header))),
                 timeout_s=first.timeout_s,

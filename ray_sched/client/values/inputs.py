@@ -59,7 +59,7 @@ def split(call: PendingCall, table: PendingCalls, host: str) -> bool:
 def _append(call: PendingCall, results: dict[str, bytes]) -> None:
     if results:
         serialized = cb.Arguments(inputs=results).SerializeToString()
-        call.arguments += serialized  # no call in this line, so no other thread runs within it
+        call.arguments += serialized  # CPython does not switch threads within this statement
 
 
 def _aliases(futures: dict[str, Future[Any]], host: str) -> list[pb.InputAlias]:
