@@ -95,7 +95,7 @@ VERSION_TESTS := tests/serialization tests/code tests/wire_format tests/executor
 BUDGET_TESTS := tests/actors/test_call_budget.py
 
 # They need no Ray cluster, and wait for sockets and timers more than half of the time. So four run at once.
-COMPONENT_TESTS := $(addprefix tests/,actors blobs client executor ingress kvs)
+COMPONENT_TESTS := $(addprefix tests/,actors blobs client executor fuzz ingress kvs local_mode relay testing web wire)
 
 UNIT_TESTS := $(addprefix tests/,core wire_format config serialization code web journal runtime test_architecture.py)
 
@@ -137,7 +137,7 @@ test-unit: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -q $(PLUGINS) -n 2 -m "not slow and not nightly and not cluster" $(UNIT_TESTS)
 
 # With --jobs, the targets in BESIDE run beside the suite, and end before BUDGET_TESTS start.
-test: $(VENV)/.installed-dev $(PACKAGES)/.installed $(if $(ARGS),,test-suite test-ray-local $(BESIDE) test-components test-local)
+test: $(VENV)/.installed-dev $(PACKAGES)/.installed $(if $(ARGS),,test-suite test-ray-local $(BESIDE) test-local test-components)
 	$(BIN)/python -m pytest $(or $(ARGS),-q $(PLUGINS) $(BUDGET_TESTS))
 
 test-suite: $(VENV)/.installed-dev $(PACKAGES)/.installed
