@@ -178,7 +178,7 @@ def test_dags_and_pins_survive_the_death_of_all_actors_but_the_store(
     # When the new Policy has pinned another DAG, it has dealt with the pins that it found.
     client.register_dag("die_probe", ["die_incr"], wait_s=WAIT_S)
     client.delete_dag("die_probe")
-    eventually(lambda: pins(group) == before, "the pins are the same")
+    eventually(lambda: pins(group) == before, "the pins are the same", details=lambda: (before, pins(group)))
 
 
 def test_functions_with_setup_stay_ready_through_the_death_of_all_actors_but_the_store(
