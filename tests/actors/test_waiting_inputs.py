@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import os
 import time
 import uuid
@@ -9,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -263,6 +265,24 @@ def test_a_job_with_a_future_joins_a_call_with_plain_values_at_once(
     assert same.result(WAIT_S) == result
     with pytest.raises(RefusedError, match="had different arguments"):
         different.result(WAIT_S)
+
+
+@pytest.mark.parametrize("is_chain", [False, True])
+def test_done_does_not_wait_for_the_input_of_a_job_that_joins_a_finished_call(
+    client: Client, gate: Gate, is_chain: bool
+) -> None:
+    first, second = (client.function(abs).options(key=uuid.uuid4().hex) for _ in range(2))
+    assert first(1).result(WAIT_S) == second(1).result(WAIT_S) == 1
+    argument = gate(client, 1)
+    if is_chain:
+        argument = first.enqueue(argument)
+    asked_early, asked_late = (second.enqueue(argument) for _ in range(2))
+    with mock.patch("concurrent.futures.wait", wraps=concurrent.futures.wait) as wait:
+        assert not asked_early.done()
+    assert not [call for call in wait.call_args_list if asked_early in call.args[0]]
+    gate.open()
+    asked_early.result(WAIT_S)
+    assert asked_late.done()
 
 
 def test_the_large_result_of_a_shared_key_does_not_pass_through_the_program(

@@ -98,6 +98,22 @@ class JobFuture(Future[R], LazyState):
         self.call_at_first_use(watch)
 
     def done(self, timeout_s: float = 0.0) -> bool:
-        if not self.is_watched:  # the call may have ended long ago
+        if not self.is_watched and not self._awaits_inputs():  # the call may have ended long ago
             timeout_s = max(timeout_s, self._ending_s(self.id))
         return super().done(timeout_s)
+
+    def _awaits_inputs(self) -> bool:
+        """Return whether this future needs a pending call to compare the arguments of an idempotency key."""
+        unvisited: list[Future[Any]] = [self]
+        seen: set[Future[Any]] = set()
+        while unvisited:  # a chain of jobs may be longer than the recursion limit
+            call = unvisited.pop().keyed
+            if call is None:
+                continue
+            inputs = call.comparison.dependencies.futures.values()
+            unfinished = {each for each in inputs if each not in seen and not each.has_ended()}
+            if not all(self._ending_s(each.id) for each in unfinished):
+                return True
+            seen |= unfinished
+            unvisited += unfinished
+        return False
