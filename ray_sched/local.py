@@ -14,6 +14,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import resource
+import shutil
 import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
@@ -37,7 +38,7 @@ from ray_sched.cluster.local_mode import RayLocalRuntime, ThreadRuntime
 from ray_sched.code.served import forget_setups
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
-from ray_sched.journal.runtime_folder import remove_files
+from ray_sched.journal.runtime_folder import remove_files, runtime_folder
 from ray_sched.runtime import nesting
 from ray_sched.wire.kinds import CPU
 from ray_sched.wire.ports import FIRST_PLACED
@@ -130,10 +131,11 @@ def start(
             atexit.register(_own_ray.close)
         if config.host == unused_host and not config.kvs.path:
             clean_up.callback(remove_files, config)
+        for_actors = clean_up.enter_context(_with_own_folder(config))
         clean_up.enter_context(_as_default(config.address))
-        group = LocalGroup(config, Group.start(config, on_ready), clean_up.pop_all())
+        group = LocalGroup(config, Group.start(for_actors, on_ready), clean_up.pop_all())
     try:
-        _start_other_kinds(group)
+        _start_other_kinds(group, for_actors)
     except BaseException:
         group.stop()
         raise
@@ -170,9 +172,25 @@ def _supported(config: Config) -> Config:
     return config.replace(ray_address="")
 
 
-def _start_other_kinds(group: LocalGroup) -> None:
+@contextlib.contextmanager
+def _with_own_folder(config: Config) -> Iterator[Config]:
+    """Yield the settings with a runtime folder for this group alone, and remove the folder afterwards.
+
+    Journals are named after their group. A development group or an earlier test may have the same name.
+    """
+    shared = runtime_folder(config.executor.runtime_dir)
+    own = shared / f"{config.host}-local"
+    if not config.kvs.path:  # a killed program may have left its jobs
+        shutil.rmtree(own, ignore_errors=True)
+    results = config.executor.result_dir or str(shared)  # unread ones outlive the group
+    try:
+        yield config.replace(**{"executor.runtime_dir": str(own), "executor.result_dir": results})
+    finally:
+        shutil.rmtree(own, ignore_errors=True)
+
+
+def _start_other_kinds(group: LocalGroup, config: Config) -> None:
     """Start the executors that Ray would place: `count` of each kind, and at least one."""
-    config = group.config
     kinds = [
         name for name, kind in config.executor.kinds.items() if name != CPU for _ in range(kind.count or 1)
     ]

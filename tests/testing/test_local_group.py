@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -357,6 +358,23 @@ def test_a_stop_during_the_schedulers_clean_up_logs_nothing(caplog: pytest.LogCa
     has_stopped.set()
     threads[0].join(WAIT_S)
     assert [record.message for record in caplog.records if record.thread == threads[0].ident] == []
+
+
+@pytest.mark.parametrize("setting", ["host", "group"])
+def test_groups_with_the_same_name_share_no_jobs_keys_or_pauses(setting: str, ip: str) -> None:
+    for number in range(2):
+        with local_group({setting: ip}) as group:
+            assert (group.client.jobs(), group.client.pauses()) == ([], {})
+            assert tasks.double.options(key="order").enqueue(number).result(WAIT_S) == 2 * number
+
+
+def test_a_group_leaves_the_files_of_a_real_group_with_its_name_alone(tmp_path: Path) -> None:
+    files = {tmp_path / f"shop-{name}": name for name in ("kvs.scratch", "table", "pins", "programs")}
+    for file, content in files.items():
+        file.write_text(content)
+    with local_group({"group": "shop", "executor.runtime_dir": str(tmp_path)}):
+        tasks.note.enqueue().result(WAIT_S)
+    assert {file: file.read_text() for file in tmp_path.iterdir()} == files
 
 
 def process_state() -> list[Any]:
