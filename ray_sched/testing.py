@@ -243,7 +243,7 @@ class TestGroup:
             # A job that waits for a cancelled one goes on, and may be retried.
             while pending := self._pending():
                 self._dropped.update(job.id for job in pending)
-                self.cancel_waiting_jobs()
+                self._cancel_waiting_jobs()
                 if time.monotonic() > deadline:
                     break
                 sleep(POLL_S)
@@ -251,8 +251,20 @@ class TestGroup:
         if time.monotonic() < deadline:  # the calls of finalizers get their own time
             self._settle_by = None
 
-    def cancel_waiting_jobs(self) -> None:
-        """Internal: drop the jobs that a test has left."""
+    def prepare_stop(self) -> list[str]:
+        """Internal: `settle`, and close the clients. Returns the functions that still run."""
+        was_held = ALL_JOBS in self.client.pauses()
+        running = self.settle()
+        if not self._group.config.kvs.path:  # the stop would log these jobs as failures
+            self._cancel_waiting_jobs()
+        elif not was_held:  # the pause of `settle` would stay in the store
+            self._ask(names.INGRESS, "drain")
+            self.client.resume(ALL_JOBS)
+        for client in _clients_of(self.host):
+            client.close()
+        return running
+
+    def _cancel_waiting_jobs(self) -> None:
         with contextlib.suppress(RefusedError):  # none is waiting
             self.client.cancel(state="waiting")
 
@@ -266,7 +278,7 @@ def local_group(settings: Mapping[str, Any] | None = None) -> Iterator[TestGroup
     """Run a private group in this process. Within the block, decorated functions and `connect()` use it.
 
     At the end, running calls get 5 s to finish, waiting calls and jobs are dropped, and the group's clients
-    are closed.
+    are closed. With `kvs.path`, waiting jobs stay in the store.
 
     Args:
         settings: [Settings](settings.md), such as `{"executor.count": 3}`.
@@ -282,11 +294,7 @@ def local_group(settings: Mapping[str, Any] | None = None) -> Iterator[TestGroup
         try:
             yield group
         finally:
-            running = group.settle()
-            if not started.config.kvs.path:  # the stop would log these jobs as failures
-                group.cancel_waiting_jobs()
-            for client in _clients_of(group.host):
-                client.close()
+            running = group.prepare_stop()
     if running:
         warnings.warn(
             f"{', '.join(running)} still ran {SETTLE_S:g} s after the test, and was interrupted: wait for "

@@ -377,6 +377,19 @@ def test_a_group_leaves_the_files_of_a_real_group_with_its_name_alone(tmp_path: 
     assert {file: file.read_text() for file in tmp_path.iterdir()} == files
 
 
+@pytest.mark.parametrize("holds", [False, True])
+def test_a_store_file_stays_paused_only_if_the_test_has_held_its_jobs(holds: bool, tmp_path: Path) -> None:
+    settings = {"kvs.path": str(tmp_path / "store")}
+    with local_group(settings) as group:
+        if holds:
+            group.hold_jobs()
+        tasks.note.options(delay_s=3600).enqueue("left")
+    with local_group(settings) as group:
+        assert (bool(group.client.pauses()), tasks.seen) == (holds, [])
+        group.run_jobs(timeout_s=WAIT_S)
+    assert tasks.seen == ["left"]
+
+
 def process_state() -> list[Any]:
     loggers = [logging.getLogger(name) for name in ("", "ray_sched")]
     return [
