@@ -103,13 +103,13 @@ class Caller:
 
 caller: ContextVar[Caller | None] = ContextVar("caller", default=None)
 """The function of this thread, or of this task of asyncio."""
+_local_home: ContextVar[Home | None] = ContextVar("local_home", default=None)
+"""The group of the local executor for which this thread works. `asyncio.to_thread` passes it on."""
 
 
 class _ThreadState(threading.local):
     imports: bool = False
     """Whether this thread imports modules for a function."""
-    home: Home | None = None
-    """The group of the local executor to which this thread belongs."""
 
 
 _thread = _ThreadState()
@@ -118,17 +118,18 @@ _running: list[Caller] = []
 
 
 def set_thread_home(of_executor: Home | None) -> None:
-    _thread.home = of_executor
+    _local_home.set(of_executor)
 
 
 def thread_home() -> Home | None:
     """Return the group of this thread's executor, which may be a local one."""
-    return _thread.home or home
+    return _local_home.get() or home
 
 
 def local_host() -> str:
     """Return the local group that this thread calls by default: its executor's, or the latest; else ""."""
-    return _thread.home.host if _thread.home else "".join(local_hosts[-1:])
+    own = _local_home.get()
+    return own.host if own else "".join(local_hosts[-1:])
 
 
 def run(function: Caller, work: Callable[[], T]) -> T:

@@ -102,3 +102,9 @@ async def async_parent(in_thread: bool) -> None:
     await asyncio.sleep(0.1)  # time in which the delay must not be skipped
     seen.append("parent")
     await (asyncio.to_thread(child.result) if in_thread else child)
+
+
+@ray_sched.function
+async def enqueue_after_gate() -> None:
+    await asyncio.to_thread(gate.wait)
+    await note.aenqueue()

@@ -390,6 +390,16 @@ def test_a_store_file_stays_paused_only_if_the_test_has_held_its_jobs(holds: boo
     assert tasks.seen == ["left"]
 
 
+def test_an_async_job_enqueues_into_its_own_group(group: TestGroup) -> None:
+    tasks.gate.clear()
+    job = tasks.enqueue_after_gate.enqueue()
+    with local_group() as later:
+        tasks.gate.set()
+        job.result(WAIT_S)
+        assert later.client.jobs() == []
+    assert len(group.run_jobs()) == 2
+
+
 def process_state() -> list[Any]:
     loggers = [logging.getLogger(name) for name in ("", "ray_sched")]
     return [
