@@ -351,7 +351,7 @@ class _Declaration:
         """Return the function with a client, and register it if that is due. Raises as `Client.function`."""
         bound = self._bound
         if bound is None or bound.client is not client or not bound.is_current():
-            with _one_at_a_time(), client.router.unless_down():
+            with _one_at_a_time(client._host), client.router.unless_down():
                 is_first = self._bound is None or self._bound.client is not client
                 bound = self._bind_or_keep(client)
                 if is_first and self.name is not None and nesting.home is None and not _is_for_test(client):
@@ -513,8 +513,8 @@ def _hash(content: bytes) -> str:
 _clients: dict[str, Client] = {}
 """The default clients, by `chosen_host`. After a fork they reconnect by themselves."""
 _lock = threading.RLock()
-_failure: tuple[float, Exception | None] = 0.0, None
-"""When the group last did not answer, and the error."""
+_failure: tuple[str, float, Exception | None] = "", 0.0, None
+"""The host of the last group that did not answer, the time, and the error."""
 
 
 def default_client() -> Client:
@@ -528,7 +528,7 @@ def client_for(host: str) -> Client:
     """Return the client that a program's declared functions use for a host. Raises NotRunningError."""
     client = _clients.get(host)
     if client is None or client.is_closed:
-        with _one_at_a_time():
+        with _one_at_a_time(host):
             client = _clients.get(host)
             if client is None or client.is_closed:
                 client = _clients[host] = _connect(host)
@@ -565,18 +565,18 @@ def _connect(host: str) -> Client:
 
 
 @contextlib.contextmanager
-def _one_at_a_time() -> Iterator[None]:
-    """Let one thread at a time connect or register. If the group is down, all waiting threads fail."""
+def _one_at_a_time(host: str) -> Iterator[None]:
+    """Let one thread at a time connect or register. If a group is down, all threads that wait for it fail."""
     global _failure
     began = time.monotonic()
     with _lock:
-        failed_at, error = _failure
-        if error is not None and failed_at > began:
+        failed_host, failed_at, error = _failure
+        if error is not None and failed_host == host and failed_at > began:
             raise type(error)(*error.args)
         try:
             yield
         except (NotRunningError, TimedOutError) as raised:
-            _failure = time.monotonic(), raised
+            _failure = host, time.monotonic(), raised
             raise
 
 

@@ -12,6 +12,7 @@ import runpy
 import signal
 import sys
 import threading
+import time
 import uuid
 import weakref
 from collections.abc import Iterator
@@ -25,6 +26,7 @@ import pytest
 
 import ray_sched
 from ray_sched import testing
+from ray_sched.client import declared
 from ray_sched.scheduler.catalog_sync import CatalogSync
 from ray_sched.testing import TestGroup, local_group
 from tests.testing import tasks
@@ -398,6 +400,19 @@ def test_an_async_job_enqueues_into_its_own_group(group: TestGroup) -> None:
         job.result(WAIT_S)
         assert later.client.jobs() == []
     assert len(group.run_jobs()) == 2
+
+
+def test_a_call_does_not_get_the_error_of_a_thread_that_calls_a_stopped_group(
+    group: TestGroup, ip: str
+) -> None:
+    clock = mock.Mock(wraps=time)
+    with mock.patch.object(declared, "time", clock), ThreadPoolExecutor(1) as thread:
+        with pytest.raises(ray_sched.NotRunningError), declared._one_at_a_time(ip):
+            clock.reset_mock()
+            call = thread.submit(tasks.double, 2)
+            eventually(lambda: clock.monotonic.called, "the call waits for its turn")
+            raise ray_sched.NotRunningError("the group of the previous test has stopped")
+        assert call.result(WAIT_S).result(WAIT_S) == 4
 
 
 def process_state() -> list[Any]:
