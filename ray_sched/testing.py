@@ -24,6 +24,7 @@ from ray_sched.core.calls.call import header_of
 from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.core.placement.limits import ALL_JOBS
 from ray_sched.errors import InvalidArgumentError, RefusedError, TimedOutError
+from ray_sched.executor.run import missing_keys
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization.values import from_value, loads
@@ -36,6 +37,11 @@ __all__ = ["EnqueuedJob", "TestGroup", "local_group"]
 POLL_S: Final = 0.005
 SETTLE_S: Final = 5.0
 """How long running calls may go on after the end of their test."""
+QUIET_S: Final = 2 * missing_keys.BACKOFF.longest_s
+"""A waiting function counts as blocked if no call arrives, starts or ends for this long.
+
+Until then, its nested call, that call's result, or the value of a store key may be in flight.
+"""
 _OPEN: Final = ("waiting", "running")
 
 
@@ -94,6 +100,9 @@ class TestGroup:
         self._dropped: set[str] = set()
         """The jobs that the end of the test has found pending. A parent fails if its child is cancelled."""
         self._settle_by: float | None = None
+        self._counts: tuple[int, ...] = ()
+        self._quiet_since = 0.0
+        """When `_is_idle` first saw these `Activity.counts`."""
 
     @property
     def client(self) -> Client:
@@ -130,6 +139,9 @@ class TestGroup:
         `batch_wait_s` and the backoff of plain calls take their real time, and longer delays are skipped
         after them. Returns the jobs that have ended since the previous `run_jobs`. If jobs were held, they
         are held again afterwards. If a plain call enqueues a job, wait for that call first.
+
+        A function that waits for a call or a reference counts as running until the group has been idle for
+        0.2 s. After that, delays are skipped even if the function's other tasks or threads are still busy.
 
         Args:
             raises: If some of these jobs have failed, raise the exception of the oldest.
@@ -197,16 +209,31 @@ class TestGroup:
         return clock.skip_to_first(delayed, now, min(before.wake_s, after.wake_s)) if delayed else None
 
     def _is_idle(self) -> bool:
-        """Return whether each running call only waits for another call."""
+        """Return whether each running call is blocked by another call, or by a missing store key."""
         sent = self._sent_calls()
-        return not sent or sent <= sum(each["waits_for_a_call"] for each in self._running())
+        if not sent:
+            return True
+        now = time.monotonic()
+        waiting = sum(
+            executor["waiting"] + sum(each["waits_for_a_call"] for each in executor["doing"])
+            for executor in self._executors()
+        )
+        if waiting < sent:
+            return False
+        counts = self._ask(names.INGRESS, "activity").counts
+        if counts != self._counts:
+            self._counts = counts
+            self._quiet_since = time.monotonic()
+        return now - self._quiet_since >= QUIET_S
 
     def _sent_calls(self) -> int:
         return int(self._ask(names.INGRESS, "status")["sent_calls"])
 
+    def _executors(self) -> list[dict[str, Any]]:
+        return [self._ask(role, "status") for role in self._group.handles if names.is_executor(role)]
+
     def _running(self) -> list[dict[str, Any]]:
-        executors = filter(names.is_executor, self._group.handles)
-        return [each for role in executors for each in self._ask(role, "status")["doing"]]
+        return [each for executor in self._executors() for each in executor["doing"]]
 
     def settle(self) -> list[str]:
         """Internal: hold the jobs, cancel the test's other waiting calls, and wait for the running ones.

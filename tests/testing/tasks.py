@@ -108,3 +108,11 @@ async def async_parent(in_thread: bool) -> None:
 async def enqueue_after_gate() -> None:
     await asyncio.to_thread(gate.wait)
     await note.aenqueue()
+
+
+@ray_sched.function
+def in_steps(count: int) -> None:
+    reminder = note.options(delay_s=600).enqueue("reminder")
+    for _ in range(count):
+        note("step").result()
+    reminder.cancel()

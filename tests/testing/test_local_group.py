@@ -415,6 +415,22 @@ def test_a_call_does_not_get_the_error_of_a_thread_that_calls_a_stopped_group(
         assert call.result(WAIT_S).result(WAIT_S) == 4
 
 
+@pytest.mark.parametrize("wait", [TestGroup.run_jobs, TestGroup.settle])
+def test_a_job_counts_as_running_between_its_nested_calls(group: TestGroup, wait: Any) -> None:
+    with mock.patch.multiple(testing, SETTLE_S=WAIT_S, QUIET_S=WAIT_S):  # for a busy machine
+        tasks.in_steps.enqueue(500)
+        eventually(lambda: tasks.seen, "the job runs")
+        wait(group)
+    assert tasks.seen == ["step"] * 500
+
+
+def test_the_delay_of_a_job_that_writes_a_missing_reference_is_skipped(group: TestGroup) -> None:
+    tasks.note.enqueue(ray_sched.CloudburstReference("price"))
+    group.client.function(lambda: ray_sched.library().put("price", 12)).options(delay_s=600).enqueue()
+    group.run_jobs(timeout_s=WAIT_S)
+    assert tasks.seen == [12]
+
+
 def process_state() -> list[Any]:
     loggers = [logging.getLogger(name) for name in ("", "ray_sched")]
     return [
