@@ -25,7 +25,7 @@ from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.core.placement.limits import ALL_JOBS
 from ray_sched.errors import InvalidArgumentError, RefusedError, TimedOutError
 from ray_sched.executor.run import missing_keys
-from ray_sched.runtime import placeholders
+from ray_sched.runtime import nesting, placeholders
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization.values import from_value, loads
 from ray_sched.sleeping import sleep
@@ -116,6 +116,8 @@ class TestGroup:
     def enqueued(self, function: RemoteFunction[..., Any] | str | None = None) -> list[EnqueuedJob]:
         """Return the waiting jobs, the oldest first: all, or those of one function.
 
+        Functions are matched by name, so the closures of one factory count as one function.
+
         Raises:
             InvalidArgumentError: Jobs are not held, so the result would depend on timing. Or a job calls a
                 DAG that is not a Python function with a `name`, so only its steps have arguments.
@@ -128,6 +130,12 @@ class TestGroup:
         for job in self.client.jobs(state="waiting", function=function):
             args, kwargs = _read_arguments(self.client, *self._ask(names.INGRESS, "job_call", job.id))
             found.append(EnqueuedJob(job.id, job.function, args, kwargs, job.due_at))
+        if not found and nesting.local_host() != self.host:
+            warnings.warn(
+                "decorated functions enqueue into a local group that was started after this one: call "
+                "enqueued() on that group, such as the fixture ray_sched_group",
+                stacklevel=2,
+            )
         return found
 
     def run_jobs(

@@ -431,6 +431,12 @@ def test_the_delay_of_a_job_that_writes_a_missing_reference_is_skipped(group: Te
     assert tasks.seen == [12]
 
 
+def test_enqueued_warns_if_a_later_group_gets_the_jobs(group: TestGroup) -> None:
+    group.hold_jobs()
+    with local_group(), pytest.warns(UserWarning, match="started after this one"):
+        assert group.enqueued() == []
+
+
 def process_state() -> list[Any]:
     loggers = [logging.getLogger(name) for name in ("", "ray_sched")]
     return [
