@@ -13,8 +13,10 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import os
 import resource
 import shutil
+import socket
 import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
@@ -42,6 +44,7 @@ from ray_sched.journal.runtime_folder import remove_files, runtime_folder
 from ray_sched.runtime import nesting
 from ray_sched.wire.kinds import CPU
 from ray_sched.wire.ports import FIRST_PLACED
+from ray_sched.wire.process_sockets import visit_sockets
 
 STOP_S: Final = 10.0
 _DEFAULTS: Final = {"executor.count": 1, "web.port": 0}
@@ -50,6 +53,8 @@ _own_ray: Final = contextlib.ExitStack()
 """Stops Ray; empty if `start` has not started it."""
 _file_limit: Final = contextlib.ExitStack()
 """Restores the limit of open files. A group has hundreds, and the usual limit is 1,024."""
+_bound: Final[set[str]] = set()
+"""The `HOST:PORT`s on which the running groups listen."""
 
 
 class LocalGroup(Group):
@@ -133,7 +138,10 @@ def start(
             clean_up.callback(remove_files, config)
         for_actors = clean_up.enter_context(_with_own_folder(config))
         clean_up.enter_context(_as_default(config.address))
-        group = LocalGroup(config, Group.start(for_actors, on_ready), clean_up.pop_all())
+        started = Group.start(for_actors, on_ready)
+        _bound.update(started.addresses)
+        clean_up.callback(_bound.difference_update, started.addresses)
+        group = LocalGroup(config, started, clean_up.pop_all())
     try:
         _start_other_kinds(group, for_actors)
     except BaseException:
@@ -222,3 +230,22 @@ def _restore_process() -> None:
         _own_ray.close()
     if not actor_runtime.local:
         _file_limit.close()
+
+
+def _release_inherited_ports() -> None:
+    """Release the groups' ports in a forked process. The worker of a pool may outlive its test."""
+
+    def release(inherited: socket.socket) -> None:
+        name = inherited.getsockname()
+        # The name of a local channel's Unix socket ends with the address of its port.
+        address = "{}:{}".format(*name) if isinstance(name, tuple) else os.fsdecode(name)
+        if address.endswith(addresses):
+            with socket.socket() as unbound:  # the descriptor's owner may still close it
+                os.dup2(unbound.fileno(), inherited.fileno(), inheritable=False)
+
+    if addresses := tuple(_bound):
+        visit_sockets(release)
+        _bound.clear()
+
+
+os.register_at_fork(after_in_child=_release_inherited_ports)

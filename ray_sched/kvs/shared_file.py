@@ -110,6 +110,9 @@ class _Locks:
             self.take(_GATE)
             if self.set(_OPEN):
                 os.unlink(self._path)
+        with suppress(OSError):  # closing releases no lock while a forked process has the descriptor
+            for byte in (_STORE, _WRITER, _OPEN, _GATE):
+                self.release(byte)
         os.close(self.file)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import inspect
 import logging
+import multiprocessing
 import os
 import pydoc
 import resource
@@ -16,7 +17,7 @@ import time
 import uuid
 import weakref
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -435,6 +436,14 @@ def test_enqueued_warns_if_a_later_group_gets_the_jobs(group: TestGroup) -> None
     group.hold_jobs()
     with local_group(), pytest.warns(UserWarning, match="started after this one"):
         assert group.enqueued() == []
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_a_forked_pool_may_outlive_a_group(ip: str, tmp_path: Path) -> None:
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
+        for _ in range(2):
+            with local_group({"host": ip, "kvs.path": str(tmp_path / "store")}):
+                assert pool.submit(abs, -2).result(WAIT_S) == tasks.double(1).result(WAIT_S) == 2
 
 
 def process_state() -> list[Any]:

@@ -20,6 +20,7 @@ from ray_sched.errors import RaySchedError
 from ray_sched.runtime import notebook
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON
 from ray_sched.wire.ports import CONNECT
+from ray_sched.wire.process_sockets import visit_sockets
 
 GOODBYE_S: Final = 1.0
 """How long the end of a program waits for the scheduler."""
@@ -114,14 +115,13 @@ _scheduler_ports: set[tuple[str, int]] = set()
 def _close_inherited() -> None:
     """Close the connections that a forked process has from its parent: while one is open, the scheduler does
     not see that the parent has died."""
-    for descriptor in os.listdir("/dev/fd") if _scheduler_ports else ():
-        with contextlib.suppress(OSError):  # it is no socket, or has no peer
-            inherited = socket.socket(fileno=int(descriptor))
-            try:
-                if inherited.getpeername()[:2] in _scheduler_ports:
-                    inherited.close()
-            finally:
-                inherited.detach()  # or freeing the object would close any other socket, too
+
+    def close_if_to_scheduler(inherited: socket.socket) -> None:
+        if inherited.getpeername()[:2] in _scheduler_ports:
+            inherited.close()
+
+    if _scheduler_ports:
+        visit_sockets(close_if_to_scheduler)
     _scheduler_ports.clear()
 
 

@@ -20,8 +20,7 @@ import socket
 import sys
 import threading
 from collections import ChainMap
-from collections.abc import Iterator, MutableMapping
-from contextlib import suppress
+from collections.abc import MutableMapping
 from multiprocessing.reduction import ForkingPickler
 from types import FrameType, FunctionType
 from typing import Any, ClassVar, Final
@@ -29,6 +28,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from ray_sched.executor.process import forks
 from ray_sched.serialization.pickler import Pickler
+from ray_sched.wire.process_sockets import visit_sockets
 
 MAX_BYTES: Final = 1_000_000
 """Functions that refer to more data are only sent to forked processes, which have the data already."""
@@ -36,7 +36,8 @@ MAX_BYTES: Final = 1_000_000
 
 def prepare() -> None:
     """Prepare this process for functions that start others. Its ports must be bound."""
-    sockets: set[Any] = set().union(*(identity for _, identity in _sockets()))
+    sockets: set[Any] = set()
+    visit_sockets(lambda each: sockets.update(_identity(each)))
     executor, forking = os.getpid(), threading.local()
     # Otherwise each spawned process would run the program of this one, which is a part of Ray.
     sys.modules["__main__"].__file__ = None
@@ -53,13 +54,15 @@ def prepare() -> None:
     def in_parent() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
+    def close_if_of_executor(inherited: socket.socket) -> None:
+        if _identity(inherited) & sockets:
+            inherited.close()
+
     def in_child() -> None:
         forks.mark_as_child()
         if forking.is_executor:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            for descriptor, identity in _sockets():
-                if identity & sockets:
-                    os.close(descriptor)
+            visit_sockets(close_if_of_executor)
         if numpy := sys.modules.get("numpy.random"):
             numpy.seed(forking.seed)
         in_parent()
@@ -67,18 +70,9 @@ def prepare() -> None:
     os.register_at_fork(before=before, after_in_parent=in_parent, after_in_child=in_child)
 
 
-def _sockets() -> Iterator[tuple[int, set[Any]]]:
-    """Yield the descriptor of each socket of this process, and its identity: its inode and local address.
-
-    Accepted connections have the address of the socket that listens.
-    """
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with suppress(OSError):  # it is no socket, or closed
-            found = socket.socket(fileno=descriptor)
-            try:
-                yield descriptor, {os.fstat(descriptor).st_ino, found.getsockname() or None} - {None}
-            finally:
-                found.detach()
+def _identity(found: socket.socket) -> set[Any]:
+    """Return a socket's inode and local address. Accepted connections have the address of their listener."""
+    return {os.fstat(found.fileno()).st_ino, found.getsockname() or None} - {None}
 
 
 # --- functions and classes of programs ---
