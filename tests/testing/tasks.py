@@ -9,6 +9,7 @@ import time
 from typing import Any
 
 import ray_sched
+from tests.waiting import eventually
 
 seen: list[Any] = []
 gate = threading.Event()
@@ -116,3 +117,11 @@ def in_steps(count: int) -> None:
     for _ in range(count):
         note("step").result()
     reminder.cancel()
+
+
+@ray_sched.function
+def enqueue_when_paused() -> None:
+    seen.append("started")
+    with ray_sched.connect() as client:
+        eventually(client.pauses, "the test ends")
+    note.enqueue("left")

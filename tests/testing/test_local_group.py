@@ -393,6 +393,17 @@ def test_a_store_file_stays_paused_only_if_the_test_has_held_its_jobs(holds: boo
     assert tasks.seen == ["left"]
 
 
+def test_a_due_job_stays_in_the_store_file_at_the_end(tmp_path: Path) -> None:
+    settings = {"kvs.path": str(tmp_path / "store")}
+    with mock.patch.object(testing, "SETTLE_S", WAIT_S), local_group(settings):
+        tasks.enqueue_when_paused.enqueue()
+        eventually(lambda: tasks.seen, "the job runs")
+    assert tasks.seen == ["started"]
+    with local_group(settings) as group:
+        group.run_jobs(timeout_s=WAIT_S)
+    assert tasks.seen == ["started", "left"]
+
+
 def test_an_async_job_enqueues_into_its_own_group(group: TestGroup) -> None:
     tasks.gate.clear()
     job = tasks.enqueue_after_gate.enqueue()
