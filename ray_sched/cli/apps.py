@@ -96,7 +96,8 @@ def _list_files(project: Project) -> None:
 @contextlib.contextmanager
 def _showing_progress(level: int = logging.INFO, shown: set[str] | None = None) -> Iterator[None]:
     """Print what the client logs about a deployment on the standard error, except the `shown` messages."""
-    log, handler = logging.getLogger("ray_sched.client.uploads.deployments"), logging.StreamHandler()
+    logs = [*map(logging.getLogger, ("ray_sched.client.uploads.deployments", "ray_sched.code.requirements"))]
+    handler = logging.StreamHandler()
     seen = set() if shown is None else shown
 
     def is_new(record: logging.LogRecord) -> bool:
@@ -105,13 +106,15 @@ def _showing_progress(level: int = logging.INFO, shown: set[str] | None = None) 
         return not was_shown
 
     handler.addFilter(is_new)
-    log.setLevel(level)
-    log.addHandler(handler)
+    for log in logs:
+        log.setLevel(level)
+        log.addHandler(handler)
     try:
         yield
     finally:
-        log.removeHandler(handler)
-        log.setLevel(logging.NOTSET)
+        for log in logs:
+            log.removeHandler(handler)
+            log.setLevel(logging.NOTSET)
 
 
 def _deploy(client: Client, modules: Sequence[str], env: dict[str, str], settings: dict[str, Any]) -> None:
@@ -288,7 +291,8 @@ def deploy(
     variables = _environment(env_file, env)
     if dry_run:
         if settings["requirements"]:
-            read_requirements(settings["requirements"])
+            with _showing_progress():
+                read_requirements(settings["requirements"])
         _list_files(_project(modules, variables, settings))
         return
     with connect_to(host, keys) as client:

@@ -12,8 +12,10 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from ray_sched.cluster import ray_nodes
-from ray_sched.cluster.app_packages import Installation, with_requirements
+from ray_sched.cluster.app_environments import AppEnvironment
+from ray_sched.cluster.app_packages import Installation, own_environment, with_requirements
 from ray_sched.cluster.messages import WantedRelease
+from ray_sched.code.requirements import log_group_packages
 from ray_sched.config import Config, KindConfig
 from ray_sched.config.cores import usable_cores
 from ray_sched.core.backoff import Backoff
@@ -55,6 +57,8 @@ class KindState:
     extras: Scaling = field(default_factory=lambda: Scaling(EXTRA, EXTRA_IDLE_S))
     """Scales the kind's extra executors."""
     installation: Installation | None = None
+    environment: AppEnvironment | None = None
+    """The release's Python environment, if the group builds it."""
 
     @property
     def awaits_packages(self) -> bool:
@@ -63,6 +67,13 @@ class KindState:
     @property
     def is_spare(self) -> bool:
         return self.release is not None and self.release.is_spare
+
+    def release_packages(self) -> None:
+        """Note that the release no longer needs its packages."""
+        if self.installation:
+            self.installation.cancel()
+        if self.environment:
+            self.environment.note_use()
 
     def on_ready(self) -> None:
         self.backoff_s, self.error, self.crashes = START_BACKOFF.first_s, "", 0
@@ -110,10 +121,16 @@ def state_of_release(config: Config, name: str, wanted: WantedRelease, before: K
         return KindState(
             KindConfig(), Scaling(name, 0), 0, 0, f"add executor.kinds.{wanted.kind}", release=wanted
         )
+    if before is None:
+        log_group_packages(wanted.requirements)
+    of_kind = config.kinds[wanted.kind]
     try:
-        settings = with_requirements(config.kinds[wanted.kind], wanted.requirements, wanted.timeout_s)
+        settings = with_requirements(of_kind, wanted.requirements, wanted.timeout_s)
     except InvalidArgumentError as error:
         return KindState(KindConfig(), Scaling(name, 0), 0, 0, str(error), release=wanted)
+    has_packages = settings is not of_kind
+    if environment := own_environment(config, settings) if has_packages else None:
+        settings = replace(settings, runtime_env=environment.runtime_env())
     most: float = settings.max_count or math.inf
     if wanted.most is not None:
         most = wanted.most
@@ -129,8 +146,10 @@ def state_of_release(config: Config, name: str, wanted: WantedRelease, before: K
     else:
         to_add = ray_nodes.to_add(settings, not config.ray_address)
     scaling = Scaling(name, config.executor.idle_timeout_s)
-    state = KindState(settings, scaling, wanted.least, most, to_add, release=wanted)
+    state = KindState(settings, scaling, wanted.least, most, to_add, release=wanted, environment=environment)
     has_spare = before is not None and before.settings == settings
-    if wanted.requirements and wanted.is_starting and not has_spare and not to_add:
-        state.installation = Installation(settings, is_own_cluster=not config.ray_address)
+    is_new = has_packages and wanted.is_starting and not has_spare
+    if (is_new or (environment and not environment.is_built)) and not to_add:
+        nodes = ray_nodes.suitable_nodes(settings, not config.ray_address) if is_new else []
+        state.installation = Installation(settings, wanted.requirements, environment, nodes)
     return state

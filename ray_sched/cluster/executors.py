@@ -35,7 +35,7 @@ from typing import Any, Final, NamedTuple
 import ray
 from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayTaskError, RuntimeEnvSetupError
 
-from ray_sched.cluster import actor_runtime, app_packages, names, ray_internals, ray_nodes
+from ray_sched.cluster import actor_runtime, app_environments, app_packages, names, ray_internals, ray_nodes
 from ray_sched.cluster.actor_client import unwrap_error
 from ray_sched.cluster.executor_kinds import EXTRA, state_of_kind, state_of_release
 from ray_sched.cluster.messages import ExecutorInfo, ReleaseSupply, Supply, SupplyOfKind, WantedRelease
@@ -129,6 +129,7 @@ class Executors:
         self._releases: Mapping[str, WantedRelease] | None = None
         """The releases that need executors; None until the Scheduler has named them."""
         self._release_supply: Mapping[str, ReleaseSupply] | None = None
+        self._has_unused_environments = False
         self._watched = WatchedExecutors()
         self.cache_counts = dict.fromkeys(CACHE_COUNTS, 0)
         """The totals of all executors, including those that have left. Any thread may read them."""
@@ -245,6 +246,8 @@ class Executors:
             self._release_supply = {
                 kind: self._supply_of_release(kind, now) for kind in {*releases, *running}
             }
+            if running <= releases.keys():
+                self._remove_unused_environments()
         if new != self._supply:
             self._supply = new
             self._on_supply(new)
@@ -420,14 +423,24 @@ class Executors:
     def _update_kinds(self, releases: Mapping[str, WantedRelease]) -> None:
         """Have a kind for each release. A spare that was started with other settings is of no use."""
         for kind in [kind for kind, each in self._kinds.items() if each.release and kind not in releases]:
-            if installation := self._kinds.pop(kind).installation:
-                installation.cancel()
+            state = self._kinds.pop(kind)
+            state.release_packages()
+            self._has_unused_environments |= state.environment is not None
         for kind, wanted in releases.items():
             if (before := self._kinds.get(kind)) is None or before.release != wanted:
                 self._kinds[kind] = state = state_of_release(self._config, kind, wanted, before)
+                if before and before.installation is not state.installation:
+                    before.release_packages()
                 if before and before.is_spare and before.settings != state.settings:
                     for name in [name for name, each in self._watched.items() if each.kind == kind]:
                         self._kill(name)
+
+    def _remove_unused_environments(self) -> None:
+        """Call this only while no executor of an earlier release runs."""
+        if self._has_unused_environments:
+            self._has_unused_environments = False
+            used = [each.environment for each in self._kinds.values() if each.environment]
+            app_environments.remove_unused(self._config.group_name, used)
 
     def _follow(self, releases: Mapping[str, WantedRelease], now: float) -> None:
         """End the executors that their releases do not need or cannot use."""

@@ -1,72 +1,256 @@
-"""Reads an app's requirements file. pip runs on other machines, so the lines must not need further files."""
+"""Reads an app's requirements file as pip does, and makes lines of it that pip can use on another machine.
+
+The format is described at https://pip.pypa.io/en/stable/reference/requirements-file-format/. pip has no
+public interface for it.
+"""
 
 from __future__ import annotations
 
+import argparse
+import codecs
+import locale
+import logging
+import os
 import re
-from collections.abc import Iterator
+import shlex
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
+from urllib.parse import unquote, urlsplit
 
 from ray_sched.errors import InvalidArgumentError
 
-_COMMENT: Final = re.compile(r"(^|\s)#.*")
-_INCLUDE: Final = re.compile(r"(?:-r|--requirement[=\s])\s*(.+)")
-_UNSUPPORTED: Final = {
-    r"-c|--constraint|(-r|--requirement).*://": (
-        "constraints and remote requirements files are not supported; pin the versions in this file, for "
-        "example with pip-compile"
-    ),
-    r"((-e|-f|--editable|--find-links)[=\s]*)?(\.|\w[\w.-]*(/|\.whl\b|\.tar\.gz\b))": (
-        "a relative path does not exist on the executors' machines; use a URL or an absolute path. The "
-        "release already contains the project's own code"
-    ),
-    r".*://[^/\s:@]*:(?!\$\{)[^/\s@]+@": (
-        "Ray would log the password in this URL; write ${NAME} instead, and set it on the nodes"
-    ),
+log = logging.getLogger(__name__)
+
+_OF_GROUP: Final = ("ray", "ray-sched")
+"""The packages whose versions the group decides."""
+
+_BYTE_ORDER_MARKS: Final = {
+    codecs.BOM_UTF8: "utf-8-sig",
+    codecs.BOM_UTF32_LE: "utf-32",  # it begins with the mark of UTF-16
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
 }
-"""Patterns for the beginning of a line, and what to do instead."""
+_DECLARED_ENCODING: Final = re.compile(rb"(?:.*\n)??#.*?coding[:=][ \t]*([-\w.]+)")
+_COMMENT: Final = re.compile(r"(^|\s)#.*")
+_QUOTED_OR_SPACE: Final = re.compile(r"""("[^"]*"|'[^']*')|\s+""")
+_VARIABLE: Final = re.compile(r"\$\{([A-Z0-9_]+)\}")
+_NAMED: Final = re.compile(r"(?P<name>\w[\w.-]*) ?(?P<extras>\[[^]]*\])? ?(@ ?(?P<url>.+)|[(<>=!~].*)?")
+_EXTRAS: Final = re.compile(r"\[[^]]*\]$")
+_ARCHIVE: Final = re.compile(r"\.(whl|zip|tar(\.\w+)?|tgz|tbz|txz)$")
+_ABSOLUTE: Final = re.compile(r"(file:)?(/|~|\$\{)|(?!file:)[a-z][\w+.-]+:", re.IGNORECASE)
+_CREDENTIALS: Final = re.compile(r"(?P<scheme>\w+)://(?P<user>[^/\s:]*)(:(?P<password>[^/\s]*))?@")
+_PLACEHOLDERS: Final = ("", "x-oauth-basic", "oauth2accesstoken", "VssSessionToken", "__token__", "git")
+"""Fixed words that hosts expect as the user name or the password. They are no secrets."""
+
+
+class _PipOptions(argparse.ArgumentParser):
+    """Parses the options that we look at, in each spelling. pip checks the others."""
+
+    def __init__(self) -> None:
+        super().__init__(add_help=False)
+        for names in (
+            ("-r", "--requirement"),
+            ("-c", "--constraint"),
+            ("-e", "--editable"),
+            ("-f", "--find-links"),
+            ("-i", "--index-url", "--pypi-url"),
+            ("--extra-index-url",),
+            ("--hash",),
+        ):
+            self.add_argument(*names, action="append", default=[])
+
+    def error(self, message: str) -> NoReturn:
+        raise ValueError(message)
+
+
+_OPTIONS: Final = _PipOptions()
+
+
+class PipLine:
+    """The parts of one line of a requirements file. An invalid line has none; pip reports it."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+        requirement, *options = re.split(r"(?:^| )(?=-)", text, maxsplit=1)
+        try:
+            self.options, _ = _OPTIONS.parse_known_args(shlex.split("".join(options)))
+        except ValueError:
+            self.options = _OPTIONS.parse_args([])
+        self.is_editable = not requirement and bool(self.options.editable)
+        if self.is_editable:
+            requirement = self.options.editable[0]
+        requirement, *marker = re.split(r" ?; " if "://" in requirement else " ?; ?", requirement, maxsplit=1)
+        self.marker = "".join(marker)
+        named = _NAMED.fullmatch(requirement)
+        if named and (named["url"] or not (self.is_editable or _ARCHIVE.search(named["name"]))):
+            name, self.extras, self.source = named["name"], named["extras"] or "", named["url"] or ""
+        else:
+            self.source = _EXTRAS.sub("", requirement)
+            name, self.extras = _name_in(self.source), requirement.removeprefix(self.source)
+        self.name = re.sub(r"[-_.]+", "-", name).lower()
+        """The package's normalized name, or "" for a line of options. For a URL or a path, it is a guess."""
+
+    @property
+    def locations(self) -> list[str]:
+        """The URLs and paths that pip reads for this line."""
+        options = self.options
+        indexes = [*options.find_links, *options.index_url, *options.extra_index_url]
+        return [*filter(None, [self.source, *indexes, *options.constraint])]
+
+
+def _name_in(source: str) -> str:
+    """Return the name of the package at a URL or path: by its `egg`, or else by its file or folder."""
+    if egg := re.search(r"[#&]egg=([\w.-]+)", source):
+        return egg[1]
+    path = re.sub(r"^[\w+]+://[^/]*|[?#].*", "", source)
+    last = path.partition("@")[0].rstrip("/").rpartition("/")[2]
+    return re.sub(r"-\d.*", "", last) if _ARCHIVE.search(last) else last.removesuffix(".git")
 
 
 def read_requirements(file: Path) -> list[str]:
-    """Return the lines of a requirements file and of those that it includes, without comments.
+    """Return a release's requirements: the lines of a file and of those that it includes, without comments.
 
-    Raises InvalidArgumentError. Errors do not quote a line, because it may contain a password.
+    Logs which lines are left out. Raises InvalidArgumentError. Errors do not quote a line, because it may
+    contain a password.
     """
-    return [*_lines_of(file, set())]
+    lines = [*_lines_of(file, set())]
+    if own := [line.source for line in lines if _is_project(line)]:
+        log.info(
+            "Left out of the requirements: %s. The release contains the project's code. Its dependencies are "
+            "installed only if the file lists them.",
+            ", ".join(own),
+        )
+    requirements = [line.text for line in lines if not _is_project(line)]
+    log_group_packages(requirements)
+    return without_group_packages(requirements)
 
 
-def _lines_of(file: Path, seen: set[Path]) -> Iterator[str]:
+def without_group_packages(requirements: Iterable[str]) -> list[str]:
+    """Return requirements that do not choose a version of Ray or ray_sched."""
+    return [*filter(None, map(_without_group_version, map(PipLine, requirements)))]
+
+
+def log_group_packages(requirements: Iterable[str]) -> None:
+    """Log what `without_group_packages` leaves out."""
+    names = {line.name for line in map(PipLine, requirements) if _without_group_version(line) != line.text}
+    if names:
+        log.info(
+            "Left out of the requirements: %s. The group decides the versions of Ray and ray_sched.",
+            ", ".join(sorted(names)),
+        )
+
+
+def _without_group_version(line: PipLine) -> str:
+    """Return the line, or what remains of one for Ray or ray_sched.
+
+    `ray[serve]==2.53` becomes `ray[serve]`, which installs only further packages. A file with hashes lists
+    these itself.
+    """
+    if line.name not in _OF_GROUP:
+        return line.text
+    if not line.extras or line.options.hash:
+        return ""
+    return line.name + line.extras + (f" ; {line.marker}" if line.marker else "")
+
+
+def package_names(requirements: Iterable[str]) -> list[str]:
+    """Return the sorted names of the packages that requirements add to a release."""
+    return sorted({PipLine(each).name for each in requirements} - {"", *_OF_GROUP})
+
+
+def local_path(location: str) -> str | None:
+    """Return the path that pip opens on this machine, or None for a remote URL."""
+    location = _VARIABLE.sub(lambda found: os.environ.get(found[1]) or found[0], location)
+    if location.startswith("file:"):
+        return unquote(urlsplit(location).path)
+    return None if "://" in location else os.path.expanduser(location)
+
+
+def _is_project(line: PipLine) -> bool:
+    """Return whether a line installs the project's own code, as `uv export` writes it."""
+    is_relative = bool(line.source) and not _ABSOLUTE.match(line.source)
+    return is_relative and (line.is_editable or os.path.normpath(line.source.removeprefix("file:")) == ".")
+
+
+def _lines_of(file: Path, seen: set[Path]) -> Iterator[PipLine]:
     if file.resolve() in seen:
         return
     seen.add(file.resolve())
-    for number, line in _joined_lines(_text_of(file)):
-        for pattern, advice in _UNSUPPORTED.items():
-            if re.match(pattern, line):
-                raise InvalidArgumentError(f"{file}, line {number}: {advice}")
-        if included := _INCLUDE.fullmatch(line):
-            yield from _lines_of(file.parent / included[1].strip("'\""), seen)
+    for number, text in _joined_lines(_text_of(file)):
+        line = PipLine(text)
+        included = line.options.requirement
+        if included and (path := local_path(included[0])) is not None:
+            yield from _lines_of(file.parent / path, seen)
+        elif problem := _problem_of(line):
+            raise InvalidArgumentError(f"{file}, line {number}: {problem}")
         else:
             yield line
+
+
+def _problem_of(line: PipLine) -> str:
+    """Return why a line cannot be sent to other machines, and what to do instead; or ""."""
+    if any(map(_has_secret, _CREDENTIALS.finditer(line.text))):
+        return (
+            "Ray would log the password or token in this URL; write ${NAME} instead, and set it on the nodes"
+        )
+    if not all(map(_ABSOLUTE.match, line.options.constraint)):
+        return (
+            "constraints with a relative path do not exist on the executors' machines; use a URL, or pin the "
+            "versions in this file, for example with pip-compile"
+        )
+    if not all(map(_ABSOLUTE.match, line.locations)) and not _is_project(line) and line.name not in _OF_GROUP:
+        return (
+            "a relative path does not exist on the executors' machines; use a URL, or an absolute path that "
+            "all nodes have"
+        )
+    return ""
+
+
+def _has_secret(url: re.Match[str]) -> bool:
+    """Return whether a URL has a literal secret. Without a real password, the user name may be a token."""
+    secret = url["password"] or ""
+    if secret in _PLACEHOLDERS and url["scheme"] != "ssh":
+        secret = url["user"]
+    return secret not in _PLACEHOLDERS and not _VARIABLE.search(secret)
 
 
 def _text_of(file: Path) -> str:
     if file.suffix == ".toml" or file.name in ("uv.lock", "poetry.lock", "Pipfile.lock"):
         raise InvalidArgumentError(f"{file} is not in pip's requirements format: export it to that format")
     try:
-        return file.read_text("utf-8-sig")
-    except UnicodeDecodeError:
-        raise InvalidArgumentError(f"the requirements file {file} is not valid UTF-8") from None
+        return _decoded(file.read_bytes())
+    except (UnicodeError, LookupError):
+        raise InvalidArgumentError(
+            f"the requirements file {file} cannot be decoded: save it as UTF-8"
+        ) from None
     except OSError as error:
         raise InvalidArgumentError(f"the requirements file {file} cannot be read: {error.strerror}") from None
+
+
+def _decoded(data: bytes) -> str:
+    for mark, encoding in _BYTE_ORDER_MARKS.items():
+        if data.startswith(mark):
+            return data.decode(encoding)
+    if declared := _DECLARED_ENCODING.match(data):
+        return data.decode(declared[1].decode())
+    if b"\0" in data:
+        raise UnicodeError("UTF-16 or UTF-32 without a byte order mark")
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data.decode(locale.getpreferredencoding(do_setlocale=False))
 
 
 def _joined_lines(text: str) -> Iterator[tuple[int, str]]:
     """Yield each non-empty line with its continuation lines, and the number of the last of them."""
     joined = ""
-    for number, line in enumerate([*text.splitlines(), ""], 1):
-        content = _COMMENT.sub("", line)
-        joined += content.removesuffix("\\")
-        if not content.endswith("\\"):
-            if joined.strip():
-                yield number, " ".join(joined.split())
-            joined = ""
+    lines = ["" if line.lstrip().startswith("#") else line for line in text.splitlines()]
+    for number, line in enumerate([*lines, ""], 1):
+        if line.endswith("\\"):
+            joined += line.strip("\\")
+            continue
+        if content := _COMMENT.sub("", joined + line).strip():
+            yield number, _QUOTED_OR_SPACE.sub(lambda found: found[1] or " ", content)
+        joined = ""

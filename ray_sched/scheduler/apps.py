@@ -17,6 +17,7 @@ A *release* is one deployed version of an app.
 
 from __future__ import annotations
 
+import functools
 import logging
 import re
 import threading
@@ -26,6 +27,7 @@ from typing import Final
 
 from ray_sched.cluster import actor_runtime
 from ray_sched.cluster.messages import ReleaseSupply, WantedRelease
+from ray_sched.code.requirements import package_names
 from ray_sched.config import Config
 from ray_sched.core.catalog import releases
 from ray_sched.core.catalog.releases import DRAINING, SERVING, STARTING, ReleaseTable, kind_of
@@ -181,6 +183,7 @@ class Apps:
         for release in shown:
             supply = self._supply.get(kind_of(release), ReleaseSupply())
             release.settings.env.update(dict.fromkeys(release.settings.env, ""))
+            release.packages.extend(_package_names(*release.settings.requirements))
             release.settings.ClearField("requirements")
             release.executors = supply.ready
             release.error = release.error or supply.error
@@ -324,6 +327,12 @@ class Apps:
             dropped = {each.name for _, each in table.functions(DRAINING)} - serving.keys()
             self._functions.serve(serving, dropped)
             self._published = table
+
+
+@functools.lru_cache(maxsize=256)
+def _package_names(*requirements: str) -> list[str]:
+    """Cached, because clients poll the releases, and a lock file has thousands of hashes."""
+    return package_names(requirements)
 
 
 def _executors_of(release: AppRelease, least: int, most: int | None) -> WantedRelease:

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-import hashlib
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 import ray
+from ray.runtime_env import RuntimeEnv
 
+import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.cluster.app_packages import failure_text, with_requirements
-from ray_sched.code.requirements import read_requirements
 from ray_sched.config import KindConfig
 from ray_sched.errors import BadMessageError, DeployError, InvalidArgumentError
 from ray_sched.wire.apps_pb2 import AppReleases
-from tests.apps.shop import CAPACITY
+from tests.apps.shop import CAPACITY, Project, RunningGroup
+from tests.commands import PATIENCE_S
 from tests.waiting import eventually
-from tests.wheels import write_wheel
+from tests.wheels import hash_option, package_index, write_wheel
 
 APP = """
 import sys, ray_sched
@@ -30,36 +31,6 @@ def flavoured():
 """
 
 
-def test_a_file_becomes_lines_that_need_no_other_file(tmp_path: Path) -> None:
-    others = [
-        "b @ https://host/b.whl#sha256=1",
-        "git+https://host/c",
-        "-f /wheels",
-        "-i https://me:${TOKEN}@host:8/a",
-        "zope.interface",
-    ]
-    (tmp_path / "more").mkdir()
-    (tmp_path / "more/base.txt").write_text("\n".join(["--requirement=../all.txt", *others]))
-    (tmp_path / "all.txt").write_text("# top\na==1 \\\n    --hash=sha256:0  # why\n\n-r more/base.txt\n")
-    assert read_requirements(tmp_path / "all.txt") == ["a==1 --hash=sha256:0", *others]
-
-
-@pytest.mark.parametrize(
-    ("line", "words"),
-    [
-        ("-e .", "line 2: a relative path"),
-        ("vendor/a-1-py3-none-any.whl", "line 2: a relative path"),
-        ("--index-url https://me:secret@host/simple", "line 2: Ray would log the password"),
-        ("-c pins.txt", "line 2: constraints"),
-        ("-r missing.txt", "missing.txt cannot be read"),
-    ],
-)
-def test_lines_that_cannot_work_on_another_machine_are_refused(tmp_path: Path, line: str, words: str) -> None:
-    (tmp_path / "all.txt").write_text(f"a\n{line}")
-    with pytest.raises(InvalidArgumentError, match=words):
-        read_requirements(tmp_path / "all.txt")
-
-
 @pytest.mark.parametrize("given", [{"pip": ["a"]}, {"pip": {"packages": ["a"]}}, {"uv": ["a"]}])
 def test_requirements_extend_those_of_the_kind_within_our_bounds(given: dict[str, Any]) -> None:
     kind = KindConfig(runtime_env={**given, "env_vars": {"N": "1"}})
@@ -67,9 +38,15 @@ def test_requirements_extend_those_of_the_kind_within_our_bounds(given: dict[str
     (installer,) = given
     packages = environment[installer]["packages"]
     assert packages[:2] == ["a", "b"] and f"ray=={ray.__version__}" in packages
+    assert f"ray-sched=={ray_sched.__version__}" in packages
     assert any(each.startswith("pydantic") for each in packages)
     assert (environment["env_vars"], environment["config"]) == ({"N": "1"}, {"setup_timeout_seconds": 9001})
-    assert with_requirements(kind, [], 1) is kind
+    assert with_requirements(kind, [], 1) is with_requirements(kind, ["ray==1", "ray_sched==0.1"], 1) is kind
+
+
+def test_ray_accepts_a_remote_requirements_file() -> None:
+    environment = with_requirements(KindConfig(), ["-r https://host.invalid/all.txt"], 1).runtime_env
+    assert RuntimeEnv(**environment).pip_uri()
 
 
 def test_a_kind_with_another_python_takes_no_requirements() -> None:
@@ -94,31 +71,56 @@ def test_a_group_that_would_ignore_requirements_gets_no_release(
         client.deploy("tasty", folder=tmp_path, requirements="all.txt")
 
 
+@pytest.mark.slow
+@pytest.mark.cluster
+def test_a_deployment_says_what_it_leaves_out_or_drops_and_needs_its_wheel_folder(
+    group: RunningGroup, client: Client, tmp_path: Path
+) -> None:
+    project, wheels = Project(tmp_path / "project", group.host), tmp_path / "wheels"
+    deploy = "deploy", "tasty", "--requirements", "all.txt"
+
+    def messages(*arguments: str) -> str:
+        with project.start_command(*arguments) as process:
+            _, errors = process.communicate(timeout=PATIENCE_S)
+        assert process.returncode == 0, errors
+        return errors
+
+    with package_index(write_wheel(tmp_path, "flavour", "1")) as index:
+        lines = f"-i {index.url()}\n-f {wheels}\nflavour\nray==2.0\nray-sched==0.1"
+        project.write({"tasty.py": APP, "all.txt": lines})
+        assert f"--find-links {wheels} does not exist on" in project.failure(*deploy)
+        assert not index.requests
+        wheels.mkdir()
+        write_wheel(wheels, "flavour", "2")
+        assert messages(*deploy).count("Left out of the requirements: ray, ray-sched.") == 1
+    assert client.function("flavoured")().result()[0] == "2"
+    assert "drops these packages of release 2: flavour. To keep them" in messages("deploy", "tasty")
+
+
 @pytest.mark.nightly
 @pytest.mark.cluster
-@pytest.mark.timeout(1200)  # Ray copies the whole environment for each attempt
 def test_a_full_group_stops_an_old_executor_only_after_the_installation(
     client: Client, tmp_path: Path
 ) -> None:
     (tmp_path / "tasty.py").write_text(APP)
     wheel = write_wheel(tmp_path, "flavour", "1")
-    (tmp_path / "all.txt").write_text(
-        f"{wheel} --hash=sha256:{hashlib.sha256(wheel.read_bytes()).hexdigest()}"
-    )
     client.deploy("tasty", folder=tmp_path, executors=(CAPACITY, CAPACITY))
 
     def executors() -> int:
         return sum(each.executors for each in client.apps() if each.app == "tasty")
 
     eventually(lambda: executors() == CAPACITY)
-    with pytest.raises(DeployError, match="raise --timeout-s"):
-        client.deploy("tasty", folder=tmp_path, requirements="all.txt", timeout_s=2)
-    assert executors() == CAPACITY
+    with package_index(wheel) as index:
+        (tmp_path / "all.txt").write_text(f"-i {index.url()}\nflavour==1 {hash_option(wheel)}")
+        index.is_answering.clear()
+        with pytest.raises(DeployError, match="raise --timeout-s"):
+            client.deploy("tasty", folder=tmp_path, requirements="all.txt", timeout_s=2)
+        assert executors() == CAPACITY
 
-    client.deploy("tasty", folder=tmp_path, requirements="all.txt", draft=True)
+        index.is_answering.set()
+        client.deploy("tasty", folder=tmp_path, requirements="all.txt", draft=True)
     version, prefix = client.function("flavoured")().result()
     assert version == "1" and prefix != sys.prefix
     assert not any(each.settings.requirements for each in client.release_messages())
-    wheel.unlink()
-    client.deploy("tasty", folder=tmp_path, requirements="all.txt", draft=True)
+    client.deploy("tasty", folder=tmp_path, requirements="all.txt", draft=True)  # without the index
     assert client.function("flavoured")().result() == (version, prefix)

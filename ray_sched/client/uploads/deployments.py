@@ -264,8 +264,10 @@ class Deployments(Jobs):
 
     def _release_of(self, request: AppRequest) -> Release:
         """Send a request that makes a release, and wait until that serves."""
-        before = _functions_of(request.name, self._ask_patiently(AppRequest(name=request.name)))
+        earlier = self._ask_patiently(AppRequest(name=request.name))
+        before = _functions_of(request.name, earlier)
         found, note = self._ask_patiently(request), ""
+        _warn_of_packages(earlier, found, request.id)
         while True:
             release = next((each for each in found if each.request == request.id), None)
             if release is None:
@@ -315,6 +317,20 @@ class Deployments(Jobs):
     def _reply_to(self, request: AppRequest, timeout_s: float) -> AppReleases:
         self.peer.require(Feature.APPS)
         return JobRequests(lambda: self.router.primary().connection, timeout_s).apps(request)
+
+
+def _warn_of_packages(earlier: Iterable[AppRelease], found: Iterable[AppRelease], request_id: str) -> None:
+    """Log the packages that the live release has, and that the release of this request lacks."""
+    live = next((each for each in earlier if each.state == releases.SERVING), None)
+    new = next((each for each in found if each.request == request_id), None)
+    if live and new and (dropped := sorted({*live.packages} - {*new.packages})):
+        advice = (
+            "" if new.packages or new.copy_of else " To keep them, pass --requirements to every deployment."
+        )
+        log.warning(
+            "Warning: release %d drops these packages of release %d: %s.%s",
+            new.number, live.number, ", ".join(dropped), advice,
+        )  # fmt: skip
 
 
 def _report_databases(release: AppRelease) -> None:

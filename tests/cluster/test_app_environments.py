@@ -1,0 +1,137 @@
+"""Requirements are installed by the real pip, from folders and from indexes on loopback."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+import ray
+
+import ray_sched
+from ray_sched.cluster import app_environments
+from ray_sched.cluster.app_environments import KEPT, AppEnvironment
+from ray_sched.cluster.app_packages import with_requirements
+from ray_sched.code.requirements import read_requirements
+from ray_sched.config import KindConfig
+from ray_sched.errors import DeployError
+from tests.waiting import eventually
+from tests.wheels import hash_option, package_index, write_wheel
+
+pytestmark = pytest.mark.slow
+
+PROJECT = """
+[project]
+name = "shop"
+version = "1"
+requires-python = ">=3.10"
+dependencies = ["flavour", "ray-sched"]
+
+[build-system]
+requires = ["setuptools"]
+build-backend = "setuptools.build_meta"
+"""
+
+
+@pytest.fixture(autouse=True)
+def no_other_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in [name for name in os.environ if name.startswith(("PIP_", "UV_"))]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)
+    monkeypatch.setenv("PIP_INDEX_URL", tmp_path.as_uri())
+    monkeypatch.setenv("PIP_NO_CACHE_DIR", "1")
+    monkeypatch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path / "state"))
+
+
+def environment_of(lines: Sequence[str], **of_kind: object) -> AppEnvironment:
+    return AppEnvironment("group", with_requirements(KindConfig(runtime_env=of_kind), lines, 1).runtime_env)
+
+
+def value_in(environment: AppEnvironment, modules: str, expression: str) -> str:
+    environment.build()
+    command = [environment.folder / "bin/python", "-I", "-c", f"import {modules}; print({expression})"]
+    return subprocess.check_output(command, text=True).strip()
+
+
+def test_the_file_of_uv_export_installs_only_what_the_group_lacks(tmp_path: Path) -> None:
+    wheels = [write_wheel(tmp_path, "flavour", "1"), write_wheel(tmp_path, "ray", "1")]
+    wheels.append(write_wheel(tmp_path, "ray_sched", "0.1", "ray"))
+    (tmp_path / "pyproject.toml").write_text(PROJECT)
+    with package_index(*wheels) as index:
+        export = ["export", "--no-config", "--no-cache", "--python", sys.executable, "-o", "all.txt"]
+        command = [sys.executable, "-m", "uv", *export, "--default-index", index.url()]
+        exported = subprocess.check_output(command, cwd=tmp_path, text=True)
+        assert all(each in exported for each in ("-e .", "ray==1", "ray-sched==0.1", "--hash"))
+        lines = read_requirements(tmp_path / "all.txt")
+        environment = environment_of(lines, env_vars={"PIP_INDEX_URL": index.url()})
+        found = value_in(
+            environment, "flavour, ray, ray_sched", "flavour.VERSION, ray.__file__, ray_sched.__file__"
+        )
+    assert found == f"1 {ray.__file__} {ray_sched.__file__}"
+    assert [each.name for each in environment.folder.rglob("*.dist-info")] == ["flavour-1.dist-info"]
+
+
+def test_hashes_are_checked_on_a_kind_whose_packages_have_none(tmp_path: Path) -> None:
+    flavour, base = write_wheel(tmp_path, "flavour", "1"), write_wheel(tmp_path, "base", "2")
+    of_kind = ["--no-index", f"-f {tmp_path}", "base", "flavour"]
+    environment = environment_of([f"flavour==1 {hash_option(flavour)}"], pip=of_kind)
+    assert value_in(environment, "base, flavour", "base.VERSION, flavour.VERSION") == "2 1"
+    wrong = environment_of([f"flavour==1 {hash_option(base)}"], pip=of_kind)
+    with pytest.raises(DeployError, match="DO NOT MATCH THE HASHES"):
+        wrong.build()
+    assert not wrong.folder.exists()
+
+
+def test_a_dependency_cannot_replace_ray_sched(tmp_path: Path) -> None:
+    write_wheel(tmp_path, "ray_sched", "0.1")
+    write_wheel(tmp_path, "flavour", "1", "ray-sched==0.1")
+    with pytest.raises(DeployError, match="ResolutionImpossible"):
+        environment_of(["--no-index", f"-f {tmp_path}", "flavour"]).build()
+
+
+def test_a_package_of_the_release_hides_that_of_the_group(tmp_path: Path) -> None:
+    environment = environment_of([str(write_wheel(tmp_path, "hypothesis", "0.1"))])
+    assert value_in(environment, "hypothesis", "hypothesis.VERSION") == "0.1"
+    subprocess.run([sys.executable, "-c", "import hypothesis.errors"], check=True)
+
+
+@pytest.mark.parametrize(("written", "sent"), [("${TOKEN}", ""), ("${TOKEN}:x-oauth-basic", "x-oauth-basic")])
+def test_a_token_in_a_variable_reaches_the_index_but_not_rays_log(
+    tmp_path: Path, written: str, sent: str
+) -> None:
+    """Ray logs the options, and the output of this command."""
+    with package_index(write_wheel(tmp_path, "flavour", "1")) as index:
+        file = tmp_path / "all.txt"
+        file.write_text(f"-i {index.url(written + '@')}\nflavour")
+        options = with_requirements(KindConfig(), read_requirements(file), 1).runtime_env["pip"]
+        file.write_text("\n".join(options["packages"]))
+        command = [
+            sys.executable,
+            "-m",
+            "pip",
+            "install",
+            "--dry-run",
+            "-r",
+            file,
+            *options["pip_install_options"],
+        ]
+        output = subprocess.check_output(
+            command, env={**os.environ, "TOKEN": "made-up"}, stderr=subprocess.STDOUT
+        )
+    assert f"made-up:{sent}" in index.requests
+    assert "made-up" not in f"{options} {output!r}"
+
+
+def test_only_the_used_and_the_latest_environments_are_kept() -> None:
+    used, oldest, used_again, *others = (environment_of([f"a=={n}"]) for n in range(KEPT + 2))
+    for age, each in enumerate((used, used_again, oldest, *others)):
+        each.folder.mkdir(parents=True)
+        (each.folder / "built").touch()
+        os.utime(each.folder / "built", (age, age))
+    used_again.note_use()
+    app_environments.remove_unused("group", [used])
+    eventually(lambda: not oldest.folder.exists())
+    assert all(each.is_built for each in (used, used_again, *others))
