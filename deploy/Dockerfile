@@ -10,6 +10,8 @@ COPY pyproject.toml README.md LICENSE install/
 COPY ray_sched install/ray_sched
 RUN pip install --no-cache-dir --no-deps --no-build-isolation ./install
 COPY deploy/group.yaml deploy/healthy.py ./
+# Without a cluster file in its home folder, a Ray head node asks the clouds' metadata services where it runs.
+COPY deploy/ray_bootstrap_config.yaml ./
 USER ray
 VOLUME /store
 # Short enough for the 10 s that Docker waits by default. compose.yaml and kuberay.yaml allow more.

@@ -44,6 +44,8 @@ spec:
               - {name: RAY_process_group_cleanup_enabled, value: "1"}
               - {name: RAY_ROTATION_MAX_BYTES, value: "50000000"}
               - {name: RAY_ROTATION_BACKUP_COUNT, value: "1"}
+              - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
+              - {name: RAY_USAGE_STATS_REPORT_URL, value: none}  # or Ray reports that statistics are off
               # This requires access keys, which are in the secret ray-sched-keys.
               # - {name: RAY_SCHED_SECURITY_CURVE, value: /keys}
               # These two expose the HTTP API and the web page to other pods, with a token that survives restarts.

@@ -30,6 +30,9 @@ WITHOUT_UV: Final = {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
 That fails in a subfolder of the project, and in a large folder.
 """
 
+NO_USAGE_REPORTS: Final = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_USAGE_STATS_REPORT_URL": "none"}
+"""A head node would still report once that its statistics are disabled. It cannot without a valid URL."""
+
 SYSTEM_RESOLVER: Final = {"GRPC_DNS_RESOLVER": "native"}
 """gRPC's own resolver asks the name server for `LOCALHOST`. If that server is silent, Ray never connects."""
 
@@ -46,6 +49,7 @@ _CONTROL_ACTORS: Final = 7
 EVERY_NODE: Final = {
     **TOKEN,
     **WITHOUT_UV,
+    **NO_USAGE_REPORTS,
     # With Ray's default of 15, calls on a busy machine are a third slower.
     "RAY_worker_niceness": "0",
     # A node often connects to its object store before that listens. By default it tries again after 1 s.
@@ -77,7 +81,6 @@ OWN_CLUSTER: Final = {
     # By default Ray starts a worker for each core, and `ray.init` waits for them. See `for_own_cluster`.
     "RAY_prestart_worker_first_driver": "0",
     _IN_ADVANCE: "0",
-    "RAY_USAGE_STATS_ENABLED": "0",
     # With a limit, Ray's control store allocates all these requests in advance.
     "RAY_gcs_max_active_rpcs_per_handler": "-1",
 }

@@ -105,7 +105,6 @@ class Kubernetes:
                 "RAY_CLUSTER_NAME": self._name,
                 "RAY_ADDRESS": f"{head}:6379",
                 "RAY_PORT": "6379",
-                "RAY_USAGE_STATS_ENABLED": "0",
                 "KUBERNETES_SERVICE_HOST": "127.0.0.1",  # every container has this variable
                 **env,
             },

@@ -1,0 +1,2 @@
+# An empty cluster file for the image: see the Dockerfile.
+{}
