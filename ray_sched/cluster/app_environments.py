@@ -70,6 +70,7 @@ class AppEnvironment:
             except (DeployError, OSError):
                 shutil.rmtree(self.folder, ignore_errors=True)
                 raise
+            os.sync()  # after a power failure, the mark must not exist without the packages
             (self.folder / _BUILT).touch()
 
     def note_use(self) -> None:

@@ -10,6 +10,7 @@ A group with its own Ray cluster runs pip itself: see `app_environments.py`.
 from __future__ import annotations
 
 import importlib
+import logging
 import math
 import os
 import re
@@ -31,6 +32,8 @@ from ray_sched.code.requirements import PipLine, local_path, without_group_packa
 from ray_sched.config import Config, KindConfig
 from ray_sched.errors import DeployError, InvalidArgumentError
 
+log = logging.getLogger(__name__)
+
 _OTHER_PYTHON: Final = ("conda", "container", "image_uri", "py_executable")
 """The fields of a `runtime_env` with which an executor would not see the packages."""
 _PIP_OPTIONS: Final = ("--disable-pip-version-check",)
@@ -48,6 +51,7 @@ _MIN_TIMEOUT_S: Final = 3600
 Ray's own timeout leaves a half-built environment. So pip continues after a deployment's timeout.
 """
 _MAX_TIMEOUT_S: Final = (2**31 - 1) // 1000
+"""`subprocess` counts milliseconds in 32 bits."""
 _RETRY_S: Final = 30.0
 _ERROR_LINES: Final = 25
 
@@ -166,6 +170,8 @@ class Installation:
                 self._install()
             except Exception as error:  # whatever it is, the release has to show it
                 self.error = failure_text(error)
+                if not self._cancelled.is_set():
+                    log.warning("a release failed to start: %s", self.error)
                 self._cancelled.wait(_RETRY_S)
             else:
                 self.has_succeeded = True

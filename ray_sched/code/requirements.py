@@ -33,6 +33,7 @@ _BYTE_ORDER_MARKS: Final = {
     codecs.BOM_UTF16_BE: "utf-16",
 }
 _DECLARED_ENCODING: Final = re.compile(rb"(?:.*\n)??#.*?coding[:=][ \t]*([-\w.]+)")
+"""A comment in one of the first two lines, as in PEP 263."""
 _COMMENT: Final = re.compile(r"(^|\s)#.*")
 _QUOTED_OR_SPACE: Final = re.compile(r"""("[^"]*"|'[^']*')|\s+""")
 _VARIABLE: Final = re.compile(r"\$\{([A-Z0-9_]+)\}")
@@ -40,6 +41,7 @@ _NAMED: Final = re.compile(r"(?P<name>\w[\w.-]*) ?(?P<extras>\[[^]]*\])? ?(@ ?(?
 _EXTRAS: Final = re.compile(r"\[[^]]*\]$")
 _ARCHIVE: Final = re.compile(r"\.(whl|zip|tar(\.\w+)?|tgz|tbz|txz)$")
 _ABSOLUTE: Final = re.compile(r"(file:)?(/|~|\$\{)|(?!file:)[a-z][\w+.-]+:", re.IGNORECASE)
+"""The beginning of an absolute path, of a variable, or of a remote URL."""
 _CREDENTIALS: Final = re.compile(r"(?P<scheme>\w+)://(?P<user>[^/\s:]*)(:(?P<password>[^/\s]*))?@")
 _PLACEHOLDERS: Final = ("", "x-oauth-basic", "oauth2accesstoken", "VssSessionToken", "__token__", "git")
 """Fixed words that hosts expect as the user name or the password. They are no secrets."""
@@ -105,8 +107,12 @@ def _name_in(source: str) -> str:
     if egg := re.search(r"[#&]egg=([\w.-]+)", source):
         return egg[1]
     path = re.sub(r"^[\w+]+://[^/]*|[?#].*", "", source)
+    if subdirectory := re.search(r"[#&]subdirectory=([^&]+)", source):
+        path = subdirectory[1]
     last = path.partition("@")[0].rstrip("/").rpartition("/")[2]
-    return re.sub(r"-\d.*", "", last) if _ARCHIVE.search(last) else last.removesuffix(".git")
+    if last.endswith(".whl"):
+        return last.partition("-")[0]
+    return last.rsplit("-", 1)[0] if _ARCHIVE.search(last) else last.removesuffix(".git")
 
 
 def read_requirements(file: Path) -> list[str]:

@@ -12,6 +12,7 @@ import ray_sched
 from ray_sched.cluster.launch import running_groups
 from tests.apps.shop import running_group
 from tests.commands import PATIENCE_S
+from tests.waiting import eventually
 from tests.wheels import write_wheel
 
 
@@ -31,6 +32,8 @@ def test_an_app_that_pins_ray_serves_after_an_upgrade_and_restarts_without_an_in
     monkeypatch.setenv("WHEELS", str(tmp_path))
     with running_group(ip, tmp_path) as group:
         check_job()
+        log, note = running_groups.log_file(ip), "Left out of the requirements: ray, ray-sched."
+        eventually(lambda: log.read_text().count(note) == 1, details=log.read_text)
         deleted_by_down = Path(running_groups.only().folder)
         assert not [*deleted_by_down.rglob("site-packages")]
         group.down()

@@ -44,6 +44,12 @@ def test_requirements_extend_those_of_the_kind_within_our_bounds(given: dict[str
     assert with_requirements(kind, [], 1) is with_requirements(kind, ["ray==1", "ray_sched==0.1"], 1) is kind
 
 
+@pytest.mark.parametrize(("other", "is_allowed"), [("b @ git+https://host/b@1", True), ("b==1", False)])
+def test_only_a_repository_may_lack_a_hash_in_a_file_with_hashes(other: str, is_allowed: bool) -> None:
+    environment = with_requirements(KindConfig(), ["a==1 --hash=sha256:0", other], 1).runtime_env
+    assert ("--no-require-hashes" in environment["pip"]["packages"]) == is_allowed
+
+
 def test_ray_accepts_a_remote_requirements_file() -> None:
     environment = with_requirements(KindConfig(), ["-r https://host.invalid/all.txt"], 1).runtime_env
     assert RuntimeEnv(**environment).pip_uri()

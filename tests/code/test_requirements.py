@@ -58,6 +58,8 @@ def test_a_file_becomes_lines_that_need_no_other_file(
         "-r https://host/all.txt",
         "--only-binary :all:",
         "ray-tools==1",
+        "https://host/ray-3d-1.0.tar.gz",
+        "git+https://host/ray.git#subdirectory=tools",
         "ray[serve]",
     ],
 )
