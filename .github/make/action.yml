@@ -27,5 +27,5 @@ runs:
         chmod o+x "$HOME"  # some tests read the clone as another user, or from a user namespace
         sudo git config --global --add safe.directory "$PWD"
         sudo apt-get update -q
-        sudo apt-get install -qy bubblewrap debian-archive-keyring iproute2 mariadb-server-core mmdebstrap nginx-light postgresql rsync
+        sudo apt-get install -qy bubblewrap debian-archive-keyring iproute2 mariadb-server-core memcached mmdebstrap nginx-light postgresql rsync
         sudo env CI=true "PATH=$PATH" make ${{ inputs.target }}

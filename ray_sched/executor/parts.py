@@ -295,6 +295,12 @@ class Components:
         self.events.add(event)
         self.receiver.wake()
 
+    def share_thread_settings(self) -> None:
+        """Give the other threads the settings that a `setup` has just made in this one."""
+        self.thread_settings.capture()
+        self.loop.prepare_again()
+        self.call_threads.clear()
+
     def renew_files(self) -> None:
         """Make the runtime folder again if it was removed, with the files that the next process needs."""
         with contextlib.suppress(OSError):  # the next call tries again

@@ -61,10 +61,13 @@ def describe_project() -> bytes | None:
 
 
 def close_connections() -> None:
-    """Close this thread's database connections if the process uses Django. Idle threads would keep them."""
+    """Close this thread's connections to Django's databases and caches, as Django does after a request."""
     if (db := sys.modules.get("django.db")) is not None:
         with contextlib.suppress(Exception):  # Django has no settings, or a connection is broken
             db.connections.close_all()
+    if (cache := sys.modules.get("django.core.cache")) is not None:
+        with contextlib.suppress(Exception):
+            cache.caches.close_all()
 
 
 def _own_backend() -> Any:

@@ -7,6 +7,7 @@
 3. A task is stopped by cancelling it. A task that goes on is abandoned, and so is each stopped thread: see
    `time_limits.py`.
 4. If a stopped task has blocked the loop, the other tasks get their lost time back.
+5. Each call has a context of its own, with copies of the run thread's values: see `thread_settings.py`.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ from ray_sched.core.placement.executor import NO_CALLS
 from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
+from ray_sched.executor.process.asgiref_internals import adopt_locals
+from ray_sched.executor.process.thread_settings import separate_context
 from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.executor.run.call_threads import CallThread, CallThreads
 from ray_sched.executor.run.endings import Endings
@@ -127,34 +130,39 @@ class AsyncCalls:
     def start(self, request: RunRequest, work: Coroutine[Any, Any, Any]) -> None:
         """Start a task. Its result or error ends the request."""
         loop = self._loop.started()
-        caller, context = self._context()
+        context = separate_context()
+        caller = self._set_caller_in(context)
         self.starting += 1
         call = self._add(request, caller, self._limit, thread=0)
 
         def begin() -> None:
+            adopt_locals()
             call.task = loop.create_task(work)
             call.task.add_done_callback(partial(self._on_task_done, call))
             loop.call_soon(self._on_started)
 
         loop.call_soon_threadsafe(begin, context=context)
 
-    def start_in_thread(self, request: RunRequest, work: Callable[[], Any], at_once: int) -> None:
+    def start_in_thread(
+        self, request: RunRequest, work: Callable[[], Any], at_once: int, context: contextvars.Context
+    ) -> None:
         """Like `start`, for a synchronous function. Raises RuntimeError if no thread can start."""
         thread = self._threads.acquire()
         call = self._add(request, _copy_of_caller(), at_once, cast(int, thread.ident))
         call.caller.lend_capacity = partial(self._waiting, call)
-        thread.submit(partial(contextvars.copy_context().run, self._run_in_thread, call, work, thread))
+        thread.submit(partial(context.run, self._run_in_thread, call, work, thread))
         if self._load.required_depth:
             self._on_change()
 
     def wait_for(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine for a function that cannot go on without its result. The caller has no lock."""
+        context = contextvars.copy_context()  # the coroutine is a part of the same call
         with self._lock:
             loop = self._loop.started()
-            self.awaited[threading.get_ident()], context = self._context()
+            self.awaited[threading.get_ident()] = self._set_caller_in(context)
         with nesting.waiting():
             try:
-                return context.run(lambda: asyncio.run_coroutine_threadsafe(work, loop)).result()
+                return context.run(asyncio.run_coroutine_threadsafe, _with_locals(work), loop).result()
             finally:
                 del self.awaited[threading.get_ident()]
 
@@ -240,12 +248,11 @@ class AsyncCalls:
         full = [depth + 1 for depth, shares in self._shares.items() if shares >= WHOLE]
         self._load.require_depth(self, max(full, default=0))
 
-    def _context(self) -> tuple[nesting.Caller, contextvars.Context]:
-        """Return the caller and the context for a task of the present function."""
+    def _set_caller_in(self, context: contextvars.Context) -> nesting.Caller:
+        """Give a context the caller for a task of the present function, and return that caller."""
         caller = _copy_of_caller(lend_capacity=self._refuse_blocking, is_async=True)
-        context = contextvars.copy_context()
         context.run(nesting.caller.set, caller)
-        return caller, context
+        return caller
 
     def _refuse_blocking(self) -> AbstractContextManager[None]:
         if self._loop.is_this_thread:
@@ -291,6 +298,7 @@ class AsyncCalls:
     # --- in the thread of a call ---
 
     def _run_in_thread(self, call: AsyncCall, work: Callable[[], Any], thread: CallThread) -> None:
+        adopt_locals()
         nesting.caller.set(call.caller)
         with nesting.lending(call.caller):
             result = _result_of(call, work)
@@ -328,6 +336,11 @@ class AsyncCalls:
 def _copy_of_caller(**changes: Any) -> nesting.Caller:
     """Return a copy of the present caller. The run thread uses the original for its next call."""
     return replace(nesting.current() or nesting.Caller(0, nullcontext), **changes)
+
+
+async def _with_locals(work: Coroutine[Any, Any, Any]) -> Any:
+    adopt_locals()
+    return await work
 
 
 def _result_of(call: AsyncCall, work: Callable[[], Any]) -> Any:

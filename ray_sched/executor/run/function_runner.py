@@ -116,7 +116,8 @@ class FunctionRunner:
         if header.traceparent and not _runs_in_loop(request, function):
             work = partial(_in_span, request, work)
         if (header.threads or self.deployed_threads) and (threads := self.threads_of(request, function)) > 1:
-            return self._start_in_thread(request, work, threads)
+            failed = self._set_up(function)
+            return failed if failed or running.is_abandoned else self._start_in_thread(request, work, threads)
         return self.run_unlocked(request, work)
 
     # --- batches. They have their own path, so that a single call does not pay for lists. ---
@@ -219,9 +220,22 @@ class FunctionRunner:
             return 1
         return request.header.threads or self.deployed_threads.get(request.function, 1)
 
+    def _set_up(self, function: Callable[..., Any]) -> Failed | None:
+        """Run a pending `setup` in this thread. In the thread of a call, only that call gets its settings."""
+        if (served := served_of(function)) is None or served.is_set_up:
+            return None
+        with self._parts.unlocked:
+            result = call(lambda _: served.set_up(), None, [])
+        if type(result) is Failed:
+            return result
+        if self._parts.release is not None:
+            self._parts.share_thread_settings()
+        return None
+
     def _start_in_thread(self, request: RunRequest, work: Callable[[], Any], threads: int) -> object:
+        context = self._parts.thread_settings.new_context()
         try:
-            self._parts.async_calls.start_in_thread(request, partial(self._in_thread, work), threads)
+            self._parts.async_calls.start_in_thread(request, partial(self._in_thread, work), threads, context)
         except RuntimeError as error:
             return Failed(RuntimeError(f"{error}: use fewer than threads={threads}, or raise ulimit -u"))
         return STARTED

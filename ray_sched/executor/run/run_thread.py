@@ -171,9 +171,7 @@ class RunThread:
             return nesting.run(caller, load)
         finally:
             self.running.end(setup)
-            self._parts.thread_settings.capture()
-            self._parts.loop.prepare_again()
-            self._parts.call_threads.clear()
+            self._parts.share_thread_settings()
 
     def _count_calls(self, release: LoadedRelease, run: Run) -> bool:
         """Count the calls of an app's executor. If it needs recycling, let it leave and return True."""

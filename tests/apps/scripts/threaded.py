@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import decimal
 import os
 import pathlib
 import re
@@ -15,6 +16,7 @@ THREADS = 4
 barrier = threading.Barrier(THREADS, timeout=90)
 local = threading.local()
 atexit.register(pathlib.Path(f"flushed {os.getpid()}").touch)
+decimal.getcontext().prec = 12
 
 
 @contextlib.contextmanager
@@ -26,7 +28,10 @@ def around():
 @ray_sched.function
 def meet(number):
     print("before", number, end=" ")
+    assert decimal.getcontext().prec == 12
+    decimal.getcontext().prec = 20 + number
     barrier.wait()
+    assert decimal.getcontext().prec == 20 + number
     print("after", number)
     with ThreadPoolExecutor() as pool:
         pool.submit(lambda: alone().result()).result()
