@@ -37,7 +37,10 @@ def _filters(*states: str) -> Callable[[Callable[..., None]], Callable[..., None
         "--error-type", metavar="TYPE", help="Select jobs with this type of error, as `failures` prints it."
     )
     search = click.option(
-        "--search", metavar="TEXT", help="Select jobs with this text in their error or recorded arguments."
+        "--search",
+        metavar="TEXT",
+        help="Select jobs with this id or idempotency key, or with this text in their error or recorded "
+        "arguments.",
     )
     older_than = click.option(
         "--older-than",
@@ -75,7 +78,10 @@ def _for_each(ids: Sequence[str], act: Callable[[str], str]) -> None:
 @keys_option
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each job, with its traceback.")
 def jobs(host: str | None, keys: Path | None, as_json: bool, **filters: Any) -> None:
-    """List jobs, oldest first. Times are local."""
+    """List jobs, oldest first. Times are local.
+
+    `ray-sched why ID` shows the traceback of a job's last failed attempt.
+    """
     from ray_sched.cli import job_lists
 
     with connect_to(host, keys) as client:

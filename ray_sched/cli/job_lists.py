@@ -59,7 +59,8 @@ def _failures_row(each: Failures) -> Sequence[str]:
 
 
 def _one_line(error: str | None) -> str:
-    return " ".join((error or "-").split())[:MAX_ERROR]
+    line = " ".join((error or "-").split())
+    return line if len(line) <= MAX_ERROR else f"{line[: MAX_ERROR - 3]}..."
 
 
 def _schedule_row(each: Schedule) -> Sequence[str]:

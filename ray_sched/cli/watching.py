@@ -159,6 +159,7 @@ class AppOutput:
 
 
 def _error_text(job: jobs_pb2.Job) -> str:
+    error = job.traceback.rstrip() or job.error
     if not job.ended_at:
-        return f"Attempt {job.attempts} of {job.function} failed, and will be retried: {job.error}"
-    return f"Job {job.id} of {job.function} failed:\n{job.traceback.rstrip() or job.error}"
+        return f"Attempt {job.attempts} of {job.function} failed, and will be retried:\n{error}"
+    return f"Job {job.id} of {job.function} failed:\n{error}"

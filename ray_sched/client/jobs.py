@@ -82,9 +82,9 @@ class Job:
     progress: Progress | None = None
     """The latest progress report of a running job. See `current_call`."""
     arguments: str | None = None
-    """A truncated preview of a failed job's arguments, unless `web.arguments` hides them."""
+    """A truncated preview of the arguments if an attempt has failed, unless `web.arguments` hides them."""
     prints: tuple[str, ...] = ()
-    """The last 50 lines of output from a failed job's last attempt."""
+    """The last 50 lines of output from the latest failed attempt."""
 
 
 @dataclass(frozen=True)

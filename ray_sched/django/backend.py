@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from types import ModuleType
@@ -22,7 +23,7 @@ from ray_sched.django.framework import BaseTaskBackend, base, exceptions, task_b
 from ray_sched.django.jobs import UNREACHABLE, TaskJob, check_deployed, is_outage, options_of
 from ray_sched.django.outbox import check_admitted, find_row, has_outbox
 from ray_sched.django.queues import TaskQueues
-from ray_sched.django.results import Note, as_in_project, fail, succeed, task_named
+from ray_sched.django.results import Note, add_error, as_in_project, fail, succeed, task_named
 from ray_sched.django.running import function_of
 from ray_sched.errors import AccessDeniedError, CallCancelledError, ExecutionError
 
@@ -134,6 +135,8 @@ def _result_in_group(id: str) -> Any:
     result = Note.parse(note).result(task, job.id, status, job.attempts, as_in_project(job.started_at))
     if job.ended_at is not None:
         _add_end(result, job, client)
+    elif job.error:
+        add_error(result, _class_path_in(job.error, job.traceback or ""), job.traceback or job.error)
     return result
 
 
@@ -160,3 +163,12 @@ def _class_of(error: BaseException | None, job: Job) -> type[BaseException]:
     if type(error) is ExecutionError and isinstance(named, type) and issubclass(named, BaseException):
         return named
     return ExecutionError if error is None else type(error)
+
+
+def _class_path_in(error: str, traceback: str) -> str:
+    """Return the class of an attempt's error. Until a job ends, only its traceback names the module."""
+    name = re.escape(error.partition(":")[0])
+    found = re.findall(rf"^[ |]*((?:[\w<>]+\.)*{name})(?::|$)", traceback, re.MULTILINE)
+    if not found:  # a crash or a timeout
+        return f"{ExecutionError.__module__}.{ExecutionError.__qualname__}"
+    return str(found[-1]) if "." in found[-1] else f"builtins.{found[-1]}"

@@ -81,9 +81,12 @@ def succeed(result: Any, value: Any, at: datetime | None) -> None:
 
 
 def fail(result: Any, error: type[BaseException], traceback: str, at: datetime | None) -> None:
-    path = f"{error.__module__}.{error.__qualname__}"
-    result.errors.append(base.TaskError(exception_class_path=path, traceback=traceback))
+    add_error(result, f"{error.__module__}.{error.__qualname__}", traceback)
     change(result, status=base.TaskResultStatus.FAILED, finished_at=at)
+
+
+def add_error(result: Any, class_path: str, traceback: str) -> None:
+    result.errors.append(base.TaskError(exception_class_path=class_path, traceback=traceback))
 
 
 def as_in_project(time: datetime | None) -> datetime | None:

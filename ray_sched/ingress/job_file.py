@@ -25,7 +25,7 @@ from ray_sched.core.placement.limits import LimitSettings, Start
 from ray_sched.core.slices import in_slices
 from ray_sched.core.values.idempotency_keys import REMEMBERED_S
 from ray_sched.errors import KvsError
-from ray_sched.ingress.job_search import JobQuery, complete_index, index_rows
+from ray_sched.ingress.job_search import JobQuery, complete_index, index_keys, index_rows
 from ray_sched.kvs import history_table
 from ray_sched.kvs.shared_file import SharedConnection
 from ray_sched.kvs.store_file import PAGE_BYTES, RESERVE_BYTES, open_shared, sync_folder
@@ -138,6 +138,7 @@ class JobFile:
                         for statement in TABLES:
                             self._writer.execute(statement)
                 self._has_index = complete_index(self._writer, self._lister, MIN_FREE_BYTES)
+                index_keys(self._writer, MIN_FREE_BYTES)
                 if self.is_durable:
                     self._log = os.open(f"{self.path}-wal", os.O_RDONLY | os.O_CLOEXEC)
                     os.fdatasync(self._log)  # the process before may have died between a commit and its sync

@@ -2,6 +2,7 @@
 
 The rows of `jobs` are large, and have the preview of the arguments inside a serialized error. So the narrow
 table `job_errors` repeats what a search needs. SQLite scans it without the GIL, while the loop serves calls.
+A search also finds any job by its whole id or idempotency key. A part of these would match by chance.
 
 That table is only an index, and no part of the store's format. Triggers add and remove its rows, even while
 an earlier version has the file. Two columns need Python: `index_rows` fills them in the same commit, and
@@ -43,6 +44,13 @@ _VIEW: Final = (
     f"CREATE TEMP VIEW job_errors AS SELECT {_SHARED}, type_of_error(error) AS error_type, "
     f"searched_text(error, answer) AS text {_WITH_ERRORS}"
 )
+_KEY_INDEX: Final = "CREATE INDEX IF NOT EXISTS jobs_by_any_key ON jobs (key) WHERE key != ''"
+"""`jobs_by_key` lacks the jobs that have released their keys."""
+_NAMED: Final = "number IN (SELECT number FROM jobs WHERE id = ? OR (key = ? AND key != ''))"
+_SEARCHED: Final = (
+    f"(SELECT {_SHARED}, error_type FROM job_errors WHERE instr(text, ?) OR {_NAMED} UNION ALL "
+    f"SELECT {_SHARED}, NULL FROM jobs WHERE {_NAMED} AND is_job AND NOT ({_HAS_ERROR.format('jobs')}))"
+)
 _ESTIMATED_BYTES: Final = f"SELECT total(200 + length(error) + min(length(answer), 1000)) {_WITH_ERRORS}"
 _TITLE: Final = f"substr(function, 1, instr(function || '{GENERATED_MARK}', '{GENERATED_MARK}') - 1)"
 
@@ -75,6 +83,16 @@ def complete_index(writer: SharedConnection, reader: sqlite3.Connection, spare_b
             return True
     reader.execute(_VIEW)
     return False
+
+
+def index_keys(writer: SharedConnection, spare_bytes: int) -> None:
+    """Create the index of idempotency keys, if that leaves `spare_bytes` free. Without it, a search scans."""
+    if writer.execute("SELECT 1 FROM sqlite_master WHERE name = 'jobs_by_any_key'").fetchall():
+        return
+    [(size,)] = writer.execute("SELECT total(20 + length(key)) FROM jobs WHERE key != ''")
+    if writer.free_bytes() >= spare_bytes + 2 * size:
+        with contextlib.suppress(sqlite3.OperationalError), writer.transaction():
+            writer.execute(_KEY_INDEX)
 
 
 def _write_index(writer: SharedConnection, *, exists: bool) -> None:
@@ -117,16 +135,21 @@ class JobQuery:
             (request.ids, f"number IN ({','.join(map(str, numbers))})", []),
             (request.page, f"number {'<' if request.newest_first else '>'} ?", [request.page]),
             (request.error_type, "error_type = ?", [request.error_type]),
-            (request.search, "instr(text, ?)", [request.search.casefold()]),
         ]
         self._conditions = " AND ".join(text for is_set, text, _ in optional if is_set)
         self._parameters = [each for is_set, _, values in optional if is_set for each in values]
 
     def _source(self, state: str) -> tuple[str, list[Any]]:
         """Return the clauses FROM and WHERE for the jobs in one state or in all, and their parameters."""
-        needs_error = state == FAILED or self._request.search or self._request.error_type
-        sql = f"FROM {'job_errors WHERE' if needs_error else 'jobs WHERE is_job AND'} {self._conditions}"
-        return (f"{sql} AND state = ?", [*self._parameters, state]) if state else (sql, self._parameters)
+        parameters = self._parameters
+        if search := self._request.search.strip() or self._request.search:  # "" would be in every text
+            sql = f"FROM {_SEARCHED} WHERE {self._conditions}"
+            parameters = [search.casefold(), *[search] * 4, *parameters]
+        elif state == FAILED or self._request.error_type:
+            sql = f"FROM job_errors WHERE {self._conditions}"
+        else:
+            sql = f"FROM jobs WHERE is_job AND {self._conditions}"
+        return (f"{sql} AND state = ?", [*parameters, state]) if state else (sql, parameters)
 
     def rows(self, reader: sqlite3.Connection, columns: str, most: int) -> sqlite3.Cursor:
         source, parameters = self._source(self._request.state)

@@ -32,7 +32,7 @@ from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError
 from ray_sched.ingress.call_reports import HANDED_OVER, RUNNING, WAITING
 from ray_sched.observe.metrics import GAUGE, METRICS, Sample
 from ray_sched.runtime import spans
-from ray_sched.web import large_bodies, recent_calls
+from ray_sched.web import large_bodies, recent_calls, tokens
 from ray_sched.web.access import HEADERS, HEALTH, Access
 from ray_sched.web.arguments import CallReader
 from ray_sched.web.event_streams import EVENTS, event, event_stream
@@ -189,6 +189,10 @@ class _Pages:
             "next_attempt_at": call.next_attempt_at,
             "progress": call.progress and asdict(call.progress),
         }
+        may_see_code = tokens.current.get() is None
+        if call.is_json and call.state in _OPEN and call.error and may_see_code:
+            job = await asyncio.to_thread(recent_calls.job_of, self._calls.jobs, call)
+            more["traceback"] = job.traceback
         return (
             state
             | {"attempts": call.attempts}

@@ -15,7 +15,7 @@ from typing import Any, Final
 from ray_sched.client.jobs import JobRequests
 from ray_sched.cluster import names
 from ray_sched.core.runs.run_log import ALL, MAX_RETURNED, FinishedRun
-from ray_sched.ingress.call_reports import WAITING, CallReport
+from ray_sched.ingress.call_reports import LAST_FAILURE, WAITING, CallReport
 from ray_sched.runtime.remote_errors import title, without_hashes
 from ray_sched.web.group_view import GroupView
 from ray_sched.wire import jobs_pb2
@@ -40,7 +40,7 @@ def latest(view: GroupView, search: str, name: str, limit: int, state: str = "")
         if state in ("", call.state)
         and name in ("", title(call.name))
         and any(
-            search.lower() in text.lower()
+            search.strip().lower() in text.lower()
             for text in (call.id, title(call.name), call.error, *call.executors)
         )
     ]
@@ -57,9 +57,10 @@ def one(view: GroupView, jobs: JobRequests, call_id: str) -> dict[str, Any] | No
     accounts = view.why(call.id).values()
     events = [event for account in accounts for event in account.events]
     current = [text for account in accounts for text in account.current]
+    current = [text for text in current if not text.startswith(LAST_FAILURE)]  # it has a box of its own
     events += [(time.time(), text) for text in current]
     events.sort(key=itemgetter(0))
-    job = _job_of(jobs, call)
+    job = job_of(jobs, call)
     row = _row(call._replace(sent_at=call.sent_at or job.started_at), runs[call.id], arguments)
     return row | {
         "arguments": row["arguments"] or job.arguments,
@@ -67,15 +68,16 @@ def one(view: GroupView, jobs: JobRequests, call_id: str) -> dict[str, Any] | No
         "prints": view.prints(call.id) or [*job.prints],
         "traceback": job.traceback,
         "can_retry": job.state == "failed",
-        "can_run_now": job.state == WAITING,
+        "can_run_now": job.state == WAITING and bool(call.next_attempt_at),
         "why": [*map(without_hashes, current)] if call.state == WAITING else [],
         "events": [{"time": at, "text": without_hashes(text)} for at, text in events],
     }
 
 
-def _job_of(jobs: JobRequests, call: CallReport) -> jobs_pb2.Job:
-    """Return the row of a job that has ended or waits for a time; an empty one for any other call."""
-    found = jobs.page(jobs_pb2.ListJobs(ids=[call.id])).jobs if call.ended_at or call.next_attempt_at else ()
+def job_of(jobs: JobRequests, call: CallReport) -> jobs_pb2.Job:
+    """Return the row of a job that has ended, or waits for a time or a retry; otherwise an empty one."""
+    has_details = call.ended_at or call.next_attempt_at or call.error
+    found = jobs.page(jobs_pb2.ListJobs(ids=[call.id])).jobs if has_details else ()
     return found[0] if found else jobs_pb2.Job()
 
 

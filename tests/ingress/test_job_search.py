@@ -46,9 +46,22 @@ def found(file: JobFile, unix_s: float = 10.0, **filters: Any) -> str:
     return "".join(row.id for row in file.page(ListJobs(**filters), unix_s)[0])
 
 
-def test_a_search_is_literal_and_covers_only_errors_and_arguments(file: JobFile) -> None:
+def test_a_search_is_literal_and_covers_no_tracebacks(file: JobFile) -> None:
     expected = {"4711": "ac", "müller": "a", "%": "b", "_": "", "line": "", "KEYERROR": "abcd", "\0": ""}
     assert {text: found(file, search=text) for text in expected} == expected
+
+
+def test_a_search_finds_any_job_by_its_whole_id_or_key(file: JobFile) -> None:
+    rows = [job("G-1", "", state="done", key="order-8"), job("H-1", "OSError: G-1", key="order-8")]
+    file.commit(Commit(rows=[*rows, job("I-1", "", state="done", key="order-8", is_job=False)]))
+    expected = {"G-1": "G-1H-1", " H-1\n": "H-1", "order-8": "G-1H-1", "order-": "", "H-": "", "no job": ""}
+    assert {text: found(file, search=text) for text in expected} == expected
+    assert found(file, search="order-8", error_type="OSError") == "H-1"
+    assert file.summary(ListJobs(search="order-8"), 10.0).counts["failed"] == 1
+
+
+def test_spaces_around_a_search_are_ignored_but_do_not_select_everything(file: JobFile) -> None:
+    assert (found(file, search="4711 "), found(file, search="\t")) == ("ac", "")
 
 
 def test_filters_combine(file: JobFile) -> None:

@@ -97,7 +97,7 @@ export function FilterForm({ filter, functions }: { filter: Filter; functions: s
   return (
     <>
       <form class="row" role="search" onSubmit={onSubmit}>
-        <input type="search" aria-label="Text" placeholder="Text in the error or the arguments" {...field("search")} />
+        <input type="search" aria-label="Text" placeholder="Id, key, error or arguments" {...field("search")} />
         <input aria-label="Function" placeholder="Function" list="functions" {...field("function")} />
         <datalist id="functions">
           {functions.map((name) => (
@@ -106,6 +106,10 @@ export function FilterForm({ filter, functions }: { filter: Filter; functions: s
         </datalist>
         <button class="main">Search</button>
       </form>
+      <p class="muted">
+        Only failed jobs and jobs that are being retried have recorded arguments. Find any other job by its whole id
+        or idempotency key.
+      </p>
       <div class="row">
         <StateFilter state={filter.state ?? ""} onChange={(state) => apply({ state })} />
         {(["error_type", "since"] as const).map(

@@ -84,10 +84,20 @@ class AttemptNotes:
     """A short text of a job's arguments. Later attempts inherit it."""
     prints: deque[str] = field(default_factory=lambda: deque(maxlen=KEPT_PRINTS))
     """The last lines that a job has printed."""
+    earlier: cb.RemoteError | None = None
+    """The traceback and the last lines of the job's previous attempt, which has failed."""
 
-    @classmethod
-    def of_arguments(cls, arguments: str) -> AttemptNotes | None:
-        return cls(arguments=arguments) if arguments else None
+    def after_failure(self, traceback: str) -> AttemptNotes:
+        """Return the notes with which a job's next attempt begins."""
+        earlier = cb.RemoteError(traceback=traceback, prints=self.prints)
+        return AttemptNotes(arguments=self.arguments, earlier=earlier)
+
+    def for_pending_row(self) -> bytes:
+        """Return the arguments and the previous attempt's failure, as a serialized error value."""
+        error = cb.RemoteError(arguments=self.arguments)
+        if self.earlier is not None:
+            error.MergeFrom(self.earlier)
+        return cb.Value(error=error).SerializeToString()
 
     def add(self, progress: cb.Progress) -> None:
         if progress.HasField("work"):

@@ -15,7 +15,16 @@ from operator import attrgetter
 from typing import Final
 
 from ray_sched.core.calls import records
-from ray_sched.core.calls.call import NO_RESULT, Call, CallerId, Header, Result, Target, header_of
+from ray_sched.core.calls.call import (
+    NO_RESULT,
+    AttemptNotes,
+    Call,
+    CallerId,
+    Header,
+    Result,
+    Target,
+    header_of,
+)
 from ray_sched.core.calls.programs import CountsByProgram
 from ray_sched.core.calls.records import ADD, DROP, ITEM, NEEDS, READ, RESTORE, REWRITE, SPLIT, Record
 from ray_sched.core.calls.states import (
@@ -285,7 +294,7 @@ class CallTable:
             elif event in (RETRY, REMAKE):
                 for call in calls:
                     call.failures, call.result = call.failures + 1, NO_RESULT
-                    call.notes = call.notes and call.notes.of_arguments(call.notes.arguments)
+                    call.notes = call.notes and AttemptNotes(arguments=call.notes.arguments)
         if self.held.calls or state.phase is HELD or is_followed:
             self._tell_others(calls, event, state, now)
 

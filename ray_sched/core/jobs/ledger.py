@@ -455,7 +455,7 @@ class Ledger:
             result = Result(row.answer or answer_forms.stored_at(header.key_of(row.id)))
             self._table.load_ended(call, failures_of(row), ended, result, row.ended_at - offset, now)
         else:
-            call.notes = notes_of(row)
+            call.notes = notes_of(row, failures_of(row))
             self._table.load_delayed(call, failures_of(row), self._delay_of(row, header, now), now)
         if self._has_key(row, now) and not self._keys.is_taken(header):
             self._keys.add(call, now)
@@ -590,7 +590,7 @@ class Ledger:
         else:
             self._track(call, durability.LOAD)
         if row is not None and not call.has_ended:
-            call.notes = call.notes or notes_of(row)
+            call.notes = call.notes or notes_of(row, call.failures)
         if row is not None and call.inputs:
             self._inputs.resume(call, row.inputs)
         if row is None or not is_as_accepted(call, row):

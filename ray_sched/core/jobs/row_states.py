@@ -21,6 +21,7 @@ from ray_sched.core.values.results import NOT_IN_STORE
 from ray_sched.serialization.values import failure
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
 
 MAX_ANSWER_BYTES: Final = 1 << 20
 """The largest error, or result that the store lacks, that a row can have."""
@@ -55,9 +56,13 @@ def failures_of(row: Row) -> int:
     return max(0, row.attempts - (row.state != states.WAITING))
 
 
-def notes_of(row: Row) -> AttemptNotes | None:
-    """Return what a pending row retains of earlier attempts."""
-    return AttemptNotes.of_arguments(states.remote_error(row.answer).arguments) if row.answer else None
+def notes_of(row: Row, failures: int) -> AttemptNotes | None:
+    """Return what a pending row retains of earlier attempts. The journal may know of further `failures`."""
+    if not row.answer:
+        return None
+    error = states.remote_error(row.answer)
+    earlier = cb.RemoteError(traceback=error.traceback, prints=error.prints)
+    return AttemptNotes(arguments=error.arguments, earlier=earlier if failures == failures_of(row) else None)
 
 
 def row_of(call: Call, owner: CallOwner, inputs: KeptInputs, config: Config) -> Row:
@@ -94,9 +99,7 @@ def row_of(call: Call, owner: CallOwner, inputs: KeptInputs, config: Config) -> 
 
 def _state_of(call: Call, owner: CallOwner) -> RowState:
     """Return what the row of a pending call says."""
-    answer = b""
-    if call.failures and call.notes is not None:  # for searches
-        answer = AttemptNotes(arguments=call.notes.arguments).for_error()
+    answer = call.notes.for_pending_row() if call.failures and call.notes is not None else b""
     if owner.dag_runs.phase_of(call) == SENT or call.is_provisional:
         return RowState(states.RUNNING, call.failures + 1, call.last_error, answer)
     state = call.state
@@ -122,7 +125,14 @@ def end_of(call: Call, ended: Ended) -> RowState:
     has_run = was_sent or not has_not_begun
     answer = call.answer if answer_forms.is_result(call.answer) else b""
     if len(answer) > MAX_ANSWER_BYTES or answer_forms.is_blob(call.answer):
-        answer = failure(ended.error) if ended.error else NOT_IN_STORE
+        answer = failure(ended.error) + _details_in(answer) if ended.error else NOT_IN_STORE
     state = states.STATE_AFTER.get(ended.kind, states.FAILED)
     ended_at = history[0].at if history else call.changed_at
     return RowState(state, call.failures + has_run, ended.error, answer, ended_at)
+
+
+def _details_in(answer: bytes) -> bytes:
+    """Return what lists show of an error value, without its message and its pickle. Those may be huge."""
+    error = states.remote_error(answer)
+    details = cb.RemoteError(traceback=error.traceback, arguments=error.arguments, prints=error.prints)
+    return cb.Value(error=details).SerializeToString()

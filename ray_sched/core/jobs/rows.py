@@ -52,7 +52,7 @@ class Row(NamedTuple):
     error: str
     answer: bytes
     """The error value of a call that has ended with one. It may also be a result: a job's small one, or one
-    that the store has not taken. Between attempts, this only encodes the backoff.
+    that the store has not taken. A pending job has the details of its last failure, and its backoff.
     """
     inputs: bytes
     """See `kept_inputs.py`."""

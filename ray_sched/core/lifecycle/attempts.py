@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from ray_sched.core.backoff import retry_delay_s
-from ray_sched.core.calls.call import Call, Result
+from ray_sched.core.calls.call import AttemptNotes, Call, Result
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.calls.notices import Notices, StepEnded, ToPlace
 from ray_sched.core.calls.states import (
@@ -44,6 +44,7 @@ from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.cloudburst import cloudburst_messages
 from ray_sched.core.cloudburst.cloudburst_executors import SharedArgumentError
 from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.jobs.rows import remote_error
 from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.policies import Rng
@@ -172,7 +173,10 @@ class Attempts:
                 self.end_as_cancelled(call, now, has_begun=True)
                 return
             if has_attempts_left and not call.marks:
+                notes = call.notes or AttemptNotes()
                 self._delays.hold(call, RETRY, Delayed(now + self._backoff_s(call, answer), error), now)
+                if header.is_job:
+                    call.notes = notes.after_failure(remote_error(answer).traceback)
                 return
             kind = Outcome.FAILED
         # A client repeats a call that has not run, and one whose error it reads from the store.

@@ -22,7 +22,9 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 MAX_TEXT: Final = 40
-"""The most characters of one string."""
+"""The characters that are shown of a long string."""
+MAX_WHOLE_TEXT: Final = 100
+"""A job shows a string up to this length in full, so that a search finds an address or an id."""
 MAX_PREVIEW: Final = 1000
 """The most characters of all arguments."""
 MAX_ARGUMENTS: Final = 16
@@ -51,9 +53,9 @@ _readers: Final[WeakKeyDictionary[type, Reader | None]] = WeakKeyDictionary()
 
 def in_short(arguments: Sequence[Any], keywords: Sequence[str], is_for_job: bool = False) -> str:
     """Return the preview of arguments. That of a job has more details, because operators search it."""
-    if len(arguments) == 1 and not keywords and (text := _scalar(arguments[0])):
-        return text
     preview, levels = (_OF_JOBS, 3) if is_for_job else (_OF_CALLS, 1)
+    if len(arguments) == 1 and not keywords and (text := _scalar(arguments[0], preview.whole_text)):
+        return text
     labels = chain(repeat("", len(arguments) - len(keywords)), map(_label, keywords))
     text = preview.of_items(zip(labels, arguments, strict=False), MAX_ARGUMENTS, levels, MAX_PREVIEW)
     if len(text) > MAX_PREVIEW:
@@ -62,10 +64,11 @@ def in_short(arguments: Sequence[Any], keywords: Sequence[str], is_for_job: bool
 
 
 class _Preview:
-    """Shows up to `width` items of each collection or record."""
+    """Shows up to `width` items of each collection or record, and strings up to `whole_text` in full."""
 
-    def __init__(self, width: int) -> None:
+    def __init__(self, width: int, whole_text: int) -> None:
         self._width = width
+        self.whole_text = whole_text
 
     def of_items(self, items: Items, most: int, levels: int, characters: int) -> str:
         shown: list[str] = []
@@ -76,7 +79,7 @@ class _Preview:
             if label and _is_secret(label, value):
                 text = HIDDEN
             else:  # a large value leaves half of the characters to those after it
-                text = _scalar(value) or self._of_object(value, levels, characters // 2)
+                text = _scalar(value, self.whole_text) or self._of_object(value, levels, characters // 2)
             shown.append(label + text)
             characters -= len(shown[-1]) + 2
         return ", ".join(shown)
@@ -111,26 +114,27 @@ class _Preview:
         return opening + self.of_items(items, self._width, levels, characters) + closing
 
 
-_OF_CALLS: Final = _Preview(3)
-_OF_JOBS: Final = _Preview(16)
+_OF_CALLS: Final = _Preview(3, MAX_TEXT)
+_OF_JOBS: Final = _Preview(16, MAX_WHOLE_TEXT)
 
 
 def _label(name: str) -> str:
     return name[:MAX_TEXT] + "..." * (len(name) > MAX_TEXT) + "="
 
 
-def _scalar(value: Any) -> str:
+def _scalar(value: Any, whole_text: int = MAX_TEXT) -> str:
     """Return the preview of a built-in number or string; "" for any other object."""
     kind = type(value)
     if (kind is int and value.bit_length() <= 128) or kind in _NUMBERS:
         return repr(value)
     if kind in (str, bytes):
         text = value if kind is str else value[:_MAX_URL].decode("latin-1")
-        start = text[:MAX_TEXT]
+        shown = whole_text if len(value) <= whole_text else MAX_TEXT
+        start = text[:shown]
         if "://" in start or "=" in start or "earer " in start:
-            text = _without_secrets(text[:_MAX_URL])
+            text = _without_secrets(text[:_MAX_URL], shown)
             value = text if kind is str else text.encode("latin-1")
-        return repr(value[:MAX_TEXT]) + "..." * (len(value) > MAX_TEXT)
+        return repr(value[:shown]) + "..." * (len(value) > shown)
     return ""
 
 
@@ -143,12 +147,12 @@ def _is_secret(name: str, value: Any) -> bool:
     return _SECRET.search(name) is not None
 
 
-def _without_secrets(text: str) -> str:
+def _without_secrets(text: str, shown: int) -> str:
     """Hide the credentials of a URL, and all that follows a mark such as "password=" or "Bearer "."""
     scheme, _, rest = text.partition("://")
     if user := _URL_USER.match(rest):
         text = f"{scheme}://{HIDDEN}@{rest[user.end() :]}"
-    mark = _SECRET_IN_TEXT.search(text, 0, MAX_TEXT)
+    mark = _SECRET_IN_TEXT.search(text, 0, shown)
     return text[: mark.end()] + HIDDEN if mark else text
 
 

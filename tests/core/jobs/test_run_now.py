@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 
 import pytest
@@ -110,14 +111,20 @@ def test_the_additional_job_survives_an_outage_and_overlaps_with_no_other(
 
 @pytest.mark.parametrize("outage", OUTAGES)
 @pytest.mark.parametrize("backoff_s", [20, HOUR])
-def test_a_job_is_found_by_its_arguments_in_and_after_its_backoff(
+def test_a_job_has_its_arguments_and_last_failure_in_and_after_its_backoff(
     head: Head, backoff_s: float, outage: Callable[[Head], None]
 ) -> None:
-    head.submit("a", retries=1)
-    head.owner.table.calls["a"].notes = AttemptNotes(arguments="order=4711")
+    def details(state: str) -> tuple[str, list[str]]:
+        job = head.jobs(search="4711", state=state)["a"]
+        return job.traceback, [*job.prints]
+
+    head.submit("a", retries=2)
+    head.owner.table.calls["a"].notes = AttemptNotes(arguments="order=4711", prints=deque(["first"]))
     head.fail(after_s=backoff_s)
-    assert head.jobs(search="4711", state="waiting")
+    assert details("waiting") == ("line 17", ["first"])
     outage(head)
-    assert head.jobs(search="4711", state="waiting")
+    assert details("waiting") == ("line 17", ["first"])
     run_now(head, "a")
-    assert head.jobs(search="4711", state="running")
+    assert details("running") == ("line 17", ["first"])
+    head.lose_power()  # this attempt has neither a traceback nor output
+    assert details("waiting") == ("", [])

@@ -111,6 +111,14 @@ def test_what_only_resembles_a_secret_is_shown() -> None:
     assert of_job(value) == repr(value)
 
 
+def test_a_job_shows_an_address_in_full_but_no_secret_at_its_end() -> None:
+    address = "a" * 88 + "@example.org"
+    assert [of_job(address), of_job([address])] == [repr(address), repr([address])]
+    assert of_job(address + "x") == f"{address[:40]!r}..."
+    for text in "a" * 50 + "?token=hunter2", "a" * 50 + "://ada:hunter2@host":
+        assert "hunter2" not in of_job(text)
+
+
 def test_odd_objects_neither_run_nor_fail() -> None:
     zone = type("Zone", (tzinfo,), {"utcoffset": lambda *_: pytest.fail("the user's code ran")})()
     shown = of_job(Lazy(), Order.__new__(Order), datetime(2026, 3, 1, tzinfo=zone), **{"\ud800": 1})

@@ -165,6 +165,24 @@ def test_a_delay_a_schedule_and_a_backoff_end_now(page: Page, client: Client, tm
     expect(page.get_by_text("✓ done")).to_be_visible()
 
 
+def test_a_job_in_backoff_is_found_and_shows_its_traceback(
+    page: Page, client: Client, tmp_path: Path
+) -> None:
+    failing = client.function(charge).options(retries=1, retry_delay_s=3600, key="order-1")
+    job = failing.enqueue("no reply", tmp_path / "runs")
+    client.function(abs).enqueue(1)
+    open_tab(page, "Jobs")
+    expect(page.get_by_text("jobs that are being retried have recorded arguments")).to_be_visible()
+    search(page, "Text", "order-1")
+    expect(page.locator(".jobs tbody tr")).to_contain_text([job.id])
+    page.get_by_text("TimeoutError: no reply", exact=True).click()
+    expect(page.get_by_text("raise TimeoutError(note)")).to_be_visible()
+    check_layout(page, "backoff")
+    page.locator(".jobs a").click()
+    expect(page.get_by_role("alert")).to_contain_text("raise TimeoutError(note)")
+    expect(page.get_by_text("raise TimeoutError(note)")).to_have_count(1)
+
+
 def test_cancel_all_asks_again_if_an_older_job_has_begun_to_match(
     page: Page, client: Client, tmp_path: Path
 ) -> None:

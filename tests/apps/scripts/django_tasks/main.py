@@ -15,6 +15,7 @@ from shop.tasks import (
     break_the_connection,
     echo,
     fail,
+    fail_for_an_hour,
     hang,
     in_turn,
     later,
@@ -44,6 +45,14 @@ assert client.function("shop.tasks.later")(4).result() == -4
 
 [error] = ended(fail.enqueue()).errors
 assert error.exception_class is ValueError and 'raise ValueError("no")' in error.traceback
+
+in_backoff = fail_for_an_hour.enqueue()
+while not in_backoff.errors:
+    in_backoff.refresh()
+[error] = in_backoff.errors
+assert (in_backoff.status, error.exception_class) == ("READY", ray_sched.Retry)
+assert "raise ray_sched.Retry" in error.traceback
+client.cancel(in_backoff.id)
 
 retried = ended(third_attempt.using(priority=7).enqueue("a"))
 assert (retried.return_value, retried.attempts) == ([retried.id, ["a"], 7], 3)

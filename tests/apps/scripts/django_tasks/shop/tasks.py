@@ -38,6 +38,11 @@ def fail():
     raise ValueError("no")
 
 
+@task(queue_name="mail")
+def fail_for_an_hour():
+    raise ray_sched.Retry(after_s=3600)
+
+
 @task(takes_context=True, queue_name="mail")
 def third_attempt(context, x):
     if context.attempt < 3:
