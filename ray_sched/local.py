@@ -41,7 +41,7 @@ from ray_sched.code.served import forget_setups
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
 from ray_sched.journal.runtime_folder import remove_files, runtime_folder
-from ray_sched.runtime import nesting
+from ray_sched.runtime import mocked_clocks, nesting
 from ray_sched.wire.kinds import CPU
 from ray_sched.wire.ports import FIRST_PLACED
 from ray_sched.wire.process_sockets import visit_sockets
@@ -114,7 +114,7 @@ def start(
         ConfigError: A setting is invalid, or the policy cannot be loaded.
         PortTakenError: A port is taken.
         AlreadyRunningError: A group of this name runs here.
-        RaySchedError: An actor could not start. This is its error.
+        RaySchedError: An actor could not start, and this is its error. Or freezegun has frozen the time.
     """
     unused_host = free_host()
     config = with_checked_policy(_supported(_settings(config, unused_host)))
@@ -130,6 +130,7 @@ def start(
             )
             raise_file_limit()
         clean_up.enter_context(runtime.installed())
+        clean_up.enter_context(mocked_clocks.clock_of_group(config.address))
         check_free(config)
         if uses_ray and not ray.is_initialized():
             _own_ray.enter_context(ray_cluster.local_mode())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import time
 import warnings
 from collections.abc import Iterator, Mapping
@@ -128,8 +129,9 @@ class TestGroup:
             )
         found = []
         for job in self.client.jobs(state="waiting", function=function):
-            args, kwargs = _read_arguments(self.client, *self._ask(names.INGRESS, "job_call", job.id))
-            found.append(EnqueuedJob(job.id, job.function, args, kwargs, job.due_at))
+            header, body = self._ask(names.INGRESS, "job_call", job.id)
+            args, kwargs = _read_arguments(self.client, header, body)
+            found.append(EnqueuedJob(job.id, job.function, args, kwargs, _due_at(job, header)))
         if not found and nesting.local_host() != self.host:
             warnings.warn(
                 "decorated functions enqueue into a local group that was started after this one: call "
@@ -324,6 +326,7 @@ def local_group(settings: Mapping[str, Any] | None = None) -> Iterator[TestGroup
     with (
         local.start(settings or {}, ray_local_mode=False) as started,
         ray_environment.variables({"RAY_SCHED_HOST": started.config.address}),  # for child processes
+        _django_guard(started.config.address),
     ):
         group = TestGroup(started)
         try:
@@ -336,6 +339,23 @@ def local_group(settings: Mapping[str, Any] | None = None) -> Iterator[TestGroup
             "its result, or call run_jobs()",
             stacklevel=3,
         )
+
+
+def _django_guard(address: str) -> contextlib.AbstractContextManager[None]:
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is None or not settings.configured:
+        return contextlib.nullcontext()
+    from ray_sched.django.in_tests import guarded_connections
+
+    return guarded_connections(address)
+
+
+def _due_at(job: Job, header: bytes) -> datetime | None:
+    """Return a job's start time. If the test has mocked the time, that is the option `at` as it was given."""
+    options = header_of(header).options
+    if options.at_unix_s and options.delay_s and not job.attempts:  # see `mocked_clocks.adjust_start`
+        return datetime.fromtimestamp(options.at_unix_s, timezone.utc)
+    return job.due_at
 
 
 def _clients_of(host: str) -> list[Client]:

@@ -23,6 +23,11 @@ def is_in_transaction(connection: Any) -> bool:
     return bool(connection.in_atomic_block)
 
 
+def is_in_test_case(connection: Any) -> bool:
+    """Return whether a connection is in the transaction that `TestCase` rolls back after each test."""
+    return any(block._from_testcase for block in connection.atomic_blocks.copy())
+
+
 def commit_hooks(connection: Any, *, only_last: bool = False) -> list[Any]:
     """Return the hooks that will run when a connection's transaction commits."""
     return [hook for _, hook, _ in connection.run_on_commit[-1 if only_last else 0 :]]

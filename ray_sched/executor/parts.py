@@ -38,7 +38,7 @@ from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.call_stack import CallStack
 from ray_sched.executor.run.call_threads import CallThreads
 from ray_sched.executor.run.endings import Endings
-from ray_sched.executor.run.event_loop import EventLoop
+from ray_sched.executor.run.event_loop import EventLoop, loop_of_local_groups
 from ray_sched.executor.run.missing_keys import MissingKeys
 from ray_sched.executor.run.occupancy import Occupancy, threads_left_running
 from ray_sched.executor.state.loaded_objects import LoadedObjects
@@ -250,7 +250,7 @@ class Components:
         )
         self.thread_settings = ThreadSettings(self._home if is_local else None)
         self.stack = CallStack(self.load, self._set_alarm)
-        self.loop = EventLoop(self.thread_settings.apply)
+        self.loop = loop_of_local_groups() if is_local else EventLoop(self.thread_settings.apply)
         self.call_threads = CallThreads(self.thread_settings.apply)
         self.endings = Endings(
             self.functions, self.reports, self.cloudburst_answers, self.blobs, self.prints, history,

@@ -11,7 +11,7 @@ from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.values.argument_files import ArgumentFiles
-from ray_sched.runtime import nesting
+from ray_sched.runtime import mocked_clocks, nesting
 from ray_sched.wire import calls_pb2 as pb
 
 MAX_CACHED: Final = 1024
@@ -42,7 +42,8 @@ class Headers:
 
     def of(self, name: str, is_dag: bool, options: Options, consistency: str, function: bytes) -> bytes:
         """Return a serialized `CallHeader`. Raises BadMessageError."""
-        build = self._build if options.note else self._cached  # a note is for one call, and may be large
+        # A note is for one call, and may be large. The meaning of `at` depends on the clock of a test.
+        build = self._build if options.note or options.at else self._cached
         return build(
             name,
             is_dag,
@@ -75,4 +76,6 @@ class Headers:
         )
         header.MergeFrom(options.header(name))
         header.MergeFrom(self._sender)
+        if options.at:
+            mocked_clocks.adjust_start(header.options, self._connection.host)
         return header.SerializeToString()

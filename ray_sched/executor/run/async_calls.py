@@ -19,6 +19,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -94,6 +95,7 @@ class AsyncCalls:
         self.ended_at = 0.0
         self.awaited: dict[int, nesting.Caller] = {}
         """The callers of the tasks of `wait_for`, by the threads that wait."""
+        self._awaited_futures: set[Future[Any]] = set()
         self._lock = lock
         self._load = load
         self._loop = loop
@@ -161,9 +163,12 @@ class AsyncCalls:
             loop = self._loop.started()
             self.awaited[threading.get_ident()] = self._set_caller_in(context)
         with nesting.waiting():
+            future = context.run(asyncio.run_coroutine_threadsafe, _with_locals(work), loop)
+            self._awaited_futures.add(future)
             try:
-                return context.run(asyncio.run_coroutine_threadsafe, _with_locals(work), loop).result()
+                return future.result()
             finally:
+                self._awaited_futures.remove(future)
                 del self.awaited[threading.get_ident()]
 
     def stop(self, call: AsyncCall, failed: Failed) -> None:
@@ -174,7 +179,7 @@ class AsyncCalls:
         call.stopped_at = time.monotonic()
         call.answer = partial(self._answer, call, failed)
         if not call.thread:
-            self._loop.started().call_soon_threadsafe(lambda: call.task and call.task.cancel())
+            self._cancel_task(call)
         if not call.requests[0].header.is_ruled:
             call.end_calls()
 
@@ -217,8 +222,26 @@ class AsyncCalls:
         for call in self.all.copy():
             call.has_outcome = True
             call.answer = None
-        self._loop.close()
         self._threads.clear()
+        if self._loop.is_shared:
+            self._leave_loop()
+        else:
+            self._loop.close()
+
+    def _leave_loop(self) -> None:
+        """Cancel this executor's tasks, and free the loop if one of them blocks it."""
+        calls = [call for call in (*self.all.copy(), *self._abandoned) if not call.thread]
+        for call in calls:
+            self._cancel_task(call)
+        for future in self._awaited_futures.copy():
+            future.cancel()
+        callers = [*(call.caller for call in calls), *self.awaited.copy().values()]
+        step = self._loop.step
+        if step is not None and step.caller in callers and time.monotonic() - step.began >= BLOCKED_S:
+            self._loop.replace_thread(step)
+
+    def _cancel_task(self, call: AsyncCall) -> None:
+        self._loop.started().call_soon_threadsafe(lambda: call.task and call.task.cancel())
 
     def _add(self, request: RunRequest, caller: nesting.Caller, at_once: int, thread: int) -> AsyncCall:
         header, now = request.header, time.monotonic()

@@ -2,6 +2,9 @@
 
 If a stopped task blocks that thread, a new thread runs the loop. The other tasks need the same loop, because
 their futures, timers and connections belong to it.
+
+All executors of local groups share one loop, which runs until their process exits. They also share the
+process's modules, and a pool or a client in a module works only on the loop that has first used it.
 """
 
 from __future__ import annotations
@@ -9,13 +12,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import functools
+import os
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ray_sched.runtime import nesting
 from ray_sched.runtime.asyncio_internals import MovableLoop
+from ray_sched.runtime.remote_errors import add_note
+
+_SIGNS_OF_OTHER_LOOP: Final = "attached to a different loop", "different event loop", "Event loop is closed"
+_MAX_CHAINED: Final = 10
 
 
 class TaskStep(NamedTuple):
@@ -38,7 +47,8 @@ class _Loop(MovableLoop):
 class EventLoop:
     """A loop that starts at its first use. `prepare_thread` is called in each thread that runs it."""
 
-    def __init__(self, prepare_thread: Callable[[], None]) -> None:
+    def __init__(self, prepare_thread: Callable[[], None], *, is_shared: bool = False) -> None:
+        self.is_shared = is_shared
         self.step: TaskStep | None = None
         """The step that runs now."""
         self._prepare_thread = prepare_thread
@@ -51,12 +61,13 @@ class EventLoop:
         return threading.current_thread() is self._thread
 
     def started(self) -> asyncio.AbstractEventLoop:
-        """Return the running loop. The caller holds the executor's lock."""
-        if self._loop is None:
-            self._loop = _Loop()
-            self._loop.run_step = self._run_step
-            self._start_thread(self._loop)
-        return self._loop
+        """Return the running loop."""
+        with self._replacing:
+            if self._loop is None:
+                self._loop = _Loop()
+                self._loop.run_step = self._run_step
+                self._start_thread(self._loop)
+            return self._loop
 
     def tasks(self) -> set[asyncio.Task[Any]]:
         return set() if self._loop is None else asyncio.all_tasks(self._loop)
@@ -102,3 +113,28 @@ class EventLoop:
                 if self.step is not step:
                     raise SystemExit  # asyncio would catch other errors, and run further steps here
                 self.step = None
+
+
+def loop_of_local_groups() -> EventLoop:
+    return _shared_loop(os.getpid())
+
+
+@functools.cache
+def _shared_loop(pid: int) -> EventLoop:
+    """A forked process needs its own, because it has no thread of its parent."""
+    return EventLoop(lambda: None, is_shared=True)
+
+
+def explain_other_loop(error: BaseException) -> None:
+    """Add advice to the error of an async function that has used an object of another event loop."""
+    chained: BaseException | None = error
+    for _ in range(_MAX_CHAINED):  # libraries raise their own errors while they clean up
+        if type(chained) is RuntimeError and any(sign in str(chained) for sign in _SIGNS_OF_OTHER_LOOP):
+            add_note(
+                error,
+                "Async functions run on their executor's event loop. A pool or a client that a test, a "
+                "fixture or asyncio.run has used belongs to another loop. Give the function one of its own: "
+                "create it in an async setup, as in @ray_sched.function(setup=open_pool).",
+            )
+            return
+        chained = None if chained is None else chained.__context__

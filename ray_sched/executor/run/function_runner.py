@@ -25,6 +25,7 @@ from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.executor.parts import Components
 from ray_sched.executor.process.forks import end_if_child
 from ray_sched.executor.run.call_stack import RunningFunction
+from ray_sched.executor.run.event_loop import explain_other_loop
 from ray_sched.executor.run.generators import ItemStream
 from ray_sched.executor.run.invocation import (
     UNFINISHED,
@@ -317,7 +318,11 @@ def _in_span(request: RunRequest, work: Callable[[], Any]) -> Any:
 
 
 async def _awaited(unfinished: Any) -> Any:
-    return await unfinished if type(unfinished) is CoroutineType else [item async for item in unfinished]
+    try:
+        return await unfinished if type(unfinished) is CoroutineType else [item async for item in unfinished]
+    except Exception as error:
+        explain_other_loop(error)
+        raise
 
 
 def _takes_batches(function: Callable[..., Any], request: RunRequest) -> bool:
