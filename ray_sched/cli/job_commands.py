@@ -73,18 +73,31 @@ def _for_each(ids: Sequence[str], act: Callable[[str], str]) -> None:
 
 
 @click.command()
+@click.argument("ids", metavar="[ID...]", nargs=-1)
 @_filters("waiting", "running", "done", "failed", "cancelled")
 @host_option
 @keys_option
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each job, with its traceback.")
-def jobs(host: str | None, keys: Path | None, as_json: bool, **filters: Any) -> None:
+def jobs(ids: Sequence[str], host: str | None, keys: Path | None, as_json: bool, **filters: Any) -> None:
     """List jobs, oldest first. Times are local.
 
-    `ray-sched why ID` shows the traceback of a job's last failed attempt.
+    With ids instead of filters, also show each job's recorded arguments, and the traceback and the output of
+    its last failed attempt. The command exits with status 1 if an id is unknown.
     """
     from ray_sched.cli import job_lists
 
+    if ids:
+        _check_either(ids, filters)
     with connect_to(host, keys) as client:
+
+        def in_full(id: str) -> str:
+            job, _ = client.job_with_note(id)
+            if job is None:
+                raise RefusedError(f"no job has the id {id!r}: for an idempotency key, use --search")
+            return "\n".join(job_lists.of_one_job(job, as_json))
+
+        if ids:
+            _for_each(ids, in_full)
         found = client.iter_jobs(**filters)
         print_lines(job_lists.of_jobs(found, as_json, with_arguments=bool(filters["search"])))
 

@@ -26,6 +26,18 @@ def of_jobs(jobs: Iterable[Job], as_json: bool, *, with_arguments: bool = False)
     return _table("jobs", head, map(_job_row, jobs))
 
 
+def of_one_job(job: Job, as_json: bool) -> Iterator[str]:
+    """Yield a job's row, and below it the details of its last failed attempt."""
+    yield from of_jobs([job], as_json)
+    details = {
+        "Arguments": job.arguments,
+        "Output": "\n".join(job.prints),
+        "Error": job.traceback or job.error,
+    }
+    if not as_json:
+        yield from (f"\n{name}:\n{text.rstrip()}" for name, text in details.items() if text)
+
+
 def of_failures(groups: Iterable[Failures], as_json: bool) -> Iterator[str]:
     head = "JOBS", "FUNCTION", "ERROR TYPE", "LAST", "LAST ERROR"
     return map(_json, groups) if as_json else _table("failed jobs", head, map(_failures_row, groups))

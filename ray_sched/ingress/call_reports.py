@@ -33,7 +33,6 @@ from ray_sched.core.calls.states import (
     Transition,
 )
 from ray_sched.core.dispatch.pacing import Unread
-from ray_sched.core.jobs.rows import Row, remote_error
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.placement.limits import NamedLimit
@@ -53,7 +52,6 @@ MAX_LOCKS_SHOWN: Final = 20
 SAME_TIME_S: Final = 0.01
 """Times that differ by less count as equal. A time changes a little on its way to the disk and back."""
 WAITING, RUNNING, HANDED_OVER = "waiting", "running", "handed over"
-LAST_FAILURE: Final = "its last failed attempt raised:\n"
 _ENDS: Final[dict[int, str]] = {pb.Outcome.DONE: "done", pb.Outcome.CANCELLED: "cancelled"}
 _BEGINS: Final = (events.SEND, events.HAND_OVER, events.EXPAND)
 _EVENTS: Final = {
@@ -223,12 +221,6 @@ def one_call(owner: CallOwner, name: str, now: float) -> CallReport | None:
     if call is None or call.header.is_step:
         return None
     return _report(owner, call, _forgotten_steps(owner, call), now)
-
-
-def last_failures(jobs: list[Row]) -> list[str]:
-    """Return the lines of a trace that show the errors of jobs in full."""
-    tracebacks = [remote_error(row.answer).traceback.rstrip() for row in jobs if row.error]
-    return [LAST_FAILURE + traceback for traceback in tracebacks if traceback]
 
 
 def _report(owner: CallOwner, call: Call, steps: list[Call], now: float) -> CallReport:

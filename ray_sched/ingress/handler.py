@@ -17,7 +17,6 @@ reply, so a restarted Ingress knows every call that it has accepted.
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 import math
 import random
@@ -583,12 +582,8 @@ class CallHandler:
 
     def why(self, name: str, now: float) -> Work[ActorTrace]:
         policy = self._config.policy.name
-        call = self._ledger.find(name, now)
-        rows = self._ledger.rows.by_ids([call.id]) if call is not None and call.header.is_job else []
-        trace = yield from call_reports.trace(
-            name, self.owner, self.history, policy, self.table, self._supply, now
-        )
-        return dataclasses.replace(trace, current=(*trace.current, *call_reports.last_failures(rows)))
+        self._ledger.find(name, now)
+        return call_reports.trace(name, self.owner, self.history, policy, self.table, self._supply, now)
 
 
 def _taken(items: list[T]) -> list[T]:

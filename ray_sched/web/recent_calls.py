@@ -15,7 +15,7 @@ from typing import Any, Final
 from ray_sched.client.jobs import JobRequests
 from ray_sched.cluster import names
 from ray_sched.core.runs.run_log import ALL, MAX_RETURNED, FinishedRun
-from ray_sched.ingress.call_reports import LAST_FAILURE, WAITING, CallReport
+from ray_sched.ingress.call_reports import WAITING, CallReport
 from ray_sched.runtime.remote_errors import title, without_hashes
 from ray_sched.web.group_view import GroupView
 from ray_sched.wire import jobs_pb2
@@ -57,7 +57,6 @@ def one(view: GroupView, jobs: JobRequests, call_id: str) -> dict[str, Any] | No
     accounts = view.why(call.id).values()
     events = [event for account in accounts for event in account.events]
     current = [text for account in accounts for text in account.current]
-    current = [text for text in current if not text.startswith(LAST_FAILURE)]  # it has a box of its own
     events += [(time.time(), text) for text in current]
     events.sort(key=itemgetter(0))
     job = job_of(jobs, call)

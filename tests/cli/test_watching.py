@@ -1,10 +1,11 @@
-"""Which changes make `deploy --watch` deploy again."""
+"""Which changes make `deploy --watch` deploy again, and how it shows errors."""
 
 import shutil
 
-from ray_sched.cli.watching import SavedFiles
+from ray_sched.cli.watching import SavedFiles, _error_text
 from ray_sched.code.project import project_of
 from ray_sched.wire.apps_pb2 import ReleaseSettings
+from ray_sched.wire.jobs_pb2 import Job
 
 
 def test_moved_folders_and_replaced_env_files_count(tmp_path):
@@ -42,3 +43,8 @@ def test_a_replaced_folder_counts_and_is_still_watched(tmp_path):
     (folder / "shop/more.py").write_text("")
     while "shop/more.py" not in (changed := saved.wait()):  # events of the move may come late
         assert changed == ["shop", "shop/tasks.py"]
+
+
+def test_an_attempt_that_is_retried_is_shown_with_its_traceback():
+    job = Job(function="mail", attempts=1, error="KeyError: 1", traceback="line 17\nKeyError: 1\n")
+    assert _error_text(job) == "Attempt 1 of mail failed, and will be retried:\nline 17\nKeyError: 1"

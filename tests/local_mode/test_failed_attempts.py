@@ -30,6 +30,10 @@ def raise_large(order):
     raise ValueError("x" * 2_000_000)
 
 
+def command(group, *arguments):
+    return CliRunner().invoke(main, [*arguments, "--host", group.host])
+
+
 def in_backoff(client, id):
     eventually(lambda: [job for job in client.jobs(search=id) if job.error], "an attempt has failed")
     return client.jobs(search=id)[0]
@@ -41,9 +45,10 @@ def test_a_job_in_backoff_is_found_and_commands_show_its_traceback(group):
     assert job.state == "waiting" and LINE in job.traceback
     for text in "mail-1", "4713 ", ADDRESS:
         assert group.client.jobs(search=text) == [job]
-    for command in ["why", job.id], ["jobs", "--json"]:
-        shown = CliRunner().invoke(main, [*command, "--host", group.host]).output
-        assert LINE in shown.replace('\\"', '"')
+    assert all(text in command(group, "jobs", job.id).output for text in (LINE, ADDRESS))
+    assert json.loads(command(group, "jobs", job.id, "--json").output)["traceback"] == job.traceback
+    assert command(group, "jobs", "mail-1").exit_code == 1
+    assert command(group, "jobs", job.id, "--state", "failed").exit_code == 2
 
 
 def test_the_state_of_an_http_job_in_backoff_has_its_traceback(group):

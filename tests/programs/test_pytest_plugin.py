@@ -14,7 +14,7 @@ from tests.programs.conftest import SCRIPTS, Program
 pytestmark = pytest.mark.cluster
 
 GUIDE = Path(__file__).parents[2] / "docs/guides/testing.md"
-FILE = re.compile(r"^```\w+\n# (\S+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+FILE = re.compile(r"^```(?:python|ini)\n# (\S+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 UNUSED = """
 import sys
 def test_imports():
