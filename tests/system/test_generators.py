@@ -77,7 +77,9 @@ def test_async_calls_run_side_by_side_up_to_the_limit(client, key, tmp_path):
     async def wait():
         library = ray_sched.library()
         library.counter(key).add(1)
-        most = len(asyncio.all_tasks())
+        executor = str(id(library))  # the executors of a local group share their loop
+        asyncio.current_task().set_name(executor)
+        most = sum(task.get_name() == executor for task in asyncio.all_tasks())
         while not go.exists():
             await asyncio.sleep(0.5)
         return most
