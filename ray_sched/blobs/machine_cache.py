@@ -18,9 +18,9 @@ import shutil
 import time
 import zlib
 from builtins import open  # noqa: UP029 (a test with a local group may mock it)
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
 with contextlib.suppress(ImportError):  # as in `shared_files`
@@ -33,6 +33,7 @@ CONSTANTS: Final = "ray_sched/constants/"
 """Prefix of the names that have the hash of their content."""
 CONSTANT_S: Final = 10.0
 """Constants expire after this time without use, because most are needed only once."""
+LOCKS: Final = 64
 MAX_NAME_LENGTH: Final = 250
 """Values that need a longer file name are not cached."""
 
@@ -70,21 +71,37 @@ class MachineCache:
         files = shared_files.files_in(self._folder)
         return sorted(unquote(file.name) for file in files if not file.name.startswith("."))
 
-    def add(self, name: str, obj: Any, note: int) -> bool:
-        """Cache an object. Return False if it is too small to cache, or does not fit.
+    def add(self, name: str, parts: Sequence[memoryview], note: int) -> bool:
+        """Cache a file with these parts. Return False if it does not fit.
 
         `note` is a number that is stored in the file's header (`shared_files.HEAD`).
         """
+        if not self.can_hold(name, shared_files.size_of(parts)) or not self._create_folder():
+            return False
         path = self.path_of(name)
-        if (
-            not path
-            or not self._create_folder()
-            or not shared_files.write_to(path, obj, note, self._max_bytes)
-        ):
+        try:
+            with shared_files.new_file(path) as (file, _):
+                shared_files.write_parts(file, parts, note)
+        except OSError:
             return False
         mark_used(path)
         self.make_space()
         return os.path.exists(path)
+
+    @contextlib.contextmanager
+    def fetching(self, name: str) -> Iterator[None]:
+        """Lock a name, so that one executor fetches its value while the others wait. Raises OSError.
+
+        Many names share a lock. So the block must not take another one, and must not run user code.
+        """
+        if not self._create_folder():
+            raise FileNotFoundError(name)
+        with open(f"{self._folder}/.lock-{zlib.crc32(name.encode()) % LOCKS}", "w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            try:
+                yield
+            finally:
+                fcntl.flock(lock, fcntl.LOCK_UN)  # another thread may have forked meanwhile
 
     def constant(
         self,
@@ -102,10 +119,9 @@ class MachineCache:
         one of `unused`, because writing to used memory is faster.
         """
         beginning = self.path_of(CONSTANTS + name)
-        if not beginning or not self._create_folder():
+        if not beginning:
             raise FileNotFoundError(name)
-        with open(f"{self._folder}/.lock-{zlib.crc32(name.encode()) % 64}", "w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with self.fetching(name):
             paths = [file.path for file in os.scandir(self._folder)]
             may_exist = any(each.startswith(beginning) for each in paths)
             path = beginning + quote(ending(), safe="") if may_exist else beginning

@@ -166,19 +166,6 @@ def write_new(parts: Sequence[memoryview]) -> str:
     return name
 
 
-def write_to(path: str, obj: Any, note: int = 0, max_bytes: int = sys.maxsize) -> bool:
-    """Write an object to this file atomically. Returns False if the object is small or does not fit."""
-    parts = parts_of(obj, by_name=False)
-    if (len(parts) == 1 and parts[0].nbytes < LARGE_BYTES) or size_of(parts) > max_bytes:
-        return False
-    try:
-        with new_file(path) as (file, _):
-            write_parts(file, parts, note)
-    except OSError:
-        return False
-    return True
-
-
 def parts_of(obj: Any, *, by_name: bool) -> list[memoryview]:
     """Return an object's pickle, and its large buffers. Raises what pickling the object raises."""
     buffers: list[memoryview] = []

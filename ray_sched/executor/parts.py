@@ -211,10 +211,7 @@ class Components:
         self._changes = ChangeCounters(config.kvs_host)
         self.cache = ValueCache(self.kvs, self.blobs.cache, max_age_s, self._changes, self.load.cache)
         self.objects = LoadedObjects(
-            self.cache,
-            executor.object_cache_bytes,
-            lambda: self.programs and self.programs.current,
-            has_unique_timestamps=config.kvs.host == "embedded",
+            self.cache, executor.object_cache_bytes, lambda: self.programs and self.programs.current
         )
         self.library = UserLibrary(
             ip,

@@ -6,6 +6,8 @@ counter is the same as before has not changed.
 The file of the counters may be removed at any time, and the next store cannot reach a removed file. So the
 counters are valid only while their file is at its path. The store makes a removed file again, with a new
 number.
+
+The store locks the file. A file without that lock is from a killed store, and an Anna may have its address.
 """
 
 from __future__ import annotations
@@ -18,6 +20,9 @@ import time
 import zlib
 from builtins import open  # noqa: UP029 (a test with a local group may mock it)
 from typing import Final
+
+with contextlib.suppress(ImportError):  # as in `blobs/shared_files.py`
+    import fcntl
 
 from ray_sched.blobs.shared_memory import address_path
 
@@ -88,6 +93,7 @@ class ChangeCounters:
         # A restarted store uses the file of the one before it, because other processes have it open.
         file = os.open(self._path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
         try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # the mapping keeps the lock
             # Without memory behind it, the first access to a mapping would end the process (SIGBUS).
             os.posix_fallocate(file, 0, BYTES)
             self._counters = memoryview(mmap.mmap(file, BYTES)).cast("Q")
@@ -103,10 +109,18 @@ class ChangeCounters:
         self._counters = _NO_COUNTERS
         with contextlib.suppress(OSError, ValueError), open(self._path, "rb", buffering=0) as file:
             status = os.fstat(file.fileno())
-            if status.st_blocks * 512 >= BYTES:
+            if status.st_blocks * 512 >= BYTES and _is_locked(file.fileno()):
                 mapping = mmap.mmap(file.fileno(), BYTES, access=mmap.ACCESS_READ)
                 self._counters = memoryview(mapping).cast("Q")
                 self._inode = status.st_ino
+
+
+def _is_locked(file: int) -> bool:
+    try:
+        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    return False
 
 
 def _counter(key: str) -> int:

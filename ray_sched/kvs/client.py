@@ -22,7 +22,7 @@ import zmq
 from ray_sched.config import Config
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError, PortTakenError, RaySchedError
 from ray_sched.kvs.circuit_breaker import CircuitBreaker
-from ray_sched.kvs.exchange import Effect, Exchange, Operation, Reconnect, Results, SendRequest
+from ray_sched.kvs.exchange import Effect, Exchange, LeftOut, Operation, Reconnect, Results, SendRequest
 from ray_sched.kvs.lattices import LWW, Lattice, Priority, type_name
 from ray_sched.kvs.tasks import OnDone, Steps, Task, Tasks, read, write, write_large
 from ray_sched.kvs.timestamps import Timestamps
@@ -54,6 +54,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Future = concurrent.futures.Future
+Changes = dict[str, Lattice | LeftOut | None]
 
 OFFSETS: Final = [
     offset
@@ -179,13 +180,17 @@ class KvsClient:
         """
         return self._wait(self.get_future(key))
 
-    def get_many(self, keys: Iterable[str], known: Mapping[str, int] | None = None) -> Results:
-        """Return the lattices of all keys.
+    def get_many(self, keys: Iterable[str]) -> Results:
+        """Return the lattices of all keys."""
+        return self._wait(self.get_many_future(keys))
 
-        `known` has the timestamps of last-writer-wins values that the caller has. The embedded store leaves
-        out a value that is still the same.
+    def get_changed(self, versions: Mapping[str, int], max_bytes: int = 0) -> Changes:
+        """Return the lattices of keys, and `LeftOut` for those that still have the given `LWW.version`.
+
+        Version 0 means that the caller has no copy. With `max_bytes`, the embedded store also leaves out
+        last-writer-wins values that are larger.
         """
-        return self._wait(self.get_many_future(keys, known))
+        return self._wait(self.get_changed_future(versions, max_bytes))
 
     def deleted(self, keys: Iterable[str]) -> list[str]:
         """Return the keys that hold an empty last-writer-wins value: they were deleted. Keys that
@@ -248,8 +253,11 @@ class KvsClient:
         wait_ms = int(min(wait_s, self._timeout_s / 2) * 1000)
         return self._submit(self._read_one(key, wait_ms))
 
-    def get_many_future(self, keys: Iterable[str], known: Mapping[str, int] | None = None) -> Future[Results]:
-        return self._submit(self._read(Operation.get(keys, known=known)))
+    def get_many_future(self, keys: Iterable[str]) -> Future[Results]:
+        return self._submit(self._read(Operation.get(keys)))
+
+    def get_changed_future(self, versions: Mapping[str, int], max_bytes: int = 0) -> Future[Changes]:
+        return self._submit(self._read_changed(Operation.get_changed(versions, max_bytes)))
 
     def put_future(
         self, key: str, lattice: Lattice, ttl_s: int = 0, *, replaces: bool = False, unless: str = ""
@@ -326,9 +334,18 @@ class KvsClient:
         for key, lattice in results.items():
             if isinstance(lattice, LWW):
                 self._timestamps.on_read(key, lattice.timestamp)
-                if not lattice.value and lattice.timestamp != operation.tuples[key].known:
+                if not lattice.value:
                     results[key] = None
         return results
+
+    def _read_changed(self, operation: Operation) -> Steps[Changes]:
+        results = yield from self._read(operation)
+        changes: Changes = {**results, **operation.left_out}
+        for key, lattice in results.items():
+            known = operation.tuples[key].version
+            if known and isinstance(lattice, LWW) and lattice.version == known:  # Anna sends it all the same
+                changes[key] = LeftOut(known, lattice.size)
+        return changes
 
     def _read_deleted(self, operation: Operation) -> Steps[list[str]]:
         results = yield from read(operation)
@@ -337,7 +354,7 @@ class KvsClient:
     def _find(self, operation: Operation) -> Steps[list[str]]:
         if operation.tuples:
             yield operation
-        found = {**operation.results, **operation.offers}
+        found = {**operation.results, **operation.offers, **operation.left_out}
         return [
             key
             for key, value in found.items()

@@ -45,6 +45,13 @@ MAX_CACHED_KEYS: Final = 100_000
 RETRIED_ERRORS: Final = (anna.WRONG_THREAD, anna.TIMEOUT, anna.NO_SERVERS)
 
 
+class LeftOut(NamedTuple):
+    """A value that exists, but was not sent. `version` and `size` are known for last-writer-wins values."""
+
+    version: int
+    size: int
+
+
 class SendRequest(NamedTuple):
     address: str
     message: bytes
@@ -79,9 +86,10 @@ class Operation:
     """True if the operation is done when the servers are known."""
 
     results: Results = field(default_factory=dict)
-    """The answers so far. None means that the key does not exist, was written, or is in `offers`."""
+    """The answers so far. None if the key does not exist, was written, or is in `offers` or `left_out`."""
     offers: dict[str, anna.KeyTuple] = field(default_factory=dict)
-    """Answers to a GET without a whole value: it can be read in parts, this is a part, or it was left out."""
+    """Answers to a GET without a whole value: it can be read in parts, or this is a part."""
+    left_out: dict[str, LeftOut] = field(default_factory=dict)
     errors: list[RaySchedError] = field(default_factory=list)
     number: int = 0
     tries: int = 0
@@ -101,9 +109,14 @@ class Operation:
     refusal: str = ""
 
     @classmethod
-    def get(cls, keys: Iterable[str], wait_ms: int = 0, known: Mapping[str, int] | None = None) -> Operation:
-        known = known or {}
-        return cls(anna.GET, {key: anna.KeyTuple(key=key, known=known.get(key, 0)) for key in keys}, wait_ms)
+    def get(cls, keys: Iterable[str], wait_ms: int = 0) -> Operation:
+        return cls(anna.GET, {key: anna.KeyTuple(key=key) for key in keys}, wait_ms)
+
+    @classmethod
+    def get_changed(cls, versions: Mapping[str, int], max_bytes: int) -> Operation:
+        """Read keys, without values of these versions or above this size. Anna treats this as a `get`."""
+        tuples = {key: anna.KeyTuple(key=key, version=each, size=max_bytes) for key, each in versions.items()}
+        return cls(anna.GET, tuples)
 
     @classmethod
     def find(cls, keys: Iterable[str]) -> Operation:
@@ -380,11 +393,13 @@ class Exchange:
         del operation.pending[key]
         operation.results[key] = None
         if error == anna.NO_ERROR:
-            if operation.type == anna.GET and (result.transfer or sent.transfer or result.without_value):
+            if operation.type == anna.GET and result.without_value:
+                operation.left_out[key] = LeftOut(result.version, result.size)
+            elif operation.type == anna.GET and (result.transfer or sent.transfer):
                 operation.offers[key] = result
             elif operation.type == anna.GET:
                 try:
-                    operation.results[key] = parse_lattice(result.lattice_type, result.payload)
+                    operation.results[key] = _lattice_in(result)
                 except BadMessageError as bad:
                     operation.errors.append(BadMessageError(f"the value of the key {key!r}: {bad}"))
         elif error == anna.LATTICE and is_too_long(key, MAX_STORE_KEY_BYTES):
@@ -473,6 +488,13 @@ class Exchange:
     def _set_timer(self, operation: Operation, due: float) -> None:
         operation.due = due
         heapq.heappush(self._timers, (due, operation.number))
+
+
+def _lattice_in(result: anna.KeyTuple) -> Lattice:
+    lattice = parse_lattice(result.lattice_type, result.payload)
+    if result.version and isinstance(lattice, LWW):
+        return LWW(lattice.timestamp, lattice.value, result.version)
+    return lattice
 
 
 def _error_in(operation: Operation, result: anna.KeyTuple) -> int:

@@ -15,10 +15,11 @@ import builtins
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import ClassVar, Final, TypeVar
 
+from blake3 import blake3
 from google.protobuf.message import Message
 
 from ray_sched.errors import BadMessageError, LatticeMismatchError
@@ -58,7 +59,18 @@ class LWW(Lattice):
 
     timestamp: int
     value: bytes
+    stored_version: int = field(default=0, compare=False, repr=False)
+    """The version that the embedded store has given a large value; otherwise 0."""
     type: ClassVar[anna.LatticeType] = anna.LWW
+
+    @cached_property
+    def version(self) -> int:
+        """A number of 64 bits that differs for different values of a key. It is never 0.
+
+        A cached copy is valid if it has the current version. The timestamp cannot show that: two writes may
+        have the same one, and a deleted or restored key does not remember the earlier ones.
+        """
+        return self.stored_version or int.from_bytes(blake3(self.value).digest(8), "little") | 1
 
     @property
     def size(self) -> int:

@@ -303,13 +303,16 @@ class KvsServer:
         if lattice is None:
             answer.error = anna.KEY_DNE
             return
-        if pair.known and isinstance(lattice, LWW) and lattice.timestamp == pair.known:
-            lattice = LWW(pair.known, b"")
         answer.lattice_type = lattice.type
         if pair.without_value and not (isinstance(lattice, LWW) and not lattice.size):
             answer.without_value = True
             return
+        if isinstance(lattice, LWW) and _is_unwanted(lattice, pair):
+            answer.without_value = True
+            answer.version, answer.size = lattice.version, lattice.size
+            return
         if isinstance(lattice, LargeLWW):  # it is read from the file only if it is sent
+            answer.version = lattice.version if reads_parts else 0  # Cloudburst clients get Anna's bytes
             payload, size = b"", lattice.size
         else:
             payload = lattice.serialize()
@@ -401,3 +404,8 @@ class KvsServer:
             self._warnings.add(
                 "The key-value server dropped a response", f"the send queue to {address} is full"
             )
+
+
+def _is_unwanted(lattice: LWW, pair: anna.KeyTuple) -> bool:
+    """Return whether a GET asks to leave out a value, because the client has it or finds it too large."""
+    return 0 < pair.size < lattice.size or (pair.version != 0 and pair.version == lattice.version)

@@ -31,7 +31,7 @@ INTERRUPTED: Final = f"the transfer of {{}} was interrupted {MAX_BEGINNINGS} tim
 
 
 def read(operation: Operation) -> Steps[Results]:
-    """Read keys, and return their lattices."""
+    """Read keys, and return their lattices. Values that were not sent are in `operation.left_out`."""
     results: Results = {}
     for _ in range(MAX_BEGINNINGS):
         if operation.tuples:
@@ -51,7 +51,7 @@ def read(operation: Operation) -> Steps[Results]:
             continue
         for key, offer in offers.items():
             contents = [part.offers[key].payload for part in parts[key]]
-            results[key] = join(offer.lattice_type, offer.payload, contents)
+            results[key] = join(offer, contents)
         return results
     raise KvsError(INTERRUPTED.format(", ".join(map(repr, operation.tuples))))
 

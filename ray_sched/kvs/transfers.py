@@ -13,9 +13,9 @@ from typing import Final
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.errors import BadMessageError
 from ray_sched.kvs.large_values import LargeValues
-from ray_sched.kvs.lattices import LWW, Lattice
+from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
 from ray_sched.kvs.store import Store
-from ray_sched.kvs.value_parts import MAX_PARTS, LargeLWW, NoTransferError, StoredParts, join
+from ray_sched.kvs.value_parts import MAX_PARTS, LargeLWW, NoTransferError, StoredParts
 from ray_sched.wire import anna_pb2 as anna
 
 IDLE_S: Final = 60.0
@@ -85,7 +85,7 @@ class Uploads:
             lattice: Lattice = LargeLWW(LWW.parse(payload).timestamp, stored)
         else:  # the store merges such a value in memory
             self._store.check_space(key, upload.bytes)
-            lattice = join(kind, payload, [*map(stored.read, range(count))])
+            lattice = parse_lattice(kind, b"".join(map(stored.read, range(count))))
             self._store.discard_on_commit(upload.number)
         self._forget(id)
         self._store.on_failure(partial(self._reopen, id, upload))

@@ -6,6 +6,7 @@ read whole values.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
@@ -25,12 +26,12 @@ def split(content: bytes) -> list[bytes]:
     return [content[start : start + PART_BYTES] for start in range(0, len(content), PART_BYTES)] or [b""]
 
 
-def join(kind: int, payload: bytes, parts: Sequence[bytes]) -> Lattice:
-    """Return the lattice that was transferred. Raises BadMessageError."""
+def join(answer: anna.KeyTuple, parts: Sequence[bytes]) -> Lattice:
+    """Return the lattice whose parts a store has announced in `answer`. Raises BadMessageError."""
     content = b"".join(parts)
-    if kind != anna.LWW:
-        return parse_lattice(kind, content)
-    return LWW(LWW.parse(payload).timestamp, content)
+    if answer.lattice_type != anna.LWW:
+        return parse_lattice(answer.lattice_type, content)
+    return LWW(LWW.parse(answer.payload).timestamp, content, answer.version)
 
 
 class StoredParts(NamedTuple):
@@ -47,12 +48,16 @@ class StoredParts(NamedTuple):
 
 
 class LargeLWW(LWW):
-    """A last-writer-wins value whose bytes stay in the store's file. Each use of `value` reads them."""
+    """A last-writer-wins value whose bytes stay in the store's file. Each use of `value` reads them.
+
+    Its version is random, because a hash would have to read all parts. So a restart changes the version.
+    """
 
     stored: StoredParts
 
     def __init__(self, timestamp: int, stored: StoredParts) -> None:
-        vars(self).update(timestamp=timestamp, stored=stored)
+        version = int.from_bytes(os.urandom(8), "little") | 1
+        vars(self).update(timestamp=timestamp, stored=stored, stored_version=version)
 
     @property
     def value(self) -> bytes:  # type: ignore[override]

@@ -78,8 +78,9 @@ class StoredValue(ABC):
 class Single(StoredValue):
     """A value of which one write wins. Of two with the same timestamp that is the later one, as in Anna.
 
-    Caches recognize large values by their timestamps, so each needs a new one. These may get ahead of the
-    clock. That is why writes compete with the time of the last write, and not with the stored timestamp.
+    Each large value gets a new timestamp, because executors up to 0.6 take that for its version. These
+    timestamps may get ahead of the clock. That is why writes compete with the time of the last write, and not
+    with the stored timestamp.
     """
 
     lattice: Lattice | None = None

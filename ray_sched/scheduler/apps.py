@@ -75,8 +75,8 @@ class Apps:
         self._left_to_lender: dict[str, int] = {}
         """By starting release: the number of executors to which the serving one shrinks, to free capacity."""
         self._following = threading.Lock()
-        self._followed_at = 0
-        """The timestamp of the primary's table that was read last."""
+        self._followed_version = 0
+        """The version of the primary's table that was read last."""
         self._changed = threading.Event()
         self._setups = functions.setups
         self._setups.on_change = self._changed.set
@@ -99,11 +99,11 @@ class Apps:
         if not self._config.join:
             return
         with self._following:
-            stored = self._kvs.get_many([self._key], {self._key: self._followed_at})[self._key]
-            if isinstance(stored, LWW) and stored.timestamp != self._followed_at:
+            stored = self._kvs.get_changed({self._key: self._followed_version})[self._key]
+            if isinstance(stored, LWW):
                 table = ReleaseTable(stored.value)
                 self._functions.leave_to_primary([each.name for _, each in table.functions(SERVING)])
-                self._followed_at = stored.timestamp
+                self._followed_version = stored.version
 
     # --- requests ---
 

@@ -55,7 +55,7 @@ DISK_FULL: AnnaError
 NO_TRANSFER: AnnaError
 
 class KeyTuple(_message.Message):
-    __slots__ = ("key", "lattice_type", "error", "payload", "address_cache_size", "invalidate", "remove", "ttl_s", "replaces", "unless", "known", "without_value", "transfer", "part", "parts")
+    __slots__ = ("key", "lattice_type", "error", "payload", "address_cache_size", "invalidate", "remove", "ttl_s", "replaces", "unless", "without_value", "version", "size", "transfer", "part", "parts")
     KEY_FIELD_NUMBER: _ClassVar[int]
     LATTICE_TYPE_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
@@ -66,8 +66,9 @@ class KeyTuple(_message.Message):
     TTL_S_FIELD_NUMBER: _ClassVar[int]
     REPLACES_FIELD_NUMBER: _ClassVar[int]
     UNLESS_FIELD_NUMBER: _ClassVar[int]
-    KNOWN_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_VALUE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
@@ -81,12 +82,13 @@ class KeyTuple(_message.Message):
     ttl_s: int
     replaces: bool
     unless: str
-    known: int
     without_value: bool
+    version: int
+    size: int
     transfer: str
     part: int
     parts: int
-    def __init__(self, key: _Optional[str] = ..., lattice_type: _Optional[_Union[LatticeType, str]] = ..., error: _Optional[_Union[AnnaError, str]] = ..., payload: _Optional[bytes] = ..., address_cache_size: _Optional[int] = ..., invalidate: bool = ..., remove: bool = ..., ttl_s: _Optional[int] = ..., replaces: bool = ..., unless: _Optional[str] = ..., known: _Optional[int] = ..., without_value: bool = ..., transfer: _Optional[str] = ..., part: _Optional[int] = ..., parts: _Optional[int] = ...) -> None: ...
+    def __init__(self, key: _Optional[str] = ..., lattice_type: _Optional[_Union[LatticeType, str]] = ..., error: _Optional[_Union[AnnaError, str]] = ..., payload: _Optional[bytes] = ..., address_cache_size: _Optional[int] = ..., invalidate: bool = ..., remove: bool = ..., ttl_s: _Optional[int] = ..., replaces: bool = ..., unless: _Optional[str] = ..., without_value: bool = ..., version: _Optional[int] = ..., size: _Optional[int] = ..., transfer: _Optional[str] = ..., part: _Optional[int] = ..., parts: _Optional[int] = ...) -> None: ...
 
 class KeyRequest(_message.Message):
     __slots__ = ("type", "tuples", "response_address", "request_id", "wait_ms", "reads_parts")

@@ -159,7 +159,7 @@ def test_the_cache_gives_way_to_a_result_but_not_in_vain() -> None:
 def crowd_the_cache() -> None:
     cache = MachineCache(IP, 1 << 30)
     for used_at, name in enumerate(("old", "new")):
-        cache.add(name, bytes(1_000_000), 0)
+        cache.add(name, [memoryview(bytes(1_000_000))], 0)
         os.utime(cache.path_of(name), (used_at, used_at))
     with tempfile.TemporaryDirectory() as disk:
         folder = ResultFolder.create(IP, Path(disk), 2_500_000, cache)

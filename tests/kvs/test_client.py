@@ -18,6 +18,7 @@ from ray_sched.errors import BadMessageError, ConfigError, KvsError, LatticeMism
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.kvs import client as client_module
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.exchange import LeftOut
 from ray_sched.kvs.lattices import (
     LWW,
     Lattice,
@@ -118,7 +119,19 @@ def test_an_empty_value_is_that_of_a_deleted_key(client: KvsClient) -> None:
         "never": None,
     }
     assert client.deleted(["erased", "there", "never"]) == ["erased"]
-    assert client.get_many(["there"], {"there": 7}) == {"there": LWW(7, b"")}  # it is still the same
+    assert client.get_changed({"erased": 0, "there": 0}) == {"erased": None, "there": LWW(7, b"v")}
+
+
+@pytest.mark.parametrize("size", [1, 100_000, 1_000_000])
+def test_a_value_is_left_out_only_while_it_has_the_known_version(client: KvsClient, size: int) -> None:
+    version = 0
+    for content in b"a", b"b", b"a":
+        client.remove("key")
+        client.put("key", LWW(7, content * size))
+        read = client.get_changed({"key": version})["key"]
+        assert read == LWW(7, content * size)
+        version = read.version
+        assert client.get_changed({"key": version}) == {"key": LeftOut(version, size)}
 
 
 def test_many_threads_share_a_client(client: KvsClient) -> None:

@@ -131,7 +131,8 @@ def test_asking_whether_a_key_exists_reads_nothing(
     serve(ip, stack, store)
     client = stack.enter_context(KvsClient(ip, ip, timeout_s=WAIT_S))
     assert {*client.existing([*values, "set", "missing"])} == {"small", "one part", "parts", "set"}
-    assert client.get_many(["parts"], known={"parts": 1}) == {"parts": LWW(1, b"")}
+    left_out = client.get_changed({"parts": 0}, max_bytes=1)["parts"]
+    assert client.get_changed({"parts": left_out.version}) == {"parts": (left_out.version, len(LARGE))}
 
 
 def test_a_reader_keeps_its_value_until_the_last_part(store: Store) -> None:

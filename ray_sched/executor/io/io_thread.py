@@ -13,7 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final
 
-from ray_sched.blobs.shared_files import LARGE_BYTES, remove_spare
+from ray_sched.blobs.shared_files import remove_spare
 from ray_sched.core.catalog.registry import FUNCTIONS, is_named_by_content
 from ray_sched.core.placement.availability import BLOCK_US
 from ray_sched.core.placement.cached_keys import CACHED_KEYS
@@ -21,7 +21,7 @@ from ray_sched.executor.parts import LINGER_MS, Components, FunctionsChanged, Fu
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.time_limits import TimeLimits
 from ray_sched.kvs.identity import IDENTITY, identity_in
-from ray_sched.kvs.lattices import LWW
+from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.kvs.objects import payload_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import shared_pb2
@@ -50,8 +50,8 @@ class IoThread:
         self._time_limits = TimeLimits(parts, run_thread.return_calls, exit_process)
         self._cached_keys: list[str] = []
         """The cached store keys that were published last."""
-        self._timestamps: dict[str, int] = {}
-        """The timestamp of each loaded function, by store key. The store does not send that version again."""
+        self._versions: dict[str, int] = {}
+        """The version of each loaded function, by store key. The store does not send that version again."""
 
     def run(self) -> None:
         """Work until the executor is stopped, then close the ports."""
@@ -152,26 +152,25 @@ class IoThread:
             # An Anna can only send whole functions, so the next call of each one does the check.
             parts.post(FunctionsUnchecked(tuple(names.values())))
             return
-        known = {key: timestamp for key, timestamp in self._timestamps.items() if key in names}
+        known = {key: self._versions.get(key, 0) for key in names}
 
         def on_read(read: Future[Any]) -> None:
             if read.exception() is not None:
                 return
             changed = []
             for key, lattice in read.result().items():
-                timestamp = lattice.timestamp if isinstance(lattice, LWW) else 0
-                if lattice is None or (timestamp and timestamp == known.get(key)):
+                if not isinstance(lattice, Lattice):
                     continue
                 if parts.functions.is_stale(names[key], payload_of(lattice)):
                     changed.append(names[key])
-                elif len(payload_of(lattice)) >= LARGE_BYTES:  # small values may share a timestamp
-                    known[key] = timestamp
-            self._timestamps = known
+                elif isinstance(lattice, LWW):
+                    known[key] = lattice.version
+            self._versions = known
             if changed:
                 parts.post(FunctionsChanged(tuple(changed)))
 
         if names:
-            parts.kvs.get_many_future(names, known).add_done_callback(on_read)
+            parts.kvs.get_changed_future(known).add_done_callback(on_read)
 
     def _give_up_loading(self) -> None:
         parts, pin = self._parts, self._run_thread.loading

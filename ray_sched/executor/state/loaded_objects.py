@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from ray_sched.blobs.shared_files import MAX_MAPPED, digest
+from ray_sched.blobs.shared_files import MAX_MAPPED
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.programs import program_of
 from ray_sched.errors import KeyMissingError
@@ -51,21 +51,12 @@ class LoadedObjects:
     Args:
         max_bytes: The limit for the serialized size of all objects. The latest one is always kept.
         current_program: Returns the program whose modules the process has now, or None.
-        has_unique_timestamps: Whether a timestamp identifies a large value, as in the embedded store.
     """
 
-    def __init__(
-        self,
-        cache: ValueCache,
-        max_bytes: int,
-        current_program: Callable[[], object],
-        *,
-        has_unique_timestamps: bool,
-    ) -> None:
+    def __init__(self, cache: ValueCache, max_bytes: int, current_program: Callable[[], object]) -> None:
         self._cache = cache
         self._max_bytes = max_bytes
         self._current_program = current_program
-        self._has_unique_timestamps = has_unique_timestamps
         self._objects = OrderedDict[tuple[str, weakref.ref[Any] | None], _LoadedObject]()
         """By store key and program, with the least recently used one first."""
         self._copying_s = BoundedDict[str, float](MAX_PROGRAMS)
@@ -97,7 +88,7 @@ class LoadedObjects:
         place = key, None if program is None else weakref.ref(program)
         # The node's cache must not get an object that a function has had, and may have changed after all.
         will_be_cached = not isinstance(stored, CachedValue) and self._cache.can_keep(stored, key)
-        version = self._version_of(stored, will_be_cached)
+        version = stored.version if isinstance(stored, (CachedValue, LWW)) else stored
         loaded = self._objects.get(place)
         is_new = False
         if loaded is None or loaded.version != version or will_be_cached:
@@ -112,14 +103,6 @@ class LoadedObjects:
                 removed.append(self._objects.popitem(last=False)[1])
         unpickling.replay(loaded.code)
         return loaded.obj
-
-    def _version_of(self, stored: Lattice | CachedValue, will_be_cached: bool) -> object:
-        """Return something that differs for different values of one store key."""
-        if isinstance(stored, CachedValue):
-            return stored.timestamp if self._has_unique_timestamps else (stored.timestamp, stored.inode)
-        if isinstance(stored, LWW):
-            return stored.timestamp if will_be_cached else (stored.timestamp, digest(stored.value))
-        return stored
 
     def _is_over_limit(self) -> bool:
         size_bytes = sum(each.size_bytes for each in self._objects.values())

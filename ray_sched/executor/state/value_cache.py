@@ -3,19 +3,23 @@
 An executor that has read a large value leaves it in the `MachineCache`, under its store key. Later calls,
 also on other executors, map that file instead of reading the value again.
 
-Each read checks whether the value has changed, on the embedded store's machine without a message (see
-`change_counters`). Anna can only answer with the whole value. So shared values, which never
-change, are not checked there, and with `kvs.cache_age_s` other values are checked only once in that time.
+A copy is valid only while the store has its version (`LWW.version`). Each read checks that, on the embedded
+store's machine without a message (see `change_counters`). Anna can only answer with the whole value. So
+shared values, which never change, are not checked there, and with `kvs.cache_age_s` other values are checked
+only once in that time.
+
+A file has the value's object, pickled so that arrays need no copy. Only a call can unpickle the stored bytes
+for that. So the executor that fetches a value first leaves these bytes, in a *raw* file, for those that wait.
 """
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import os
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, TypeGuard
+from typing import Any, Final, NamedTuple, TypeGuard
 
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.machine_cache import MachineCache, mark_used
@@ -24,13 +28,14 @@ from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.runs.load import CacheLog
 from ray_sched.kvs.change_counters import ChangeCounters, Count
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.exchange import LeftOut
 from ray_sched.kvs.lattices import LWW, Causal, Lattice, MultiCausal, Priority, SetLattice, SingleCausal
 from ray_sched.kvs.objects import object_in, payload_of
-from ray_sched.kvs.timestamps import timestamp_of
+from ray_sched.kvs.value_parts import PART_BYTES
 
 SMALL_BYTES: Final = 1 << 12
-SETTLED_S: Final = 1.0
-"""A write arrives at most this long after its timestamp."""
+FETCHED_ONCE_BYTES: Final = PART_BYTES
+"""Only one executor of a machine fetches a larger value. For smaller ones, that would save too little."""
 MAX_KEYS: Final = 10_000
 """For how many store keys each process remembers change counters."""
 MAX_PREPARED: Final = 8
@@ -38,15 +43,20 @@ MAX_PREPARED: Final = 8
 
 
 class CachedValue:
-    """A cached value. `timestamp` is when it was written to the store."""
+    """A value in a file of the machine's cache."""
 
     def __init__(self, path: str) -> None:
         """Map the file of a value. Raises FileNotFoundError."""
-        self.inode = os.stat(path).st_ino
         self._content = shared_files.Content(path)
         self._is_loaded = False
-        self.timestamp = self._content.note
+        self.version: int = self._content.note
         self.size_bytes = len(self._content.whole)
+        self.is_raw = not self._content.parts[0]
+        """True if the file has no pickle, but the stored bytes as its second part."""
+
+    def as_found(self) -> LWW | CachedValue:
+        """Return the value as `ValueCache.get_many` does: a raw file as the lattice that it came from."""
+        return LWW(0, bytes(self._content.parts[1]), self.version) if self.is_raw else self
 
     def load(self) -> Any:
         """Return the object. The caller may change it, so each one gets an object of its own."""
@@ -55,6 +65,15 @@ class CachedValue:
             loaded = copy.deepcopy(loaded)
         self._is_loaded = True
         return loaded
+
+
+class _Check(NamedTuple):
+    """What the store had at a key when its change counter was at `count`."""
+
+    count: Count
+    version: int
+    small: LWW | None = None
+    """The value, if it is small. These values are kept in the process, not in files."""
 
 
 def load_object(stored: Lattice | CachedValue) -> Any:
@@ -82,12 +101,9 @@ class ValueCache:
         self._kvs = kvs
         self._files = files
         self._changes = changes
-        self._current: OrderedDict[str, tuple[Count | None, int]] = OrderedDict()
-        """For each store key: the change counter and the value's timestamp at the last read or check."""
+        self._checks = BoundedDict[str, _Check](MAX_KEYS)
         self._prepared: dict[str, CachedValue] = {}
         """Files that are mapped already, for the next call."""
-        self._small: dict[str, LWW] = {}
-        """Small values are kept in the process, not in files."""
         self._read_s: dict[tuple[str, int], float] = {}
         """How long each fetched lattice took to read, by its store key and `id`, until `reveal` uses it."""
         self._marks = BoundedDict[str, tuple[object, bool]](MAX_KEYS)
@@ -102,45 +118,72 @@ class ValueCache:
         Raises as `KvsClient.get_many` does.
         """
         found: dict[str, Lattice | CachedValue | None] = {}
-        known: dict[str, CachedValue] = {}
-        wanted = []
+        copies: dict[str, CachedValue | None] = {}
+        counts: dict[str, Count | None] = {}
         for key, may_be_cached in keys.items():
-            cached = self._small.get(key) or (self._find(key) if may_be_cached else None)
-            if cached is not None and self._is_fresh(key, cached.timestamp):
-                found[key] = cached
+            count = counts[key] = self._changes.count(key)
+            check = self._checks.get(key)
+            if check is not None and check.small is not None and check.count == count:
+                found[key] = check.small
                 continue
-            wanted.append(key)
-            if isinstance(cached, CachedValue):
-                known[key] = cached
-        if not wanted:
-            return found
-        timestamps = {key: value.timestamp for key, value in known.items()}
-        counts = {key: self._changes.count(key) for key in wanted}
-        began = time.monotonic()
-        lattices = self._kvs.get_many(wanted, timestamps)
-        read_s = time.monotonic() - began
-        fetched: dict[str, Lattice] = {}
-        for key, lattice in lattices.items():
-            value = known.get(key)
-            if value is not None and self._is_same(key, value, lattice):
-                self._current[key] = counts[key], value.timestamp
-                mark_used(self._files.path_of(key))  # for `_is_fresh`
-                found[key] = value
+            cached = self._find(key, count) if may_be_cached else None
+            if cached is not None and self._is_fresh(key, cached, count):
+                found[key] = cached.as_found()
             else:
-                found[key] = lattice
-                self._small.pop(key, None)
-                if lattice is not None and (are_inputs or size_of(lattice) >= shared_files.LARGE_BYTES):
-                    fetched[key] = lattice
-                if isinstance(lattice, LWW):
-                    self._current[key] = counts[key], lattice.timestamp
-                    if len(lattice.value) < SMALL_BYTES and counts[key] is not None:
-                        self._small[key] = lattice
-        while len(self._current) > MAX_KEYS:
-            oldest, _ = self._current.popitem(last=False)
-            self._small.pop(oldest, None)
-        if fetched:
-            self._split_read_time(fetched, read_s)
+                copies[key] = cached
+        if copies:
+            for key, value in self._ask_store(copies, are_inputs=are_inputs).items():
+                found[key] = value
+                self._note_check(key, counts[key], value)
         return found
+
+    def _ask_store(
+        self, copies: Mapping[str, CachedValue | None], *, are_inputs: bool
+    ) -> dict[str, Lattice | CachedValue | None]:
+        """Return the current value of each key: its copy if that is still valid, or else a fetched one."""
+        found: dict[str, Lattice | CachedValue | None] = {}
+        fetched: dict[str, Lattice] = {}
+        began = time.monotonic()
+        versions = {key: cached.version if cached else 0 for key, cached in copies.items()}
+        for key, answer in self._kvs.get_changed(versions, FETCHED_ONCE_BYTES).items():
+            value = self._copy_or_fetch(key, answer, copies[key]) if isinstance(answer, LeftOut) else answer
+            if isinstance(value, CachedValue):
+                mark_used(self._files.path_of(key))  # for `_is_fresh`
+                found[key] = value.as_found()
+                continue
+            found[key] = value
+            if value is not None and (are_inputs or size_of(value) >= shared_files.LARGE_BYTES):
+                fetched[key] = value
+        if fetched:
+            self._split_read_time(fetched, time.monotonic() - began)
+        return found
+
+    def _copy_or_fetch(
+        self, key: str, current: LeftOut, cached: CachedValue | None
+    ) -> Lattice | CachedValue | None:
+        """Return the machine's copy of the current version. If there is none, fetch the value for all."""
+        if cached is not None and cached.version == current.version:
+            return cached
+        if not self._files.can_hold(key, current.size):
+            return self._kvs.get(key)
+        with contextlib.ExitStack() as lock:
+            with contextlib.suppress(OSError):  # without shared memory, each executor fetches its own copy
+                lock.enter_context(self._files.fetching(key))
+            cached = self._open(key)
+            if cached is not None and cached.version == current.version:
+                return cached
+            lattice = self._kvs.get(key)
+            if isinstance(lattice, LWW):
+                self._files.add(key, [memoryview(b""), memoryview(lattice.value)], lattice.version)
+            return lattice
+
+    def _note_check(self, key: str, count: Count | None, value: Lattice | CachedValue | None) -> None:
+        """Remember a value's version. `count` must have been read before the store was asked."""
+        if count is not None and isinstance(value, (LWW, CachedValue)):
+            small = value if isinstance(value, LWW) and value.size < SMALL_BYTES else None
+            self._checks[key] = _Check(count, value.version, small)
+        else:
+            self._checks.pop(key, None)
 
     def _split_read_time(self, fetched: Mapping[str, Lattice], read_s: float) -> None:
         """Divide the time of one request among its values, by their sizes."""
@@ -155,7 +198,7 @@ class ValueCache:
         """Map the files of these store keys now, so that the next call with them need not wait for that."""
         if not self._max_age_s:
             self._prepared = {}
-            self._prepared = {key: value for key in keys[:MAX_PREPARED] if (value := self._find(key))}
+            self._prepared = {key: value for key in keys[:MAX_PREPARED] if (value := self._open(key))}
 
     def forget_prepared(self) -> None:
         """Free the memory of prepared files that were removed. Executors call this periodically."""
@@ -188,7 +231,12 @@ class ValueCache:
 
     def keep(self, key: str, lattice: Lattice, obj: Any) -> bool:
         """Cache the object that was read from a lattice, if it is large. Return whether it was cached."""
-        return self.can_keep(lattice, key) and self._files.add(key, obj, lattice.timestamp)
+        if not self.can_keep(lattice, key):
+            return False
+        cached = self._open(key)
+        if cached is not None and cached.version == lattice.version and not cached.is_raw:
+            return True  # another executor was faster
+        return self._files.add(key, shared_files.parts_of(obj, by_name=False), lattice.version)
 
     def can_keep(self, lattice: Lattice, key: str) -> TypeGuard[LWW]:
         """Return whether the node's cache takes a value of this type and size."""
@@ -212,38 +260,28 @@ class ValueCache:
         assert not isinstance(found, CachedValue)
         return found
 
-    def _find(self, key: str) -> CachedValue | None:
+    def _find(self, key: str, count: Count | None) -> CachedValue | None:
         prepared = self._prepared.pop(key, None)
-        if prepared is not None and self._is_fresh(key, prepared.timestamp):
+        if prepared is not None and self._is_fresh(key, prepared, count):
             return prepared
+        return self._open(key)
+
+    def _open(self, key: str) -> CachedValue | None:
         path = self._files.path_of(key)
         try:
             value = CachedValue(path) if path else None
             if value is not None:
-                mark_used(path, keeps_age=True)  # `_is_same` and `_is_fresh` read the age
+                mark_used(path, keeps_age=True)  # `_is_fresh` reads the age
             return value
         except (OSError, ValueError):
             return None
 
-    def _is_same(self, key: str, cached: CachedValue, read: Lattice | None) -> bool:
-        """Return whether the store still has the cached value."""
-        if not isinstance(read, LWW) or read.timestamp != cached.timestamp:
-            return False
-        if not read.value:  # our store says so
-            return True
-        # In an Anna, a value that was read right after its write may have a successor with its timestamp.
-        try:
-            return timestamp_of(os.stat(self._files.path_of(key)).st_mtime - SETTLED_S) > read.timestamp
-        except FileNotFoundError:
-            return False
-
-    def _is_fresh(self, key: str, timestamp: int) -> bool:
-        """Return whether the cached value with this timestamp may be used without asking the store."""
-        count = self._changes.count(key)
+    def _is_fresh(self, key: str, cached: CachedValue, count: Count | None) -> bool:
+        """Return whether a copy may be used without asking the store. `count` is the key's present one."""
         if count is None and key.startswith(SHARED_VALUES):
             return True
         if not self._max_age_s:
-            return count is not None and self._current.get(key) == (count, timestamp)
+            return self._checks.get(key) == (count, cached.version, None)
         path = self._files.path_of(key)
         try:
             return time.time() - os.stat(path).st_mtime < self._max_age_s

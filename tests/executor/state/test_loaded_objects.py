@@ -48,16 +48,13 @@ class Loader:
         self,
         kvs: KvsClient,
         limit: int = 1 << 30,
-        is_anna: bool = False,
         changes: str = IP,
         max_bytes: int = 1 << 30,
     ) -> None:
         self.files = MachineCache(IP, max_bytes)
         self.cache = value_cache.ValueCache(kvs, self.files, 0.0, ChangeCounters(changes))
         self.program = Program()
-        self.objects = LoadedObjects(
-            self.cache, limit, lambda: self.program, has_unique_timestamps=not is_anna
-        )
+        self.objects = LoadedObjects(self.cache, limit, lambda: self.program)
 
     def get(self, key: str, copy: bool = False) -> Any:
         stored = self.cache.get_many({key: True})[key]
@@ -84,18 +81,17 @@ def test_a_set_is_loaded_again_when_it_grows(kvs: KvsClient) -> None:
         assert loader.get("set") is loader.get("set") == members
 
 
-def test_a_successor_with_the_same_timestamp_in_an_anna_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_successor_with_the_same_timestamp_in_an_anna_is_loaded() -> None:
     with (
         closing(Pusher()) as pusher,
         closing(FakeAnna(ELSEWHERE, pusher)),
         KvsClient(ELSEWHERE, IP, timeout_s=WAIT_S) as anna,
     ):
-        loaders = [Loader(anna, is_anna=True, changes=ELSEWHERE) for _ in range(2)]
+        loaders = [Loader(anna, changes=ELSEWHERE) for _ in range(2)]
         timestamp = int(time.time() * 10) + 6000
         for number, loader in enumerate(loaders):
             anna.put("key", LWW(timestamp, dumps([number, PADDING])))
             assert loader.get("key")[0] == number
-        monkeypatch.setattr(value_cache, "SETTLED_S", -1000.0)
         assert loaders[0].get("key") is loaders[0].get("key") == [1, PADDING]
         loaders[0].files.clear()
 

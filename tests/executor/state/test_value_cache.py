@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
@@ -11,6 +16,7 @@ import numpy as np
 import pytest
 
 from ray_sched.blobs.machine_cache import MachineCache
+from ray_sched.blobs.shared_memory import address_path
 from ray_sched.core.runs.load import CacheLog
 from ray_sched.executor.state.value_cache import CachedValue, ValueCache
 from ray_sched.kvs.change_counters import ChangeCounters
@@ -18,6 +24,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
+from ray_sched.kvs.transfers import Downloads
 from ray_sched.serialization.values import dumps
 from tests.addresses import module_addresses
 from tests.waiting import WAIT_S
@@ -77,20 +84,88 @@ def test_a_value_is_read_once_for_all_executors_until_it_changes(kvs: KvsClient,
     assert one.files.names() == ["key/1"]
 
 
-def test_a_hit_on_another_node_does_not_transfer_the_value(
-    kvs: KvsClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    reader, get_many, sizes = Reader(kvs, changes=ELSEWHERE), kvs.get_many, []
+@pytest.fixture
+def parts_sent(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The sizes of the parts of large values that the store has sent."""
+    sizes, part = [], Downloads.part
 
-    def measured(*args: Any) -> Any:
-        found = get_many(*args)
-        sizes.append(len(found["key"].value))
-        return found
+    def measured(*args: Any) -> bytes:
+        sizes.append(len(content := part(*args)))
+        return content
 
+    monkeypatch.setattr(Downloads, "part", measured)
+    return sizes
+
+
+def test_a_hit_on_another_node_does_not_transfer_the_value(kvs: KvsClient, parts_sent: list[int]) -> None:
+    reader = Reader(kvs, changes=ELSEWHERE)
     kvs.put_bytes("key", dumps(LARGE))
-    monkeypatch.setattr(kvs, "get_many", measured)
     assert [reader.read("key")[1] for _ in range(2)] == [False, True]
-    assert sizes == [len(dumps(LARGE)), 0]
+    assert sum(parts_sent) == len(dumps(LARGE))
+
+
+@pytest.mark.parametrize("changes", [IP, ELSEWHERE], ids=["here", "elsewhere"])
+def test_executors_that_need_a_value_at_once_fetch_one_copy(
+    kvs: KvsClient, parts_sent: list[int], changes: str
+) -> None:
+    readers, together = [Reader(kvs, changes=changes) for _ in range(4)], threading.Barrier(4)
+
+    def read(reader: Reader) -> int:
+        together.wait(WAIT_S)
+        return int(reader.read("key")[0][-1])
+
+    for number in range(2):  # the second time, the node has an outdated copy
+        kvs.put_bytes("key", stored := dumps(np.full(5_000_000, number)))
+        parts_sent.clear()
+        with ThreadPoolExecutor(4) as pool:
+            assert [*pool.map(read, readers)] == [number] * 4
+        assert sum(parts_sent) == len(stored)
+        assert readers[0].read("key")[1]
+    assert sum(each.log.counts["cache_misses"] for each in readers) == 2
+
+
+def test_a_value_that_no_call_has_unpickled_is_cached_all_the_same(
+    kvs: KvsClient, parts_sent: list[int]
+) -> None:
+    kvs.put_bytes("key", dumps(LARGE))
+    Reader(kvs).cache.get_many({"key": True})  # its call waits for another key
+    reader = Reader(kvs)
+    assert [reader.read("key")[1] for _ in range(2)] == [False, True]
+    assert sum(parts_sent) == len(dumps(LARGE))
+
+
+@pytest.mark.parametrize("size", [10, 100_000, 1_000_000])
+@pytest.mark.parametrize("changes", [IP, ELSEWHERE], ids=["here", "elsewhere"])
+def test_a_key_that_is_deleted_and_written_in_one_tick_has_the_new_value(
+    kvs: KvsClient, changes: str, size: int
+) -> None:
+    readers = Reader(kvs, changes=changes), Reader(kvs, changes=changes)
+    for number in range(3):
+        kvs.put("key", LWW(7, dumps([number, bytes(size)])))
+        assert [reader.read("key")[0][0] for reader in readers] == [number] * 2
+        kvs.remove("key")
+
+
+def test_a_copy_from_another_store_at_the_same_address_is_not_used() -> None:
+    for number in range(2):  # as after the restore of a backup
+        with closing(Store()) as store, KvsClient(IP, IP, timeout_s=WAIT_S) as kvs:
+            store.put("key", LWW(7, dumps(LARGE + number)))
+            server = KvsServer(IP, store)
+            server.start()
+            try:
+                assert Reader(kvs).read("key")[0][0] == number
+            finally:
+                server.stop()
+    MachineCache(IP, 1).clear()
+
+
+def test_the_counters_of_a_killed_store_say_nothing_about_an_anna_at_its_address() -> None:
+    program = f"from ray_sched.kvs.change_counters import *; ChangeCounters({ELSEWHERE!r}, is_store=True)"
+    subprocess.run([sys.executable, "-c", program], check=True)
+    try:
+        assert ChangeCounters(ELSEWHERE).count("key") is None
+    finally:
+        os.unlink(address_path("changes", ELSEWHERE))
 
 
 def test_a_large_value_in_an_anna_may_have_a_successor_with_the_same_timestamp() -> None:
