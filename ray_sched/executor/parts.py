@@ -30,6 +30,7 @@ from ray_sched.executor.io.program_notices import ProgramNotices
 from ray_sched.executor.io.receiver import Receiver
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.process import alarm, memory_guard, previous_process
+from ray_sched.executor.process.allocator import Allocator
 from ray_sched.executor.process.exit_hooks import ExitHooks
 from ray_sched.executor.process.thread_settings import ThreadSettings
 from ray_sched.executor.run.argument_reader import ArgumentReader
@@ -198,6 +199,7 @@ class Components:
         self.previous_end = DIED
         """The outcome of the runs that the previous process had started."""
         self.exit_hooks = ExitHooks()
+        self.allocator = Allocator.tuned() if owns_process else None
         if owns_process:
             self.exit_hooks.install(is_app=isinstance(release, LoadedRelease))
             self.previous_end = previous_process.take_over(self._guarded_path).outcome()

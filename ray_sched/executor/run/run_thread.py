@@ -43,6 +43,7 @@ from ray_sched.executor.code.program_modules import CannotShareError, Obstacle
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.parts import DIED, Components, FunctionsChanged, FunctionsUnchecked
 from ray_sched.executor.process import previous_process
+from ray_sched.executor.process.allocator import IDLE_S, Allocator
 from ray_sched.executor.run.block_runner import BlockRunner
 from ray_sched.executor.run.function_runner import FunctionRunner
 from ray_sched.executor.run.nested_waits import NestedWaits
@@ -115,6 +116,8 @@ class RunThread:
         """How many threads receive messages."""
         self._next_tick = time.monotonic() + TICK_S
         self._has_left = False
+        self._released_at = time.monotonic()
+        """When free memory was last returned to the kernel."""
 
     def run(self) -> None:
         """Work until the executor is stopped."""
@@ -212,9 +215,17 @@ class RunThread:
         parts.cloudburst_answers.retry()
         if parts.occupancy.update(now):
             self._reports.status()
+        if parts.allocator is not None:
+            self._release_memory_if_idle(parts.allocator, now)
         may_load = not self.running.all and not parts.occupancy.restart_reason
         if may_load and isinstance(release, LoadedNamelessRelease) and release.is_behind:
             self._as_setup(release.kind, partial(release.update, parts.functions, parts.unlocked))
+
+    def _release_memory_if_idle(self, allocator: Allocator, now: float) -> None:
+        last_work = max(self.last_work, self._parts.async_calls.ended_at)
+        if self._released_at < last_work + IDLE_S <= now:
+            self._released_at = now
+            allocator.release()
 
     # --- messages and events ---
 
