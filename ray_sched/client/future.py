@@ -95,6 +95,8 @@ class Future(CompactFuture[R], Generic[R]):
     """Internal: the `PendingCall` of a call with an idempotency key, until its arguments are compared."""
     source_id = ""
     """Internal: the id or idempotency key of the found or joined call whose result this future has."""
+    has_own_result = False
+    """Internal: True if the future gets its result from the scheduler, although the call has a result key."""
     argument_bytes = 0
     """The size of the call's arguments, unless they are only numbers and short texts."""
 
@@ -120,7 +122,7 @@ class Future(CompactFuture[R], Generic[R]):
         self.id = id
         """The call's id."""
         self.key = key
-        """The store key to which the result is written; None if it is sent to this client."""
+        """The store key to which the result is written; None if it is only sent to this client."""
 
     def sibling(self, id: str) -> Future[Any]:
         """Internal: return a future for another call of the same function, at the same scheduler."""

@@ -131,7 +131,8 @@ class Rules:
             case table.CANCELLED if work:
                 work.renewals += bool(work.options.key)
             case table.MADE_AGAIN if work:
-                self._check_unanswered(id, work)
+                if work.is_kept:  # a future with a result key has a blob, like any other future
+                    self._check_unanswered(id, work)
                 self.ended.remove(id)
                 work.was_made_again = True
                 check_loss(work, self._world)

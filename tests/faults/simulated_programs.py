@@ -9,6 +9,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
 
+from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.pending_call import Mode, PendingCall
 from ray_sched.client.future import LargeResult
@@ -280,6 +281,7 @@ class Program(Process):
             reply_to=self.reply_to, result_key=work.result_key, stream=work.is_stream, caller_reports=True,
             has_files=work.has_files, keeps_files=True, depth=parent.header.depth + 1 if parent else 0,
         )  # fmt: skip
+        header.stay_bytes = LARGE_BYTES
         header.has_futures = bool(work.inputs)
         if work.inputs and work.options.key:  # without `future_places`, so nobody compares the inputs
             header.hashes[""].call = future.id
@@ -357,7 +359,8 @@ class Program(Process):
                 self._fetch(future, answer_forms.blob_in(reply[0]))
             else:
                 store: Any = SimpleNamespace(get_bytes=self.world.store.values.get)
-                self._on_read(future, stored_or(reply[0], future.id, store))
+                kept_at = (future.work.is_kept and future.key) or ONCE + future.id
+                self._on_read(future, stored_or(reply[0], kept_at, store))
 
         parts = [pb.Locate(id=future.id, unreachable=unreachable).SerializeToString(), message_types.LOCATE]
         self.send_request(0, parts, "locate", 2.0, on_reply)

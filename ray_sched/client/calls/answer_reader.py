@@ -145,7 +145,10 @@ class AnswerReader:
         elif answer_forms.is_blob(answer):
             id = call.future.id
             self._large_arguments.hold(call)
-            self.deliver(call, self._large_results.held.get(id) or self._large_results.add(id, answer))
+            is_kept = call.options.detached or call.options.key is not None
+            kept_at = (is_kept and call.future.key) or ONCE + id
+            results = self._large_results
+            self.deliver(call, results.held.get(id) or results.add(id, answer, kept_at))
         elif answer in _ORDERS:
             self._on_order(call.future.id, call, answer)
         elif (place := answer_forms.at_key(answer)).is_there:

@@ -92,6 +92,7 @@ class CallMaker:
         call = PendingCall(future, header, b"", timeout_s, register)
         if response_key:
             call.change_header(result_key=response_key)
+            future.has_own_result = self._sends_own_result(consistency)
         if keywords and len(in_position) < len(keywords):
             self._peer.require(Feature.KEYWORDS, future.what)
         # An idempotency key needs the hashes of the arguments, and so a message object.
@@ -199,6 +200,7 @@ class CallMaker:
         call = PendingCall(future, header, b"", timeout_s, register)
         if output_key or client_id:
             call.change_header(result_key=output_key, client_id=client_id)
+            future.has_own_result = self._sends_own_result(consistency)
         submit = self._enqueue if enqueues else self._submitter.submit
         if continuation is None and options.key is None and (small := small_dag_arguments(args)) is not None:
             return submit(call, small, options)
@@ -249,6 +251,13 @@ class CallMaker:
         if options.detached or options.key is not None:  # other programs may wait for its result
             prefix = detached(prefix)
         return prefix
+
+    def _sends_own_result(self, consistency: str) -> bool:
+        """Return whether the future of a call with a result key is passed on like any other future.
+
+        Otherwise it becomes a reference to the key. Only that carries the clock of a causal value.
+        """
+        return not self._peer.stores_results and consistency == "normal"
 
     def _future(self, what: str, key: str, options: Options, infix: str = "") -> Future[Any]:
         id = f"{self._prefix(options)}-{infix}{next(self._numbers)}"

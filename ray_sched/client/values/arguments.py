@@ -140,7 +140,7 @@ def _add_arguments(
         if file is not None and place in joined:
             arguments.values.add()
             continue
-        if isinstance(argument, Future) and argument.key is None:
+        if isinstance(argument, Future) and (argument.key is None or argument.has_own_result):
             arguments.values.add(input=needs.name_of(argument), whole=True)
             continue
         try:

@@ -28,7 +28,6 @@ from ray_sched.client.transport.presence import at_exit
 from ray_sched.client.transport.replies import body_in
 from ray_sched.client.unused import when_unused
 from ray_sched.core.backoff import Backoff
-from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.values.blob_names import BLOBS
 from ray_sched.errors import KvsError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
@@ -95,10 +94,14 @@ class LargeResults:
         self._has_timer = False
         self._callbacks: ThreadPoolExecutor | None = None
 
-    def add(self, id: str, answer: bytes) -> LargeResult:
-        """Track the large result that an answer refers to, and return its handle. Raises BadMessageError."""
+    def add(self, id: str, answer: bytes, kept_at: str) -> LargeResult:
+        """Track the large result that an answer refers to, and return its handle. Raises BadMessageError.
+
+        `kept_at` is the store key that has the result if it is retained.
+        """
         ref = answer_forms.blob_in(answer)
-        result = self.held[id] = LargeResult(partial(self._read, id, ref), partial(self._mark_read, id))
+        read = partial(self._read, id, ref, kept_at)
+        result = self.held[id] = LargeResult(read, partial(self._mark_read, id))
         if self._is_joined:
             self._keys[id] = BLOBS + ref.name
         when_unused(result, partial(self.release, id))
@@ -143,7 +146,7 @@ class LargeResults:
             self.release(id)
         return found if isinstance(found, bytes) else value_in(found) or b""
 
-    def _read(self, id: str, ref: cb.BlobRef) -> Content | bytes:
+    def _read(self, id: str, ref: cb.BlobRef, kept_at: str) -> Content | bytes:
         """Return the result, or an error value. Raises RaySchedError."""
         if os.getpid() != self._pid:
             if (content := self._open(ref, may_connect=False)) is None:
@@ -154,9 +157,9 @@ class LargeResults:
         if (content := self._open(ref, self._may_connect)) is not None:
             return content
         if not self._is_joined:
-            return self._located(id, ref)
+            return self._located(id, ref, kept_at)
         try:
-            return self._from_store(ref) or self._located(id, ref)
+            return self._from_store(ref) or self._located(id, ref, kept_at)
         except (NotRunningError, TimedOutError):  # the member may have stopped meanwhile
             if (content := self._from_store(ref)) is None:
                 raise
@@ -182,7 +185,7 @@ class LargeResults:
         except NowhereError:
             return None
 
-    def _located(self, id: str, ref: cb.BlobRef) -> Content | bytes:
+    def _located(self, id: str, ref: cb.BlobRef, kept_at: str) -> Content | bytes:
         """Ask the scheduler where a result is, until it can be read there."""
         backoff_s, unreachable = BACKOFF.first_s, "" if self._may_connect else ref.name
         with self._connected(REQUEST_S) as (connection, kvs):
@@ -197,7 +200,7 @@ class LargeResults:
                     backoff_s = BACKOFF.next_s(backoff_s)
                     continue
                 if not answer_forms.is_blob(reply[0]):
-                    return stored_or(reply[0], id, kvs)
+                    return stored_or(reply[0], kept_at, kvs)
                 ref = answer_forms.blob_in(reply[0])
                 if (content := self._open(ref, self._may_connect, kvs.get_bytes)) is not None:
                     return content
@@ -310,7 +313,7 @@ def _remove_all(kvs: KvsClient, keys: dict[str, str]) -> None:
             kvs.remove(keys.popitem()[1])
 
 
-def stored_or(reply: bytes, id: str, kvs: KvsClient) -> bytes:
+def stored_or(reply: bytes, kept_at: str, kvs: KvsClient) -> bytes:
     """Return the serialized result in a reply, or read it from the store.
 
     The store is read if the reply names a store key, or says that the result is lost.
@@ -320,7 +323,7 @@ def stored_or(reply: bytes, id: str, kvs: KvsClient) -> bytes:
     key = answer_forms.stored_key(reply)
     if not key and parse(cb.Value, reply).error.cause != cb.RemoteError.RESULT_LOST:
         return reply
-    stored = kvs.get_bytes(key or ONCE + id)
+    stored = kvs.get_bytes(key or kept_at)
     if stored is None and key:
         raise KvsError(f"the result at the store key {key!r} has expired or was deleted")
     return stored or reply

@@ -78,7 +78,9 @@ def why_not_again(call: Call) -> str:
     """Return why a call that has ended with a blob cannot run again; "" if it can."""
     header = call.header
     if not header.retries:
-        return "set `retries` to have lost results recomputed"
+        is_at_key = header.to.key and call.latest_event == STORE
+        other_way = f", or read the latest value of its result key {header.to.key!r}" if is_at_key else ""
+        return f"set `retries` to have lost results recomputed{other_way}"
     if header.is_kept and call.latest_event == STORE:
         return "it was not written to the store"
     if call.marks or call.failures + header.fields.repetition >= header.retries:

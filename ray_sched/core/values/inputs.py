@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call, Holder
-from ray_sched.core.calls.states import HOLD, REMAKE, Ended, Forgotten, NeedsInputs
+from ray_sched.core.calls.states import HOLD, REMAKE, STORE, Ended, Forgotten, NeedsInputs
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.values.blob_states import Blob
 from ray_sched.core.values.blobs import LOST, Blobs, why_not_again
@@ -202,8 +202,11 @@ class Inputs:
 
     def make_again(self, call: Call, now: float) -> None:
         if call.has_ended:
+            has_written_key = call.header.has_own_answer and call.latest_event == STORE
             self._blobs.remove(call)
             self._table.transition([call], REMAKE, now, WAITS)
+            if has_written_key:  # writing it again could undo a later write
+                self._table.rewrite(call, call.header.without_result_key(), call.arguments, now)
             self.take(call)
             self.due.append(call)
             self.due.extend(self._steps_with_rules)

@@ -12,6 +12,9 @@ where `blobs.py` says.
 The Ingress writes small results itself. A large one is written by its machine (`blobs.py`), and other
 programs are answered after that write. Until then the attempt may still fail.
 
+A later call may overwrite a store key that the caller has chosen. So a future never reads its result there,
+unless that result is large and kept, and its blob is gone.
+
 The executor of a chain stores the result for a Cloudburst client itself. It may die before it reports that,
 so the error of such a call never replaces a stored value.
 
@@ -198,7 +201,7 @@ class Results:
             for answer in blocks.items_in(call.answer)[position : position + 1] if call.has_ended else ():
                 self.callers.answer(to, [name], [answer], now, [call])
             return
-        blob = self._blobs.of.get(call) if is_own and not call.header.is_stored else None
+        blob = self._blobs.of.get(call) if is_own and not _reads_store(call.header) else None
         is_pending = call in self._unwritten or (not is_own and call in self._blobs.copies)
         if blob is not None and not is_pending:
             self.futures.add(to[0], call, now)
@@ -248,10 +251,11 @@ class Results:
     def _on_result_written(self, call: Call, key: str, error: str, now: float) -> None:
         was_waiting, answer = call in self._unwritten, call.answer
         self._unwritten.discard(call)
-        if call.header.is_stored:
+        from_store = call.header.is_stored and (bool(error) or _reads_store(call.header))
+        if from_store:
             self._answer_from_store(call, key, error, now)
         self._note_write(call, key, error, now)
-        if was_waiting and not call.header.is_stored:
+        if was_waiting and not from_store:
             self._answer_with_blob(call, answer, now)
         self._answer_watchers(call, now)
 
@@ -265,7 +269,7 @@ class Results:
         self._answer_caller(call.header, [call], [answer], now)
 
     def _answer_with_blob(self, call: Call, answer: bytes, now: float) -> None:
-        """Let the caller read a kept result from its machine, if the machine still has the blob."""
+        """Answer the caller after a write. It reads a large result from its machine, if that still has it."""
         if call in self._blobs.of:
             self._add_future(call, now)
         else:
@@ -276,12 +280,12 @@ class Results:
         """Note in the table where a result is from now on."""
         header, at_key = call.header, answer_forms.stored_at(key)
         is_large = answer_forms.is_blob(call.answer)
-        if not error and call.has_succeeded and (header.is_kept or (header.is_stored and is_large)):
+        if not error and call.has_succeeded and _moves_to_store(call):
             self._note_stored(call, Result(at_key), now)
             self._blobs.on_stored(call, now)
-            if is_large and not header.is_stored:
+            if is_large and not _reads_store(header):
                 self._hold(self._lingering, [call], now + LINGER_S)
-        elif header.is_kept:  # an error stays in the table, for the call's row
+        elif header.is_kept or (header.has_own_answer and not error):  # for the call's row or its future
             self._note_stored(call, Result(self._blobs.lasting_answer(call)), now)
         elif is_large and not header.is_stored:  # the result of a long call, whose caller has the blob
             stored = b"" if error else at_key
@@ -401,6 +405,19 @@ def _size_of(write: Write) -> int:
     return answer_forms.blob_in(content).size if answer_forms.is_blob(content) else len(content)
 
 
+def _reads_store(header: Header) -> bool:
+    """Return whether a caller reads large results from the store."""
+    return header.is_stored and not header.has_own_answer
+
+
+def _moves_to_store(call: Call) -> bool:
+    """Return whether a result that was written is read from the store from then on."""
+    header, is_blob = call.header, answer_forms.is_blob(call.answer)
+    if header.has_own_answer:
+        return header.is_kept and (is_blob or len(call.answer) > SENT_WHOLE_BYTES)  # too large for its row
+    return header.is_kept or (header.is_stored and is_blob)
+
+
 def _is_sent_whole(result: Result) -> bool:
     if answer_forms.is_blob(result.answer):
         return False
@@ -445,4 +462,6 @@ def _for_others(call: Call) -> bytes:
         return result.stored
     if not answer_forms.is_blob(call.answer):
         return call.answer
+    if call.header.has_own_answer and call.latest_event == STORE:
+        return answer_forms.stored_at(call.header.to.key)
     return NOT_IN_STORE if call.header.is_kept else NOT_KEPT

@@ -68,9 +68,9 @@ class CachedValue:
 
 
 class _Check(NamedTuple):
-    """What the store had at a key when its change counter was at `count`."""
+    """What the store had at a key when its change counter was at `changes`."""
 
-    count: Count
+    changes: Count
     version: int
     small: LWW | None = None
     """The value, if it is small. These values are kept in the process, not in files."""
@@ -123,7 +123,7 @@ class ValueCache:
         for key, may_be_cached in keys.items():
             count = counts[key] = self._changes.count(key)
             check = self._checks.get(key)
-            if check is not None and check.small is not None and check.count == count:
+            if check is not None and check.small is not None and check.changes == count:
                 found[key] = check.small
                 continue
             cached = self._find(key, count) if may_be_cached else None

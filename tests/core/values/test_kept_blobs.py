@@ -14,8 +14,8 @@ from ray_sched.core.values.results import NOT_IN_STORE, STORE_AWAY_S
 from ray_sched.errors import QueueFullError
 from ray_sched.wire import answer_forms
 from tests.core.values.large_values import Keeping
-from tests.world.messages import error_of, ids
-from tests.world.pipelines import inputs_of
+from tests.world.messages import error_of, ids, value
+from tests.world.pipelines import inputs_of, ip
 
 either_journal = pytest.mark.parametrize("from_snapshot", [False, True])
 
@@ -179,3 +179,46 @@ def test_a_call_that_has_paused_for_the_store_is_in_the_queue_once() -> None:
     group.store()
     group.later(STORE_DELAY_S + 1)
     assert [call.id for call in group.dispatcher.waiting] == ["before", "behind", "paused"]
+
+
+# --- calls that share a result key ---
+
+SHARED_KEY = {"result_key": "out", "stay_bytes": 1}
+
+
+@pytest.mark.parametrize("detached", [False, True])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_future_with_a_result_key_holds_its_own_blob(detached: bool, restarts: bool) -> None:
+    group = Keeping()
+    group.keep("a", detached=detached, **SHARED_KEY)
+    assert group.keys_ordered(0) == ["out"] and not group.answers["a"]
+    group.kept(0, "a" + COPY)
+    group.confirm()
+    assert answer_forms.is_blob(*group.answers["a"])
+    if restarts and not detached:
+        group.restart()
+    group.later(2 * LINGER_S)
+    [run] = group.needs("b", "a")
+    assert answer_forms.is_blob(inputs_of(run)["a"]) and group.keys_ordered(0) == ["out"]
+    assert group.ask_for("a") == [answer_forms.stored_at("out")], "other programs have only the key"
+
+
+def test_a_lost_result_is_made_again_without_a_second_write_of_its_result_key() -> None:
+    group = Keeping()
+    group.keep("a", retries=3, **SHARED_KEY)
+    group.kept(0, "a" + COPY)
+    group.lose(0)
+    group.join(1, ip=ip(1))
+    group.locate("a")
+    assert (group.runs[-1].id, group.runs[-1].header.is_stored) == ("a", False)
+    group.finish_large(group.runs[-1])
+    assert group.locate("a").blob.machines == [ip(1)] and group.keys_ordered(1) == []
+
+
+@pytest.mark.parametrize("detached", [False, True])
+def test_a_small_result_is_an_input_itself_and_not_its_result_key(detached: bool) -> None:
+    group = Keeping()
+    group.finish(*group.needs("a", detached=detached, **SHARED_KEY), 5)
+    group.store()
+    [run] = group.needs("b", "a")
+    assert inputs_of(run) == {"a": value(5)}
