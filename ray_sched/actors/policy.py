@@ -350,7 +350,7 @@ class PolicyActor:
                 self._carry_out(self._pinning.on_gone(address, now, returns=True))
             case ExecutorBusy(address, at) if self._is_unseen_since(address, at):
                 if not self._config.standalone:
-                    self._table.book(self._table.executors[address])
+                    self._table.book(self._table.executors[address], at)
             case CallsWaiting(needed):
                 self._needed_by_calls = needed
             case SendsBlocked(address):

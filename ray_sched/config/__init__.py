@@ -49,7 +49,8 @@ class PolicyConfig:
     random_threshold: float | None = setting(
         None,
         "The fraction of calls (0 to 1) that are sent to a random executor, even an overloaded one. If "
-        "empty, it is 0.2 for Cloudburst executors and 0 for native executors.",
+        "empty, it is 0.2 for Cloudburst executors, and 0 for native executors and for calls that wait for "
+        "their data.",
         minimum=0,
         maximum=1,
     )
@@ -131,8 +132,8 @@ class SchedulerConfig:
     )
     executor_timeout_s: float = setting(
         15.0,
-        "An executor that sends no status for this long receives no calls. If a native executor also shows "
-        "no other sign of life, its calls fail or are retried.",
+        "An executor that sends no status for this long, and shows no other sign of life, is removed. The "
+        "calls of a native executor then fail or are retried.",
         minimum=1,
     )
     silent_call_timeout_s: float = setting(

@@ -20,6 +20,7 @@ from ray_sched.core.calls.notices import Notices
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.plans import Plans
+from ray_sched.core.cloudburst.awaited_results import AwaitedResults
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
 from ray_sched.core.dispatch.dag_runs import DagRuns
 from ray_sched.core.dispatch.pacing import Pacing
@@ -56,7 +57,8 @@ class CallData:
         self.given = GivenValues(table, results.callers, effects)
         self.inputs = inputs = Inputs(table, blobs, holds, has_ledger=has_ledger)
         self.pacing = Pacing(config, executors, sessions, blobs, inputs)
-        self.handed_over = HandedOverCalls(config, table, holds, results, effects)
+        self.awaited = AwaitedResults(table, effects, notices)
+        self.handed_over = HandedOverCalls(config, table, holds, results, self.awaited, effects)
         self.delays = Delays(table, sessions, shelved_s)
         self.dag_runs = DagRuns(table, holds, rules, notices, nonce >> 32)
         self.plans = plans = Plans()

@@ -444,6 +444,8 @@ def _rule(name: str) -> str:
 
 def _why_delayed(owner: CallOwner, call: Call, until: float, now: float) -> str:
     left_s = max(0.0, until - now)
+    if key := owner.awaited.key_for(call):
+        return f"it waits for the result at the store key {key!r}, to which an argument refers"
     if call.failures:
         return f"attempt {call.failures + 1} of {call.header.retries + 1} begins in {left_s:.1f} s"
     if not owner.mode.may_start(call.header):

@@ -13,7 +13,7 @@ from ray_sched.cluster.messages import HandedOverResults
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.states import GIVE_UP, Delayed, Ended, Forgotten, HandedOver
 from ray_sched.core.catalog.dag_ids import DagId
-from ray_sched.core.cloudburst.handed_over_calls import LATEST_CALLS
+from ray_sched.core.cloudburst.handed_over_calls import BUSY_S
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.placement.executor_table import ExecutorTable
@@ -26,8 +26,7 @@ SKIPPING_COST: Final = 25
 """The work that is charged for scanning a slice of unrelated calls, in units of one handled call."""
 LONGEST_DELAY_S: Final = 60.0
 """A call that would wait longer for its time fails, because it would block its DAG's pins."""
-BUSY_S: Final = 7.5
-"""A Cloudburst executor that is silent for this time runs a function. An idle one reports every 5 s."""
+LATEST_CALLS: Final = 1000
 
 
 class DrainSearch:

@@ -36,6 +36,7 @@ from ray_sched.ingress.forwarding import EventForwarding
 from ray_sched.ingress.port_watch import BROKEN, GONE, OPEN
 from ray_sched.ingress.request_ports import Counts
 from ray_sched.ingress.startup import Startup
+from ray_sched.ingress.unpins import Unpins
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -47,8 +48,6 @@ log = logging.getLogger(__name__)
 
 DEPART_FLUSH_MS: Final = 100
 """Time to send the queued messages to a departing executor."""
-DRAIN_S: Final = 0.3
-"""A Cloudburst executor has this time for its latest DAG calls, before an unpin ends its process."""
 
 
 class ExecutorUpdates:
@@ -85,11 +84,9 @@ class ExecutorUpdates:
         """When each silent executor was removed. A Cloudburst one may still run its calls."""
         self._unheard: dict[Address, float] = {}
         """Cloudburst executors that may have restarted unnoticed, and have not reported since."""
-        self._unpins: dict[Address, dict[bytes, None]] = {}
-        """Unpins that wait until a Cloudburst executor has finished its calls.
-
-        Otherwise the executor would read them first and exit, and the calls would be lost.
-        """
+        self._unpins = Unpins(table, owner.handed_over, owner.awaited, out)
+        self._peer_seen_at = -math.inf
+        """When another scheduler has last said where functions are pinned."""
 
     # --- from executors ---
 
@@ -176,7 +173,7 @@ class ExecutorUpdates:
     def _on_gone(self, address: Address, now: float) -> None:
         """Fail the calls of a Cloudburst executor whose process has ended, and let its pins move."""
         self._unheard.pop(address, None)
-        self._unpins.pop(address, None)
+        self._unpins.forget(address)
         self._out.give_up(address)
         self._on_ended(address, now)
         if address in self._table.executors:
@@ -257,7 +254,7 @@ class ExecutorUpdates:
             self._apply_status(end, now)
         changed = self._table.on_status(status, now)
         self._silent.pop(status.address, None)
-        self._send_unpins_if_idle(status.address, now)
+        self._unpins.send_if_idle(status.address, now)
         if not status.running and (changed or not self._startup.is_restored):
             self._out.give_up(status.address, DEPART_FLUSH_MS)
             self._on_ended(status.address, now)
@@ -280,22 +277,43 @@ class ExecutorUpdates:
         Cloudburst executors do not report while a function runs, so they get more time to finish their calls.
         For the calls of native executors see `core/calls/sessions.py`.
         """
+        self._probe_busy(now)
         for address in self._table.remove_silent(now, self._config.constants.heartbeat_s):
             log.warning("executor=%s:%d missed its heartbeats and is removed", *address)
             self._silent[address] = now
-            self._send_unpins(address, now)
+            self._unpins.send(address, now)
             self._events.add(ExecutorTimedOut(address, now))
             self._out.give_up(address)
             if self._out.ports.states.get(address) is not OPEN:
                 self._out.ports.forget(address)
-        for address in [*self._unpins]:
-            self._send_unpins_if_idle(address, now)
+        self._unpins.tick(now)
         for address, since in list(self._silent.items()):
             if now - since >= self._config.scheduler.silent_call_timeout_s:
                 del self._silent[address]
                 self._forget_port(address)
                 self._on_ended(address, now)
-        self._owner.handed_over.expire(now, self._silent.__contains__)
+        self._owner.handed_over.expire(now, self._is_silent)
+
+    def _is_silent(self, address: Address) -> bool:
+        executor = self._table.executors.get(address)
+        return address in self._silent or (executor is not None and executor.alive_at > executor.last_seen)
+
+    def _probe_busy(self, now: float) -> None:
+        """Probe the silent Cloudburst executors that may be running a call, of this scheduler or of a peer.
+
+        One that greets keeps its pins. Moving them would lose their state, and the unpin would end its calls.
+        """
+        limits = self._config.scheduler
+        has_peer = now - self._peer_seen_at < limits.silent_call_timeout_s
+        for address in sorted(self._table.cloudburst):
+            executor = self._table.executors[address]
+            silent_s = now - executor.last_seen
+            if executor.alive_at > executor.last_seen and silent_s >= limits.silent_call_timeout_s:
+                self._on_ended(address, now)  # its function is stuck. Without probes, it is removed, too.
+            elif min(silent_s, now - executor.alive_at) >= limits.executor_timeout_s / 2:
+                has_calls = self._owner.handed_over.last_sent_at(address) > -math.inf
+                if has_calls or (has_peer and executor.reported):
+                    self._owner.effects.probes.append(address)
 
     # --- from the sender ---
 
@@ -343,11 +361,10 @@ class ExecutorUpdates:
             if self._table.has_left(address):
                 continue
             if isinstance(send, SendUnpin):
-                self._unpins.setdefault(address, {})[send.function.encode()] = None
-                self._send_unpins_if_idle(address, now)
+                self._unpins.add(address, send.function, now)
                 self._table.unpinned(address, send.function)
             else:
-                self._send_unpins(address, now)
+                self._unpins.before_pin(address, send.function, now)
                 self._table.pin_sent(address)
                 message = internal_pb2.PinFunction(
                     name=send.function,
@@ -356,24 +373,6 @@ class ExecutorUpdates:
                     request=send.request,
                 )
                 self._out.put(address, "pin", message.SerializeToString())
-
-    def _send_unpins_if_idle(self, address: Address, now: float) -> None:
-        """Send the unpins of an executor, unless it may still have calls that they would end."""
-        executor = self._table.executors.get(address)
-        if executor is None or address not in self._unpins or executor.takes_runs:
-            self._send_unpins(address, now)
-            return
-        is_draining = self._owner.handed_over.has_sent_dag(address, since=now - DRAIN_S)
-        self._table.will_be_unpinned(address)
-        if not (is_draining or self._table.is_booked(address)):
-            self._send_unpins(address, now)
-
-    def _send_unpins(self, address: Address, now: float) -> None:
-        functions = self._unpins.pop(address, ())
-        for function in () if self._table.has_left(address) else functions:
-            self._table.unpinned(address, function.decode())
-            self._table.await_restart(address, function.decode(), now)
-            self._out.unpin(address, function, now)
 
     def died(self, address: Address, will_restart: bool, pid: int, now: float) -> None:
         """Handle the end of an executor's process. `will_restart` says if Ray restarts it. `pid` may be 0."""
@@ -406,6 +405,8 @@ class ExecutorUpdates:
         self._owner.blobs.on_machine_alive(address[0], now)
         if has_greeted:
             self._owner.sessions.on_alive(address, now)
+            if self._table.on_busy(address, now):
+                self._events.add(SendsBlocked(address))  # it would not answer a pin
 
     def retire(self, address: Address, now: float) -> bool:
         """Send an executor no further calls before it leaves.
@@ -429,6 +430,7 @@ class ExecutorUpdates:
     def merge_locations(self, locations: list[tuple[str, Address]], now: float) -> None:
         """Add what a peer says about the functions of executors, within the limits for their numbers."""
         limits, table = self._config.constants, self._table
+        self._peer_seen_at = now
         accepted = []
         new: set[Address] = set()
         added: Counter[Address] = Counter()

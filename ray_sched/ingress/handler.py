@@ -94,6 +94,9 @@ class Outside(JobOutside, Protocol):
     def remove(self, key: str) -> None:
         """Remove a store key."""
 
+    def watch(self, keys: Sequence[str]) -> None:
+        """Call `owner.on_stored` when these store keys exist: see `KeyWatch.watch`."""
+
     def probe(self, address: Address) -> None:
         """Connect to a silent executor. If it greets or its machine refuses, call `executors.on_probed`."""
 
@@ -204,7 +207,7 @@ class CallHandler:
         self._waiting = owner.dispatcher.waiting
         self._for_outside: Final = (
             effects.writes, effects.fallbacks, effects.probes, effects.closed, effects.removals,
-            effects.unlinks, effects.moves,
+            effects.unlinks, effects.moves, effects.watches,
         )  # fmt: skip
         self._pending: Final = (
             self.work.begun, *owner.pending, owner.table.changed, owner.table.with_files,
@@ -312,6 +315,8 @@ class CallHandler:
         """Carry out the effects on the store, on connections and on linked files."""
         effects = self._effects
         self._outside.write(_taken(effects.writes), _taken(effects.fallbacks))
+        if effects.watches:
+            self._outside.watch(_taken(effects.watches))
         for executor in _taken(effects.probes):
             self._outside.probe(executor)
         for address in _taken(effects.closed):

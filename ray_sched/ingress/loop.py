@@ -62,6 +62,7 @@ from ray_sched.ingress.stalls import Collector, TurnTimer
 from ray_sched.ingress.startup import DAGS, EXECUTORS
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.key_watch import KeyWatch
 from ray_sched.kvs.shared_file import remove_store
 from ray_sched.observe.metrics import Histogram, Sample, refusals
 from ray_sched.wire import internal_pb2, kinds, message_types, ports
@@ -170,6 +171,9 @@ class IngressLoop:
                 self.mailbox.put,
             )
             self._writer = ResultWriter(config, self.mailbox.put, calls.owner.results.on_written)
+            self._key_watch = KeyWatch(
+                self._writer.kvs, lambda keys: self.mailbox.put(partial(calls.owner.on_stored, keys))
+            )
         except BaseException:
             self._close()
             raise
@@ -415,6 +419,7 @@ class IngressLoop:
             if not self._stopping.is_set():
                 self._on_failure()
         finally:
+            self._key_watch.close()
             self._writer.close(0.0)
             self._local_peers.close(LINGER_MS / 1000)
             self.out.close()
@@ -564,6 +569,9 @@ class IngressLoop:
 
     def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
         self._writer.remove_all(keys, then)
+
+    def watch(self, keys: Sequence[str]) -> None:
+        self._key_watch.watch(keys)
 
     def keep_dags(self, names: Sequence[str]) -> None:
         self._worker.notify(self._scheduler, "keep_dags", names)

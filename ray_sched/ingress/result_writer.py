@@ -44,7 +44,7 @@ class ResultWriter:
         in_loop: Callable[[Callable[[float], None]], None],
         on_written: Callable[[Write, str, float], None],
     ) -> None:
-        self._kvs = KvsClient.of_group(config)
+        self.kvs = KvsClient.of_group(config)
         self._ttl_s = config.kvs.result_ttl_s
         self._in_loop = in_loop
         self._on_written = on_written
@@ -68,7 +68,7 @@ class ResultWriter:
 
     def remove(self, key: str) -> None:
         with contextlib.suppress(KvsError):  # the value then expires instead
-            self._kvs.remove_future(key)
+            self.kvs.remove_future(key)
 
     def remove_all(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
         """Remove store keys as far as possible, and then call a function in the loop."""
@@ -76,7 +76,7 @@ class ResultWriter:
         def remove() -> None:
             with contextlib.suppress(RaySchedError):
                 for key in keys:
-                    self._kvs.remove(key)
+                    self.kvs.remove(key)
             self._in_loop(then)
 
         threading.Thread(target=remove, name="remove-results", daemon=True).start()
@@ -94,7 +94,7 @@ class ResultWriter:
 
     def close(self, timeout_s: float) -> None:
         self.finish(timeout_s)
-        self._kvs.close()
+        self.kvs.close()
 
     def _lattice(self, write: Write) -> Lattice:
         if write.yields:
@@ -103,14 +103,14 @@ class ResultWriter:
             return parse_lattice(write.lattice_type, write.content)
         if write.writer:
             return MultiCausal({write.writer: 1}, {}, frozenset((write.content,)))
-        return self._kvs.last_write(write.key, write.content)
+        return self.kvs.last_write(write.key, write.content)
 
     def _send(self, most: int = MAX_REQUESTS) -> None:
         while len(self._requests) < most and (self._alone or self._unsent):
             entries = [self._alone.popleft()] if self._alone else self._take_alike()
             write, _, replaces = entries[0]
             try:
-                request = self._kvs.put_many_future(
+                request = self.kvs.put_many_future(
                     {write.key: lattice for write, lattice, _ in entries},
                     write.ttl_s(self._ttl_s),
                     replaces=replaces,

@@ -26,7 +26,9 @@ RETRY_WAIT_FACTOR: Final = 4
 """Each further failure on one executor makes a retry wait this many times longer for another."""
 MAX_RETRY_WAIT_S: Final = 60.0
 CLOUDBURST_RANDOM_THRESHOLD: Final = 0.2
-"""Calls do not wait for Cloudburst executors, so only random choices replicate popular keys there."""
+"""DAG calls do not wait for Cloudburst executors, so only random choices replicate their popular keys."""
+CLOUDBURST_MISS_S: Final = 1.0
+"""The assumed cost of a cache miss on a Cloudburst executor, which reports no times."""
 LOAD: Final = "load"
 LOADED_CODE: Final = "loaded code"
 
@@ -145,22 +147,23 @@ class Policy:
         return Prefer([executor], reason=reason)
 
     def _among_cloudburst(self, call: CallView, candidates: Candidates) -> Prefer:
-        """Choose as Cloudburst's scheduler does: a node that caches most of the keys, without waiting."""
+        """Choose as Cloudburst's scheduler does: a node that caches most of the keys."""
         free = candidates.free
-        has_choice = call.inputs or candidates.overloaded
+        cached = Counter(node for value in call.inputs for node in value.nodes if node in candidates.nodes)
+        waits_for_data = call.can_wait and cached and self.random_threshold is None
+        has_choice = (call.inputs or candidates.overloaded) and not waits_for_data
         if (has_choice and self._takes_random_share(candidates)) or not free:
             position = int(self.rng.random() * (len(free) + len(candidates.overloaded)))
             executor = free[position] if position < len(free) else candidates.overloaded[position - len(free)]
             return Prefer([executor], reason="random share")
-        cached = Counter(node for value in call.inputs for node in value.nodes if node in candidates.nodes)
-        usable = {
-            node: count for node, count in cached.items() if any(e in free for e in candidates.on(node))
-        }
-        if most := max(usable.values(), default=0):
-            node = self._any_of(sorted(node for node, count in usable.items() if count == most))
-            there = [each for each in candidates.on(node) if each in free]
-            return Prefer([self._any_of(there)], reason="data")
-        return Prefer([self._any_of(free)], reason=LOAD)
+        if not cached:
+            return Prefer([self._any_of(free)], reason=LOAD)
+        most = max(cached.values())
+        best = [each for node in sorted(cached) if cached[node] == most for each in candidates.on(node)]
+        if usable := [each for each in best if each in free]:
+            return Prefer([self._any_of(usable)], reason="data")
+        otherwise = max(_sample(free, self.rng.random), key=lambda each: cached[each.node])
+        return Prefer(best, CLOUDBURST_MISS_S, "data", otherwise)
 
     # --- random choices ---
 

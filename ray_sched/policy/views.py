@@ -80,6 +80,10 @@ class CallView(Protocol):
         """How long this attempt has been queued."""
 
     @property
+    def can_wait(self) -> bool:
+        """False for a function of a DAG on Cloudburst executors. These take it at once, however busy."""
+
+    @property
     def inputs(self) -> Sequence[Input]:
         """The references, shared values, large arguments and large results that the call reads."""
 

@@ -91,6 +91,9 @@ class World(HandlerHarness):
     def put_calls(self, sends: Sends) -> None:
         self.effects.to_cloudburst += sends
 
+    def watch(self, keys: Sequence[str]) -> None:
+        self.effects.watches += keys
+
     def probe(self, address: Address) -> None:
         self.effects.probes.append(address)
 

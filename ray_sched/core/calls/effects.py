@@ -60,5 +60,7 @@ class Effects:
     """The calls whose linked files have to go to the store. `CallOwner.on_moved` is called afterwards."""
     probes: list[Address] = field(default_factory=list)
     """Silent executors to connect to. If one greets the new connection, `Sessions.on_alive` is called."""
+    watches: list[str] = field(default_factory=list)
+    """Store keys to watch for a while. `CallOwner.on_stored` is called when they exist."""
     closed: list[str] = field(default_factory=list)
     """Addresses of callers whose channels are no longer needed."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from itertools import islice, takewhile
 from typing import Final
 
 from ray_sched.config import Config
@@ -19,6 +18,7 @@ from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.states import GIVE_UP, HandedOver
 from ray_sched.core.calls.table import CallTable
+from ray_sched.core.cloudburst.awaited_results import AwaitedResults
 from ray_sched.core.placement.executor import Address
 from ray_sched.core.values.holds import Holds
 from ray_sched.core.values.results import Results
@@ -27,7 +27,8 @@ from ray_sched.wire import cloudburst_pb2 as cb
 
 MAX_CALLS: Final = 100_000
 """If more calls are handed over, the oldest ones count as ended."""
-LATEST_CALLS: Final = 1000
+BUSY_S: Final = 7.5
+"""A Cloudburst executor that is silent for this time runs a function. An idle one reports every 5 s."""
 LAST_SENDS_S: Final = 5.0
 """A killed Ingress may not have sent what it handed over in its last seconds."""
 EXECUTOR_ENDED: Final = "the executor exited before this call finished"
@@ -36,8 +37,15 @@ INGRESS_ENDED: Final = "the scheduler exited before this call finished; the call
 
 class HandedOverCalls:
     def __init__(
-        self, config: Config, table: CallTable, holds: Holds, results: Results, effects: Effects
+        self,
+        config: Config,
+        table: CallTable,
+        holds: Holds,
+        results: Results,
+        awaited: AwaitedResults,
+        effects: Effects,
     ) -> None:
+        self.awaited = awaited
         self._table = table
         self._holds = holds
         self._results = results
@@ -45,13 +53,22 @@ class HandedOverCalls:
         self._timeout_s = config.scheduler.silent_call_timeout_s
         self._calls: OrderedDict[Call, float] = OrderedDict()
         """The calls, each with the time at which it was sent."""
+        self._latest: dict[tuple[tuple[Address, ...], str, bool], Call] = {}
+        """The latest call by its executors, its name, and whether it has a direct response.
+
+        Executors run such calls in order.
+        """
         self.last_restored_at = -math.inf
         """When an earlier Ingress has handed over its last call."""
 
     def add(self, call: Call, now: float) -> None:
         self._calls[call] = now
         call.add_holder(Holder.EXECUTOR)
-        if call.header.key:
+        header = call.header
+        self._latest[executors_of(call), header.name, bool(header.to.address)] = call
+        if header.to.key:
+            self.awaited.expect(call)
+        if header.key:
             self._results.keys.on_ended(call)
         self._results.hand_over(call, now)
 
@@ -63,24 +80,31 @@ class HandedOverCalls:
         return True
 
     def executors(self) -> set[Address]:
-        return {address for call in self._calls for address in _executors_of(call)}
+        return {address for call in self._calls for address in executors_of(call)}
 
     def latest_keys(self, dags: Iterable[str]) -> dict[str, set[str]]:
-        """Return, for each DAG, the store keys of its latest calls' results. Executors run calls in order."""
+        """Return, for each DAG, the store keys of its latest calls' results."""
         keys = {dag: set[str]() for dag in dags}
-        for call in islice(reversed(self._calls), LATEST_CALLS):
-            header = call.header
-            if header.is_dag and header.name in keys and not header.to.address:
-                keys[header.name].add(header.key_of(call.id))
+        for call in filter(_is_stored_dag, self._latest.values()):
+            if call.header.name in keys and call in self._calls:
+                keys[call.header.name].add(call.header.key_of(call.id))
         return keys
 
-    def on_executor_ended(self, address: Address, now: float) -> None:
-        self._fail(lambda call: address in _executors_of(call), EXECUTOR_ENDED, now)
+    def last_sent_at(self, address: Address, *, dags_only: bool = False) -> float:
+        """Return when an executor was last handed a call that may not have ended; -inf if there is none."""
+        calls = [call for call in self._latest_on(address) if call.header.is_dag or not dags_only]
+        return max(map(self._calls.__getitem__, calls), default=-math.inf)
 
-    def has_sent_dag(self, address: Address, since: float) -> bool:
-        """Return whether an executor was handed a DAG call after that time."""
-        latest = takewhile(lambda call: self._calls[call] > since, reversed(self._calls))
-        return any(call.header.is_dag and address in _executors_of(call) for call in latest)
+    def latest_stored_dags(self, address: Address) -> list[Call]:
+        """Return the DAG calls whose stored results show that an executor has no earlier ones left."""
+        return [*filter(_is_stored_dag, self._latest_on(address))]
+
+    def _latest_on(self, address: Address) -> list[Call]:
+        calls = self._latest.values()
+        return [call for call in calls if call in self._calls and address in executors_of(call)]
+
+    def on_executor_ended(self, address: Address, now: float) -> None:
+        self._fail(lambda call: address in executors_of(call), EXECUTOR_ENDED, now)
 
     def on_between_calls(self, address: Address, now: float, sent_until: float) -> None:
         """Fail the one-shot calls that were handed over to an executor up to a time.
@@ -91,7 +115,7 @@ class HandedOverCalls:
 
         def is_over(call: Call) -> bool:
             is_earlier = self._calls[call] <= sent_until
-            return is_earlier and not call.header.is_dag and address in _executors_of(call)
+            return is_earlier and not call.header.is_dag and address in executors_of(call)
 
         self._fail(is_over, EXECUTOR_ENDED, now)
 
@@ -101,11 +125,12 @@ class HandedOverCalls:
         for _ in range(len(calls)):
             call, at = next(iter(calls.items()))
             if len(calls) <= MAX_CALLS and (
-                now - at < self._timeout_s or any(map(is_silent, _executors_of(call)))
+                now - at < self._timeout_s or any(map(is_silent, executors_of(call)))
             ):
                 break
             ended.append(calls.popitem(last=False)[0])
         self._holds.release(ended, Holder.EXECUTOR, now)
+        self._latest = {way: call for way, call in self._latest.items() if call in calls}
 
     def restore(self, calls: Sequence[Call], now: float) -> None:
         """Go on with the calls that an earlier process has handed over."""
@@ -133,5 +158,9 @@ class HandedOverCalls:
         self._holds.release(lost, Holder.EXECUTOR, now)
 
 
-def _executors_of(call: Call) -> tuple[Address, ...]:
+def _is_stored_dag(call: Call) -> bool:
+    return call.header.is_dag and not call.header.to.address
+
+
+def executors_of(call: Call) -> tuple[Address, ...]:
     return call.state.executors if isinstance(call.state, HandedOver) else ()

@@ -77,6 +77,7 @@ class Handover:
         self._cloudburst = cloudburst
         self._sessions = sessions
         self._handed_over = handed_over
+        self.awaited = handed_over.awaited
         self._inputs = inputs
         self._effects = effects
         self._policy = policy
@@ -92,8 +93,13 @@ class Handover:
         self._sole_ways.clear()
 
     def send_call(self, call: Call, executor: Executor, now: float) -> None:
-        """Send the call of a function, which is in no queue. Raises BadMessageError."""
+        """Send the call of a function, which is in no queue. Raises BadMessageError.
+
+        A call that refers to a missing result is delayed instead.
+        """
         header, arguments = call.header, call.arguments
+        if may_refer(arguments) and self.awaited.hold(call, now):
+            return
         if arguments:
             check_arguments(executor, header.name, given := parse(cb.Arguments, arguments))
             if not header.is_cloudburst:
@@ -103,13 +109,16 @@ class Handover:
         self._effects.to_cloudburst.append((executor, cloudburst_messages.CALL, message))
         state = HandedOver((executor.address,), (self._executors.free[executor.kind].sizes,))
         self._note(call, [executor], state, now)
-        self._executors.book(executor)
+        self._executors.book(executor, now)
 
     def send_dag(self, plan: Plan, call: Call, now: float) -> bool:
         """Send a DAG call to the executors that hold its functions.
 
-        Returns False if it has to wait until executors start. Raises RaySchedError.
+        A call that refers to a missing result is delayed instead. Returns False if it has to wait until
+        executors start. Raises RaySchedError.
         """
+        if may_refer(call.arguments) and self.awaited.hold(call, now):
+            return True
         header, parsed = call.header, parse(cb.DagCall, call.arguments).function_args
         given = {name: parsed[name] for name in parsed}  # each access to protobuf's map makes new objects
         way = self._sole_ways.get(header)

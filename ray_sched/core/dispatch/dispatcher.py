@@ -72,6 +72,7 @@ class Dispatcher:
         for kind in release_switch.forget_ended(self.waiting, self._executors, self.functions.known):
             self._reserves.pop(kind, None)
         self.handover.forget_ways()
+        self.handover.awaited.forget_ended_waits()
         self.steps.tick(now)
 
     # --- into the queue ---
@@ -100,6 +101,8 @@ class Dispatcher:
         call = calls[0]
         header = call.header
         resolved = self.targets[header.target]
+        if self._executors.cloudburst and header.to.key:
+            self.handover.awaited.expect(call)
         queue: CallQueue | None
         if resolved.plan is None:
             queue = self.selector.for_function(call, resolved, now, is_new=is_new)

@@ -131,7 +131,9 @@ class QueueSelector:
             self.cloudburst.in_restart(plan) if is_for_cloudburst or not self._executors.native else ""
         )
         if name := restarting or self.cloudburst.without_native_pin(plan):
-            if now - call.came_at >= NO_EXECUTOR_S:
+            # An executor that drains may take long. The time limit begins when it has exited.
+            since = max(call.came_at, self._executors.lost_at.get(name, now)) if restarting else call.came_at
+            if now - since >= NO_EXECUTOR_S:
                 why = "its executor exited, and it was not pinned on another one" if restarting else NO_PIN
                 raise NoResourcesError(f"no executor can run {name!r} of DAG {plan.name!r}: {why}")
             self._notices.append(ToDelay(call, now + PIN_DELAY_S))

@@ -352,6 +352,11 @@ class CallOwner(CallData):
         self._amendments.continue_dag(continuation, self.new_id, now)
         self._pass_on(now)
 
+    def on_stored(self, keys: Iterable[str], now: float) -> None:
+        """End the delay of the calls that wait for these store keys: see `Effects.watches`."""
+        for call in self.awaited.on_stored(keys):
+            self.delays.delay(call, now, now)
+
     # --- from the ledger of jobs ---
 
     def admit(self, call: Call, now: float) -> None:

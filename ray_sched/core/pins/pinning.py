@@ -6,7 +6,8 @@ What happens to a pin that is:
   and each executor is tried once. If none is left (`_place`), an existing DAG tries again after `RETRY_S`. A
   new DAG waits while executors may start; otherwise it is given up with all of its pins.
 - lost: its executor is gone, or restarted without the function. It is replaced in the same way, as long as
-  its DAG exists. Lost pins get free executors before new DAGs do.
+  its DAG exists. Lost pins get free executors before new DAGs do. If a Cloudburst executor restarts, its pins
+  wait for it, unless another executor has none. Otherwise each unpin would pile them up on the others.
 - accepted too late: the executor gets an unpin message (`leftovers.py`).
 
 A deleted DAG keeps the pins that its pending calls need, under another name (`retire`). The next DAG of its
@@ -37,6 +38,7 @@ from ray_sched.core.pins.states import (
     LEFT_OVER,
     LOST,
     NEEDED,
+    NOWHERE,
     PLACED,
     SENT,
     WANTED,
@@ -45,7 +47,7 @@ from ray_sched.core.pins.states import (
     TrackedPin,
 )
 from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import MAX_STALL_S, ExecutorTable
+from ray_sched.core.placement.executor_table import MAX_STALL_S, RESTART_S, ExecutorTable
 from ray_sched.core.placement.scaling import Needed
 from ray_sched.core.policies import Rng, load_policy
 from ray_sched.core.policies.guard import GuardedPolicy
@@ -55,7 +57,7 @@ REPAIR_DELAY_S: Final = 0.05
 """When a node dies, its executors are reported one after the other. Lost pins wait until all of them are."""
 RETRY_S: Final = 1.0
 RETURN_S: Final = 5.0
-"""How long pins that find no executor wait for an executor that restarts."""
+"""How long pins wait for an executor that may restart."""
 REPORT_S: Final = 15.0
 """After a restart, how long a function waits for a silent executor that had it, before it is pinned again."""
 
@@ -351,13 +353,15 @@ class Pinning:
 
     def on_gone(self, address: Address, now: float, *, returns: bool = False) -> list[Effect]:
         """Handle an executor that has left, died, or is silent. `returns` is true if it restarts."""
+        restarts = returns and not self._pins.is_native(address)
         if returns:
-            self._returning.setdefault(address, now + RETURN_S)
+            was_unpinned = restarts and any(pin.unpins for pin in self._pins.of(address))
+            self._returning.setdefault(address, now + (RESTART_S if was_unpinned else RETURN_S))
         self._recalled.pop(address, None)
         self._pins.named.discard(address)
         for pin in self._pins.of(address):
-            pin.reported = False
-            self._replace(pin, now)
+            pin.reported = restarts  # the Ingress saw the process end, so later statuses are newer
+            self._replace(pin, now, came_from=address if restarts else NOWHERE)
             if pin.state not in (LOST, ENDED):
                 self._leftovers.lose(pin, now, "is gone")
         return self._advance(now)
@@ -396,14 +400,14 @@ class Pinning:
 
     # --- from one executor to the next ---
 
-    def _replace(self, pin: TrackedPin, now: float) -> None:
+    def _replace(self, pin: TrackedPin, now: float, came_from: Address = NOWHERE) -> None:
         """Add a replacement for a pin that its executor has refused or lost, if a DAG needs it."""
         if pin.state not in NEEDED:
             return
         if pin.state is not HELD or pin.creation:
             self._pins.add(replace(pin, due=now))
         else:
-            self._pins.add(TrackedPin(pin.dag, pin.request, due=now + REPAIR_DELAY_S))
+            self._pins.add(TrackedPin(pin.dag, pin.request, due=now + REPAIR_DELAY_S, came_from=came_from))
 
     def _advance(self, now: float) -> list[Effect]:
         """Place pins and end creations. Return the effects of the whole event.
@@ -445,6 +449,8 @@ class Pinning:
         if pin.creation is None and self._may_be_reported(pin.function, now):
             return
         executor = self._placement.choose(pin, self._owed(pin.request.kind) if pin.creation else 0)
+        if executor is not None and pin.came_from in self._returning and self._placement.is_used(executor):
+            return
         if executor is not None:
             if not self._pins_awaiting_status():
                 self._rejections = 0

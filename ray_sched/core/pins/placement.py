@@ -69,6 +69,10 @@ class Placement:
         view = PinView(*[name.partition(GENERATED_MARK)[0] for name in (pin.function, pin.dag)])
         return self._policy.place_pin(view, candidates, views, self._rng)
 
+    def is_used(self, executor: Executor) -> bool:
+        """Return whether an executor has a function, or was sent one."""
+        return bool(self._functions_at(executor))
+
     def may_keep(self, pin: TrackedPin, address: Address) -> bool:
         """Return whether the pin may go to an executor that has its function already."""
         return self._has_capacity(address) and not _conflicts(pin, self._placed(address))

@@ -68,6 +68,8 @@ class TrackedPin:
     """True if a `tried` executor rejected the pin or did not answer. Then more executors may not help."""
     reason: str = ""
     """Why it was rejected, if an executor has said so."""
+    came_from: Address = NOWHERE
+    """The Cloudburst executor that had the pin until it exited."""
 
     # The fields below are about the executor. A pin that replaces this one does not copy them.
     state: PinState = field(default=WANTED, init=False)

@@ -86,6 +86,8 @@ class Availability:
         self.functions: dict[str, ExecutorPool] = {}
         self.free = defaultdict[str, ExecutorPool](ExecutorPool)
         """Executors that report no load and can take a one-shot call, by kind."""
+        self.free_or_booked = defaultdict[str, ExecutorPool](ExecutorPool)
+        """The same, and those that can take one after their present call."""
         self.with_capacity = defaultdict[str, ExecutorPool](ExecutorPool)
         """Executors that report their load and have capacity, by kind."""
         self.reporting = defaultdict[str, IndexedSet](IndexedSet)
@@ -283,10 +285,11 @@ class Availability:
             and (executor.takes_runs or self._is_standalone or not executor.functions)
         ]
 
-    def book(self, executor: Executor) -> None:
+    def book(self, executor: Executor, now: float) -> None:
         """Send the executor no further one-shot call until its next status."""
-        self._set_free(executor, False)
-        executor.is_booked = True
+        executor.free, executor.is_booked = False, True
+        executor.sent_at = now
+        self.free[executor.kind].discard(executor)
 
     def is_booked(self, address: Address) -> bool:
         executor = self.executors.get(address)
@@ -303,10 +306,8 @@ class Availability:
 
     def _set_free(self, executor: Executor, free: bool) -> None:
         executor.free, executor.is_booked = free, False
-        if free:
-            self.free[executor.kind].add(executor)
-        else:
-            self.free[executor.kind].discard(executor)
+        for pool in self.free[executor.kind], self.free_or_booked[executor.kind]:
+            (pool.add if free else pool.discard)(executor)
 
     # --- overloaded executors ---
 
@@ -379,6 +380,7 @@ class Availability:
         executor.overloaded = overloaded
         for function in executor.functions:
             self.functions[function].add(executor)
-        if executor.free:
-            self.free[executor.kind].add(executor)
+        for pool in self.free[executor.kind], self.free_or_booked[executor.kind]:
+            if executor in pool:
+                pool.add(executor)
         self._update_capacity(executor)

@@ -59,6 +59,8 @@ class Executor:
     labels: Mapping[str, str] = field(default_factory=dict)
     """The labels of the executor's Ray node."""
     last_seen: float = 0.0
+    alive_at: float = -math.inf
+    """When a Cloudburst executor has last answered a probe. It sends no status while a function runs."""
     utilization: float = 0.0
     """The busy share of the executor's last period, 0 to 1."""
     reported: bool = False
@@ -114,7 +116,7 @@ class Executor:
     reports: bool = False
     """True if the present process has reported its load. The fields below are only used in that case."""
     sent_at: float = 0.0
-    """When the executor was sent its last run."""
+    """When the executor was sent its last run, or a Cloudburst one its last one-shot call."""
     was_idle: bool = False
     """True if the executor had no other run at `sent_at`."""
     round_trip_us: int = 0

@@ -5,7 +5,7 @@ the Ingress passes on, to choose where pins go.
 
 An executor is gone when
 - its status says that it is not running,
-- it has sent no status for `executor_timeout_s`, or
+- it has sent no status for `executor_timeout_s`, and a Cloudburst one has not answered a probe either, or
 - Ray reports its death, or its next process reports for the first time.
 
 An executor that is gone is removed from the table. One that Ray restarts stays there, and so does a
@@ -389,6 +389,21 @@ class ExecutorTable(Availability):
             executor.is_cut_off = is_cut_off
             self._set_suspected(executor, is_cut_off or executor.full)
 
+    def on_busy(self, address: Address, now: float) -> bool:
+        """Note that a silent executor has answered a probe. Return False unless it is a Cloudburst one.
+
+        Until its next status, it gets only the DAG calls that no other executor can take.
+        """
+        executor = self.executors.get(address)
+        if executor is None or executor.takes_runs or now - executor.last_seen < self._executor_timeout_s / 2:
+            return False
+        executor.alive_at = now
+        executor.awaiting_status = True
+        self._back_off(executor, now)
+        if executor.free:
+            self.book(executor, now)
+        return True
+
     def remove_silent(self, now: float, period_s: float = 0.0) -> list[Address]:
         """Remove and return the executors that have been silent for too long.
 
@@ -399,9 +414,14 @@ class ExecutorTable(Availability):
         if stall_s > MAX_STALL_S:
             for executor in self.executors.values():
                 executor.last_seen = min(executor.last_seen + stall_s, now)
+                executor.alive_at = min(executor.alive_at + stall_s, now)
         self.lost_at = {function: at for function, at in self.lost_at.items() if now - at < LOST_S}
         next_check = now + min(period_s, self._executor_timeout_s / 10)
-        silent = [a for a, e in self.executors.items() if next_check - e.last_seen > self._executor_timeout_s]
+        silent = [
+            address
+            for address, executor in self.executors.items()
+            if next_check - max(executor.last_seen, executor.alive_at) > self._executor_timeout_s
+        ]
         for address in silent:
             self.remove(address)
         return silent

@@ -193,6 +193,7 @@ class ReadOnlyCall:
     """The view of a call of which only the `references` are known, as for a DAG on Cloudburst executors."""
 
     __slots__ = ("_call", "_function", "_inputs", "_references", "_views")
+    can_wait = False
 
     def __init__(
         self, call: Call, function: str, views: ExecutorViews, references: Sequence[str] = ()

@@ -230,10 +230,14 @@ class Deferrals:
         table, awaited = self._table, self._waiting.awaited
         free = table.with_capacity[kind].available.items
         ready: Iterable[Executor] = awaited
+        if table.cloudburst:
+            free = free + table.free[kind].available.items
         if len(free) < len(awaited):
             ready = filter(awaited.__contains__, [*free, *table.limited_capacity, *table.restricted])
         found = (
-            self._waiting_for(each, awaited[each]) for each in ready if each.can_run and each.kind == kind
+            self._waiting_for(each, awaited[each])
+            for each in ready
+            if (each.can_run or each.free) and each.kind == kind
         )
         return itertools.chain.from_iterable(itertools.islice(filter(None, found), MAX_COMPARED))
 

@@ -100,8 +100,10 @@ class Filters:
         return bool(pool.available.items) or (self._uses_overloaded and not all(e.suspected for e in pool))
 
     def takes(self, executor: Executor, queue: CallQueue, call: Call) -> bool:
-        """Return whether a native executor may get a call now, also if others count as free before it."""
+        """Return whether an executor may get a call now, also if others count as free before it."""
         table = self._table
+        if executor.free:
+            return self.allows(executor, queue, call)
         if not executor.can_run or not self.allows(executor, queue, call):
             return False
         if executor.batch_runs and self._functions.lacks_full_batch(queue):
@@ -112,7 +114,10 @@ class Filters:
         return executor.has_capacity or (executor in table.limited_capacity and is_deep_enough)
 
     def allows(self, executor: Executor, queue: CallQueue, call: Call) -> bool:
-        """Return whether a native executor is a candidate for a call, however busy it is."""
+        """Return whether an executor is a candidate for a call, however busy it is."""
+        if not executor.takes_runs:
+            is_allowed = queue.home is self._waiting.lanes[queue.kind].any or self._needs_cloudburst(queue)
+            return is_allowed and executor in self._table.free_or_booked[queue.kind].available
         if not executor.reports or executor.kind != queue.kind:
             return False
         if queue.is_pinned:
@@ -124,16 +129,20 @@ class Filters:
     def candidates(self, queue: CallQueue, call: Call, free: Free) -> Mapping[str, Collection[Executor]]:
         """Return the free and the busy candidates for a call, by node."""
         table, kind = self._table, queue.kind
+        cloudburst = table.free_or_booked[kind]
         if self._needs_cloudburst(queue):
-            return by_node(free)
+            return cloudburst.by_ip
         if queue.is_pinned:
             return by_node(each for each in self._holders(queue) if each.reports)
         nodes = table.nodes[kind]
         if not nodes and isinstance(free, ExecutorPool):
-            return free.by_ip
+            return cloudburst.by_ip
         special = filter(None, [self.reserves[kind].executor, *table.restricted, *table.limited_capacity])
         excluded = [each for each in special if each.kind == kind and not self.allows(each, queue, call)]
-        added = [] if free is table.with_capacity[kind] else [e for e in free if e.is_extra or not e.reports]
+        added = []
+        if free is not table.with_capacity[kind]:
+            others = cloudburst if free is table.free[kind] else free
+            added = [each for each in others if each.is_extra or not each.reports]
         return _changed(nodes, excluded, added) if excluded or added else nodes
 
     def work_us(self, call: Call) -> int:

@@ -106,6 +106,7 @@ class ReadOnlyQueuedCall(ReadOnlyCall):
     """The view of a queued call. It works out each fact only when the policy reads it."""
 
     __slots__ = ("_kind", "_preferences")
+    can_wait = True
 
     def __init__(
         self, call: Call, function: str, kind: str, views: ExecutorViews, preferences: Preferences

@@ -10,14 +10,11 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
-from ray_sched.core.backoff import Backoff
 from ray_sched.core.runs.events import KeysExist, TriggerArrived
 from ray_sched.core.runs.requests import DagRequest, RunRequest
-from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, TimedOutError
+from ray_sched.errors import NoResourcesError, TimedOutError
 from ray_sched.kvs.client import KvsClient
-
-BACKOFF: Final = Backoff(0.002, 0.1)
-"""The delays between reads of the missing store keys. A slow read makes the next delay as long as itself."""
+from ray_sched.kvs.key_watch import BACKOFF, existing_now
 
 MAX_WAITING: Final = 100_000
 
@@ -79,7 +76,7 @@ class MissingKeys:
     def _work(self) -> None:
         while not self._stopping.wait(self._backoff_s):
             began = time.monotonic()
-            found = self._found({key for _, keys in self._requests.copy() for key in keys})
+            found = existing_now(self._kvs, {key for _, keys in self._requests.copy() for key in keys})
             now = time.monotonic()
             self._backoff_s = max(BACKOFF.next_s(self._backoff_s), now - began)
             with self._lock:
@@ -99,12 +96,3 @@ class MissingKeys:
                         self._resume(KeysExist(request))
                 if not self._requests:
                     return
-
-    def _found(self, keys: set[str]) -> set[str]:
-        """Return which of the store keys exist now."""
-        try:
-            return {*self._kvs.existing(keys)}
-        except BadMessageError:  # the request with this key gets the error when it reads it
-            return keys
-        except (KvsError, TimedOutError):
-            return set()

@@ -47,7 +47,7 @@ def test_a_call_gets_one_error_if_any_of_its_executors_ends(group: Group) -> Non
 
 
 def test_a_status_after_a_restart_ends_only_the_one_shot_calls_of_the_earlier_ingress(group: Group) -> None:
-    group.table.book(group.table.executors["10.0.0.1", 1])
+    group.table.book(group.table.executors["10.0.0.1", 1], group.now)
     group.call("f", "earlier")
     group.call(CHAIN, "chain")
     group.now += LAST_SENDS_S + 1

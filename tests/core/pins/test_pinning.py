@@ -22,7 +22,7 @@ from ray_sched.core.pins.events import (
 from ray_sched.core.pins.leftovers import LATE_S
 from ray_sched.core.pins.pinning import Pinning
 from ray_sched.core.placement.executor import Address, Status
-from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.placement.executor_table import RESTART_S, ExecutorTable
 from ray_sched.core.stats.history import serving
 from tests.core.tables import config_of
 
@@ -496,3 +496,40 @@ def test_a_deleted_dag_also_keeps_the_replicas_of_a_management_node() -> None:
     assert c.pinning.retire("d", "deleted", c.now, [PinRequest("f")]) == []
     assert c.pinning.retired() == {(A, "f"), (B, "f")}
     assert {*c.pinning.release("deleted", c.now)} == {SendUnpin(A, "f"), SendUnpin(B, "f")}
+
+
+def with_a_restart_after_an_unpin() -> tuple[Cluster, Address]:
+    """Return two Cloudburst executors with two functions each, of which one has exited after an unpin."""
+    cluster = Cluster(A, B, local=True, capacity=0)
+    for name in "wxyz":
+        cluster.create(name, name)
+        cluster.answer(True)
+    [unpin] = cluster.pinning.release("z", cluster.now)
+    cluster.table.died(unpin.address)
+    cluster.pinning.on_gone(unpin.address, cluster.now, returns=True)
+    return cluster, unpin.address
+
+
+def pins_within(cluster: Cluster, seconds: float) -> list[Address]:
+    effects = []
+    for _ in range(int(seconds * 2)):
+        cluster.now += 0.5
+        effects += cluster.pinning.tick(cluster.now)
+    return [effect.address for effect in effects if isinstance(effect, SendPin)]
+
+
+def test_pins_return_to_an_executor_that_an_unpin_has_restarted() -> None:
+    cluster, restarted = with_a_restart_after_an_unpin()
+    assert pins_within(cluster, RESTART_S - 1) == []
+    assert [each.address for each in cluster.status(restarted) if isinstance(each, SendPin)] == [restarted]
+
+
+def test_pins_move_if_their_executor_does_not_come_back() -> None:
+    cluster, restarted = with_a_restart_after_an_unpin()
+    assert pins_within(cluster, RESTART_S + 1) == [A if restarted == B else B]
+
+
+def test_pins_do_not_wait_for_their_executor_if_another_one_has_none() -> None:
+    cluster, _ = with_a_restart_after_an_unpin()
+    cluster.status(C)
+    assert pins_within(cluster, 1) == [C]

@@ -37,7 +37,7 @@ def test_gpu_executors_are_free_for_gpu_functions_only() -> None:
 def test_a_one_shot_call_occupies_an_executor_until_its_next_status() -> None:
     t = table()
     t.on_status(status(A), 0.0)
-    t.book(t.executors[A])
+    t.book(t.executors[A], 0.0)
     assert free(t) == set()
     t.on_status(status(A), 0.1)
     assert free(t) == {A}

@@ -171,7 +171,7 @@ def call(t: ExecutorTable, address: Address, function: str, now: float) -> objec
     if executor is None:
         return None
     t.note_calls([executor])
-    return t.add_runs(executor, 500, 1, now) if executor.reports else t.book(executor)
+    return t.add_runs(executor, 500, 1, now) if executor.reports else t.book(executor, now)
 
 
 ACTS: tuple[Callable[[ExecutorTable, Address, str, float], object], ...] = (

@@ -10,15 +10,17 @@ from ray_sched.client.shared_values import Shared
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.placement.cached_keys import NOTE_S
+from ray_sched.core.placement.executor import Status
 from ray_sched.core.scheduling.deferral import PATIENCE
 from ray_sched.core.scheduling.rank import Ranker
 from ray_sched.ingress import call_reports
-from ray_sched.policy.default import RETRY_WAIT_S
+from ray_sched.policy.default import CLOUDBURST_MISS_S, RETRY_WAIT_S
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import blocks
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.internal_pb2 import CacheEvent
 from tests.core.scheduling.timed import Nodes, ip
+from tests.world.group import Group
 from tests.world.messages import CHAIN, DIAMOND, arguments, given, header, ids
 
 KEY = f"{SHARED_VALUES}program/0/hash"
@@ -280,3 +282,50 @@ def test_a_retry_waits_only_for_a_while_for_a_busy_executor():
     group.end(*group.call(id="1", retries=1))
     assert group.later(RETRY_WAIT_S) == []
     assert group.tids(group.later(1.5)) == [1]
+
+
+# --- Cloudburst executors ---
+
+
+class CloudburstNodes(Group):
+    """Four nodes with one Cloudburst executor each. A node caches the key that is named after it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        for node in range(4):
+            self.table.cached_keys.set(ip(node), [ip(node)])
+            self.is_free(node)
+
+    def is_free(self, node: int) -> None:
+        self.table.on_status(Status(ip(node), 0), self.now)
+        self.flush()
+
+    def refer_to(self, node: int, number: int) -> None:
+        self.call("f", f"{ip(node)} {number}", CloudburstReference(ip(node)), **CLOUDBURST)
+
+    def sent(self) -> list[tuple[str, str]]:
+        """Return for each call where its data is, and where it was sent."""
+        sends = self.effects.to_cloudburst
+        return [(cb.FunctionCall.FromString(body).response_key.split()[0], to.ip) for to, _, body in sends]
+
+
+@pytest.mark.parametrize("order", [sorted, lambda nodes: random.Random(1).sample(nodes, len(nodes))])
+def test_a_burst_of_one_shot_calls_runs_at_its_data_on_cloudburst_executors(order):
+    group = CloudburstNodes()
+    for number, node in enumerate(order([*range(4)] * 80)):
+        group.refer_to(node, number)
+    for _ in range(80):
+        group.later(0.1)
+        for node in range(4):
+            group.is_free(node)
+    assert len(group.sent()) == 320 and all(data == node for data, node in group.sent())
+
+
+def test_idle_cloudburst_executors_take_over_a_popular_key_after_the_wait():
+    group = CloudburstNodes()
+    for number in range(8):
+        group.refer_to(0, number)
+    group.later(CLOUDBURST_MISS_S / 2)
+    assert group.sent() == [(ip(0), ip(0))]
+    group.later(CLOUDBURST_MISS_S)
+    assert sorted(node for _, node in group.sent()) == [*map(ip, range(4))]
