@@ -25,7 +25,7 @@ from ray_sched.core.calls.call import header_of
 from ray_sched.core.catalog.registry import arguments_of
 from ray_sched.core.placement.limits import ALL_JOBS
 from ray_sched.errors import InvalidArgumentError, RefusedError, TimedOutError
-from ray_sched.executor.run import missing_keys
+from ray_sched.kvs import key_watch
 from ray_sched.runtime import nesting, placeholders
 from ray_sched.runtime.remote_errors import title
 from ray_sched.serialization.values import from_value, loads
@@ -38,7 +38,7 @@ __all__ = ["EnqueuedJob", "TestGroup", "local_group"]
 POLL_S: Final = 0.005
 SETTLE_S: Final = 5.0
 """How long running calls may go on after the end of their test."""
-QUIET_S: Final = 2 * missing_keys.BACKOFF.longest_s
+QUIET_S: Final = 2 * key_watch.BACKOFF.longest_s
 """A waiting function counts as blocked if no call arrives, starts or ends for this long.
 
 Until then, its nested call, that call's result, or the value of a store key may be in flight.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import os
 import platform
+import threading
 from collections.abc import Mapping
 from typing import Final
 
@@ -33,6 +34,7 @@ class Allocator:
     """The `malloc` of an executor's process."""
 
     def __init__(self) -> None:
+        self._lock = threading.Lock()
         self._libc = libc = ctypes.CDLL(None)
         libc.malloc.restype = ctypes.c_void_p
         libc.free.argtypes = (ctypes.c_void_p,)
@@ -46,8 +48,13 @@ class Allocator:
 
     def release(self) -> None:
         """Return free memory to the kernel: the gaps in all heaps, and the end of this thread's heap."""
+        self.shorten_heap()
+        self._libc.malloc_trim(0)
+
+    def shorten_heap(self) -> None:
+        """Return the free end of this thread's heap. `malloc_trim` does that only for the main thread."""
         libc = self._libc
-        libc.mallopt(M_TRIM_THRESHOLD, 0)
-        libc.free(libc.malloc(TRIMMING_BYTES))  # `malloc_trim` shortens only the main thread's heap
-        libc.mallopt(M_TRIM_THRESHOLD, KEPT_BYTES)
-        libc.malloc_trim(0)
+        with self._lock:
+            libc.mallopt(M_TRIM_THRESHOLD, 0)
+            libc.free(libc.malloc(TRIMMING_BYTES))
+            libc.mallopt(M_TRIM_THRESHOLD, KEPT_BYTES)

@@ -53,6 +53,11 @@ class CallThreads:
         if thread in self._all:
             self._idle.append(thread)
 
+    def run_in_idle(self, work: Callable[[], None]) -> None:
+        """Let each idle thread call a function."""
+        for thread in self._idle:
+            thread.submit(work)
+
     def discard(self, thread: CallThread) -> None:
         self._all.discard(thread)
         thread.close()

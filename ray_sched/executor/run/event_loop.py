@@ -74,8 +74,12 @@ class EventLoop:
 
     def prepare_again(self) -> None:
         """Call `prepare_thread` in the present thread of the loop, if it has one."""
+        self.run_soon(self._prepare_thread)
+
+    def run_soon(self, work: Callable[[], None]) -> None:
+        """Call a function in the present thread of the loop, if it has one."""
         if self._loop is not None:
-            self._loop.call_soon_threadsafe(self._prepare_thread, context=contextvars.Context())
+            self._loop.call_soon_threadsafe(work, context=contextvars.Context())
 
     def replace_thread(self, step: TaskStep) -> None:
         """Run the loop in a new thread if a step still blocks it. The blocked thread ends after that step."""

@@ -222,10 +222,13 @@ class RunThread:
             self._as_setup(release.kind, partial(release.update, parts.functions, parts.unlocked))
 
     def _release_memory_if_idle(self, allocator: Allocator, now: float) -> None:
-        last_work = max(self.last_work, self._parts.async_calls.ended_at)
+        parts = self._parts
+        last_work = max(self.last_work, parts.async_calls.ended_at)
         if self._released_at < last_work + IDLE_S <= now:
             self._released_at = now
             allocator.release()
+            parts.call_threads.run_in_idle(allocator.shorten_heap)
+            parts.loop.run_soon(allocator.shorten_heap)
 
     # --- messages and events ---
 
