@@ -129,8 +129,11 @@ class Blobs:
     def __init__(self, config: Config, table: CallTable, sessions: Sessions, effects: Effects) -> None:
         self.of: dict[Call, Blob] = {}
         self.machines: dict[str, Machine] = {}
-        self.settled: Final[list[Blob]] = []
-        """The blobs whose upload has ended, with or without success. `Inputs` empties the list."""
+        self.settled: Final[list[Blob | Call]] = []
+        """The blobs whose upload has ended, and the calls whose write of a result key has.
+
+        That may be without success. `Inputs` empties the list.
+        """
         self.copies: dict[Call, Blob] = {}
         """The blobs in the state `Writing`."""
         self.written: Final[deque[Written]] = deque()

@@ -127,11 +127,11 @@ class Inputs:
         call.input_bytes = sum(len(each.answer) for each in inputs if not answer_forms.is_blob(each.answer))
         for each in missing:
             self.make_again(each, now)
-        if missing:
-            self._wait(call, missing, now)
+        if awaited := missing or [*filter(_writes_result_key, inputs)]:
+            self._wait(call, awaited, now)
             if has_rules:
                 self._steps_with_rules[call] = None
-        return not missing
+        return not awaited
 
     def _first_with_rule_of(self, dag: Call, missing: list[Call]) -> Call | None:
         """Return a call that the `missing` inputs need, and that would wait for the DAG's limit or lock."""
@@ -306,6 +306,11 @@ class Inputs:
             return self._blobs.answer(blob)
         has_failed = not source.has_succeeded  # when it was made again
         return NOT_READY if has_failed or answer_forms.is_blob(source.answer) else source.answer
+
+
+def _writes_result_key(source: Call) -> bool:
+    """Return whether an input's result key is not written yet. Calls behind it may read that key."""
+    return source.header.has_own_answer and Holder.WRITE in source.holders
 
 
 def _by_name(answers: dict[str, bytes], ids: Mapping[str, str]) -> dict[str, bytes]:

@@ -247,6 +247,8 @@ class Results:
         elif is_current(write):
             self._on_result_written(call, write.key, error, now)
         self._holds.release([call], Holder.WRITE, now)
+        if call.header.has_own_answer and Holder.CALL in call.holders:
+            self._blobs.settled.append(call)
 
     def _on_result_written(self, call: Call, key: str, error: str, now: float) -> None:
         was_waiting, answer = call in self._unwritten, call.answer

@@ -222,3 +222,11 @@ def test_a_small_result_is_an_input_itself_and_not_its_result_key(detached: bool
     group.store()
     [run] = group.needs("b", "a")
     assert inputs_of(run) == {"a": value(5)}
+
+
+def test_a_call_starts_when_the_result_key_of_its_input_is_written() -> None:
+    group = Keeping()
+    [run] = group.needs("a", **SHARED_KEY)
+    assert group.needs("b", "a") == group.finish(run, 5) == []
+    group.store()
+    assert ids(group.runs) == ["a", "b"]
