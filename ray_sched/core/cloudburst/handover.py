@@ -109,7 +109,7 @@ class Handover:
         self._effects.to_cloudburst.append((executor, cloudburst_messages.CALL, message))
         state = HandedOver((executor.address,), (self._executors.free[executor.kind].sizes,))
         self._note(call, [executor], state, now)
-        self._executors.book(executor, now)
+        self._executors.book(executor, now, header.name)
 
     def send_dag(self, plan: Plan, call: Call, now: float) -> bool:
         """Send a DAG call to the executors that hold its functions.

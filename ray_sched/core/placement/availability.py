@@ -285,11 +285,19 @@ class Availability:
             and (executor.takes_runs or self._is_standalone or not executor.functions)
         ]
 
-    def book(self, executor: Executor, now: float) -> None:
+    def book(self, executor: Executor, now: float, function: str = "") -> None:
         """Send the executor no further one-shot call until its next status."""
         executor.free, executor.is_booked = False, True
-        executor.sent_at = now
+        executor.sent_at, executor.booked_for = now, function
         self.free[executor.kind].discard(executor)
+
+    def _measure_one_shot(self, executor: Executor, now: float) -> None:
+        """Take the time until a booked executor's status for its function's run time.
+
+        The status may be a periodic one. So the exact times of native executors are not replaced.
+        """
+        if executor.is_booked and executor.booked_for and not self.native:
+            self.set_run_time(executor.booked_for, min(LONG_US, int((now - executor.sent_at) * 1e6)))
 
     def is_booked(self, address: Address) -> bool:
         executor = self.executors.get(address)

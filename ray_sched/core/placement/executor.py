@@ -95,6 +95,8 @@ class Executor:
 
     is_booked: bool = False
     """True from a one-shot call until the next status."""
+    booked_for: str = ""
+    """The function of that call, if it is known."""
     free: bool = False
     """True if the executor is in the table's `free` pool."""
     has_capacity: bool = False

@@ -118,6 +118,7 @@ class ExecutorTable(Availability):
         changed = executor is None or executor.awaiting_status
         if executor is None:
             executor = self._add(address, now)
+        self._measure_one_shot(executor, now)
         executor.awaiting_status = False
         executor.last_seen = now
         executor.reported = True

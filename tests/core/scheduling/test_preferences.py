@@ -329,3 +329,13 @@ def test_idle_cloudburst_executors_take_over_a_popular_key_after_the_wait():
     assert group.sent() == [(ip(0), ip(0))]
     group.later(CLOUDBURST_MISS_S)
     assert sorted(node for _, node in group.sent()) == [*map(ip, range(4))]
+
+
+def test_calls_stay_with_a_cloudburst_executor_that_needs_less_than_a_miss_for_them():
+    group = CloudburstNodes()
+    for number in range(9):
+        group.refer_to(0, number)
+    for _ in range(9):
+        group.later(0.2)
+        group.is_free(0)
+    assert group.sent() == [(ip(0), ip(0))] * 9
