@@ -20,8 +20,7 @@ from typing import Final
 
 import ray
 
-from ray_sched.cluster import actor_runtime, names, node_logs, ray_internals, signal_polling
-from ray_sched.cluster.launch.import_hook.sitecustomize import remove_proxies
+from ray_sched.cluster import actor_runtime, names, node_logs, ray_internals
 from ray_sched.cluster.launch.processes import MARK, raise_file_limit
 from ray_sched.config import Config
 from ray_sched.journal.runtime_folder import keep_from_ageing
@@ -72,7 +71,6 @@ def prepare_hot_process(config: Config, role: str) -> None:
         set_kill_order(role)
         take_own_share()
         outlast_sigterm()
-        signal_polling.slow_down()
         threading.Thread(target=_watch_file_limit, name="file-limit", daemon=True).start()
 
 
@@ -187,5 +185,4 @@ def _is_actor_of_group() -> bool:
 
 # Each actor's class imports this module. Its constructor would be too late: Ray has read the arguments then.
 if _is_actor_of_group():
-    remove_proxies()
     ray_internals.postpone_optional_serializers()

@@ -1,9 +1,10 @@
-"""Import hundreds of modules in a program's process, without the cost of garbage collection."""
+"""Import hundreds of modules without the cost of garbage collection."""
 
 from __future__ import annotations
 
 import contextlib
 import gc
+import importlib
 from collections.abc import Iterator
 
 
@@ -23,3 +24,8 @@ def without_collections() -> Iterator[None]:
         gc.freeze()
         gc.unfreeze()
         gc.enable()
+
+
+def import_ray() -> None:
+    with without_collections():
+        importlib.import_module("ray")

@@ -1,4 +1,4 @@
-"""Runs `ray start` with the import hook, and postpones Ray's dashboard, client server and log monitor.
+"""Runs `ray start`, and postpones Ray's dashboard, client server and log monitor.
 
 No call needs these helpers. But Ray starts a head node only after the dashboard, which takes several seconds.
 
@@ -16,8 +16,8 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import IO, Final
 
-from ray_sched.cluster import ray_environment, ray_internals
-from ray_sched.cluster.launch.import_hook.sitecustomize import hook_variables, import_ray
+from ray_sched.cluster import ray_internals
+from ray_sched.cluster.bulk_imports import import_ray
 
 _NEXT: Final = b"."
 
@@ -49,7 +49,7 @@ def _main() -> None:
     later: list[Callable[[], None]] = []
     import_ray()
     ray_main = entry_points(group="console_scripts")["ray"].load()
-    with ray_environment.variables(hook_variables()), ray_internals.without_helpers(later, in_ray_start=True):
+    with ray_internals.without_helpers(later, in_ray_start=True):
         try:
             ray_main()
         except SystemExit as exit:
@@ -57,9 +57,8 @@ def _main() -> None:
                 raise
     os.write(parent, _NEXT)
     if os.read(parent, 1):
-        with ray_environment.variables(hook_variables()):
-            for start in reversed(later):  # the log monitor need not wait for the dashboard
-                start()
+        for start in reversed(later):  # the log monitor need not wait for the dashboard
+            start()
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from ray_sched.cluster import names, ray_environment, ray_internals
 from ray_sched.cluster.launch import running_groups
-from ray_sched.cluster.launch.import_hook.sitecustomize import hook_variables, import_ray, remove_proxies
+from ray_sched.cluster.bulk_imports import import_ray
 from ray_sched.config.cores import usable_cores
 from ray_sched.errors import NotRunningError
 
@@ -32,9 +32,8 @@ _helpers: list[Callable[[], None]] = []
 
 def start_helpers() -> None:
     """Start Ray's processes for logs and `ray status`, which `start_local_cluster` has left out."""
-    with ray_environment.variables(hook_variables()):
-        while _helpers:
-            _helpers.pop()()
+    while _helpers:
+        _helpers.pop()()
 
 
 def start_local_cluster(folder: str, show_logs: bool = False) -> str:
@@ -53,7 +52,7 @@ def start_local_cluster(folder: str, show_logs: bool = False) -> str:
     _helpers.clear()
     try:
         with (
-            ray_environment.variables(_files_in(folder) | hook_variables()),
+            ray_environment.variables(_files_in(folder)),
             ray_internals.without_helpers(_helpers),
         ):
             context = ray.init(log_to_driver=show_logs, **_local_options())
@@ -179,14 +178,11 @@ def connect(
 
 
 def connect_command(address: str) -> None:
-    """Like `connect`, for this package's commands. They postpone Ray's optional packages, as actors do."""
+    """Like `connect`, for this package's commands. They postpone Ray's optional serializers, as actors do."""
     if "ray" in sys.modules:  # the process may belong to a program
         connect(address)
         return
-    try:
-        connect(address, before_join=import_ray)
-    finally:
-        remove_proxies()
+    connect(address, before_join=import_ray)
     ray_internals.postpone_optional_serializers()
 
 

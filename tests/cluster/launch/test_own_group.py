@@ -146,7 +146,6 @@ def test_a_function_has_an_unchanged_ray_with_the_usable_cores(client):
 
         return ray.cluster_resources()["CPU"], serialization_addons.apply.__module__
 
-    assert "import_hook" not in client.submit(lambda: os.environ["PYTHONPATH"]).result(60)
     assert look().result(60) == (usable_cores(), "ray.util.serialization_addons")
 
 

@@ -72,10 +72,9 @@ def test_the_dashboard_runs_although_it_starts_last(cluster: LocalCluster) -> No
     cluster.head.run("echo >/dev/tcp/127.0.0.1/8265")
 
 
-def test_a_worker_has_the_import_hook_and_a_log_monitor(cluster: LocalCluster) -> None:
+def test_a_worker_has_a_log_monitor(cluster: LocalCluster) -> None:
     worker = cluster.workers[0]
     eventually(lambda: joins(worker), "the worker joins", START_S)
-    worker.run("grep -q import_hook $(grep -lsx raylet /proc/[0-9]*/comm | sed s/comm/environ/) /dev/null")
     worker.run("grep -qs 'log_monito[r].py' /proc/[0-9]*/cmdline")
 
 
