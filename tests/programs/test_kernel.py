@@ -214,7 +214,7 @@ with multiprocessing.Manager() as manager:
     assert len(re.findall(r"multiprocessing\.Manager .* use client\.counter", shown)) == 2
 
 
-def test_a_second_start_names_a_forgotten_group(kernel: Kernel, group: str) -> None:
+def test_a_cell_that_runs_again_names_its_earlier_group(kernel: Kernel, group: str) -> None:
     # Each `start` gets the shared group, in place of the processes of a new one.
     kernel.run(f"""
 from unittest import mock
@@ -235,4 +235,4 @@ def start():
     assert kernel.run("one = start()") == ""
     kernel.run("assert one.submit(abs, -1).result() == sum(one.map(abs, [1])) == 1")
     assert advice in kernel.run("one = start()")
-    assert advice in kernel.run("other = start()")  # the replaced client is unreachable
+    assert kernel.run("other = start()") == ""  # a program may want several groups

@@ -17,14 +17,17 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import ray_sched
-from ray_sched.cluster.launch import config_loading, forgotten_groups
+from ray_sched.cluster.launch import config_loading
 from ray_sched.cluster.launch.policy_check import with_checked_policy
 from ray_sched.config import Config, SecurityConfig
 from ray_sched.errors import ConfigError, NotRunningError
+from ray_sched.runtime import notebook
 
 if TYPE_CHECKING:
     from ray_sched.client.client import Client
     from ray_sched.code.surroundings import EnvChoice
+
+_started_in_cells: list[tuple[notebook.CellRun, _Group]] = []
 
 
 def start(
@@ -76,7 +79,8 @@ def start(
         settings = config_loading.load(source, variables, flags, private)
     if settings.ray_address:
         raise ConfigError("start() does not support ray_address: use ray-sched up and connect()")
-    forgotten_groups.warn()
+    cell = notebook.current_cell()
+    _warn_if_run_again(cell)
     group = _Group(with_checked_policy(settings), is_last=settings.group_name == unused_host)
     try:
         # Only now, while the supervisor imports Ray.
@@ -89,9 +93,23 @@ def start(
         group.stop()
         raise
     client.group = group
-    forgotten_groups.add(client, group.host, group.is_running)
+    if cell is not None:
+        _started_in_cells.append((cell, group))
     at_exit(group.stop)
     return client
+
+
+def _warn_if_run_again(cell: notebook.CellRun | None) -> None:
+    """Warn of each group that an earlier run of a notebook's cell has started, and that still runs."""
+    for earlier, group in _started_in_cells:
+        if cell and cell.cell == earlier.cell and cell.number != earlier.number and group.is_running():
+            from ray_sched.runtime import program_warnings  # the first `start` must not wait for this import
+
+            program_warnings.warn(
+                "the group of an earlier start() still runs: stop it with "
+                f"`ray-sched down --host {group.host}`, and call client.close() before you replace a client",
+                stacklevel=3,
+            )
 
 
 def free_host() -> str:

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from ray_sched.cluster import names, ray_environment, ray_internals
-from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.bulk_imports import import_ray
+from ray_sched.cluster.launch import running_groups
 from ray_sched.config.cores import usable_cores
 from ray_sched.errors import NotRunningError
 

@@ -33,9 +33,9 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
 from ray_sched.cluster import names, ray_environment, ray_internals
+from ray_sched.cluster.bulk_imports import import_ray
 from ray_sched.cluster.launch import processes, ray_cluster, running_groups
 from ray_sched.cluster.launch.bound_ports import check_free
-from ray_sched.cluster.bulk_imports import import_ray
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
 from ray_sched.journal.runtime_folder import keep_from_ageing
