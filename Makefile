@@ -55,7 +55,7 @@ JOBS ?= 3
 VERSION_JOBS ?= $(JOBS)
 
 LOCAL_VENV := .venv-local-mode
-LOCAL_TESTS := tests/local_mode tests/core/dispatch/test_dispatch.py tests/core/pins/test_pinning.py tests/core/catalog/test_updates.py
+LOCAL_TESTS := tests/local_mode tests/core/scheduling/test_dispatch.py tests/core/pins/test_pinning.py tests/core/catalog/test_updates.py
 IN_BOTH_MODES := $(addprefix tests/system/test_,$(addsuffix .py,api work generators batches shared_values cloudburst_api))
 
 METRICS_VENV := .venv-metrics

@@ -17,10 +17,10 @@ from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import header_of
+from ray_sched.core.executors.executor import Address, Status
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.owner import CallOwner
-from ray_sched.core.placement.executor import Address, Status
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.policies import load_policy
+from ray_sched.core.scheduling.policies import load_policy
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import to_value
 from ray_sched.wire import calls_pb2 as pb

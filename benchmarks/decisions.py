@@ -16,10 +16,10 @@ from benchmarks import payloads
 from ray_sched.config import Config, PolicyConfig
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.cloudburst.cloudburst_messages import CloudburstCall, split
+from ray_sched.core.executors.executor import Status
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.owner import CallOwner
-from ray_sched.core.placement.executor import Status
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.policies import load_policy
+from ray_sched.core.scheduling.policies import load_policy
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import accepted, parse
 from ray_sched.wire.internal_pb2 import ThreadStatus

@@ -28,10 +28,10 @@ from benchmarks.scheduler import ENVIRONMENT, Scheduler
 from ray_sched.cli import group_status
 from ray_sched.config import Config
 from ray_sched.core.catalog.peers import locations_in, status_message
+from ray_sched.core.executors.executor import Status
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.pins.events import PinRequest, SendPin, answer_name
 from ray_sched.core.pins.pinning import Pinning
-from ray_sched.core.placement.executor import Status
-from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.wire import internal_pb2
 from ray_sched.wire.ports import DAG_CALL, STATUS, tcp
 

@@ -23,7 +23,7 @@ from ray_sched.cluster import names, ray_environment
 from ray_sched.cluster.actor_client import ActorClient
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.catalog.registry import arguments_of
-from ray_sched.core.placement.limits import ALL_JOBS
+from ray_sched.core.limits.limits import ALL_JOBS
 from ray_sched.errors import InvalidArgumentError, RefusedError, TimedOutError
 from ray_sched.kvs import key_watch
 from ray_sched.runtime import nesting, placeholders

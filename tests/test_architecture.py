@@ -34,6 +34,20 @@ LAYERS = (
     {"errors", "moved", "sleeping"},
 )
 """A folder, or a module beside the folders, may import from its own layer and from those below."""
+CORE_LAYERS = (
+    {"jobs"},
+    {"lifecycle", "pins"},
+    {"scheduling"},
+    {"call_data"},
+    {"cloudburst", "dag_runs"},
+    {"values", "limits"},
+    {"stats", "runs"},
+    {"catalog"},
+    {"calls"},
+    {"executors"},
+    {"backoff", "bounded_dict", "clock", "slices", "sorted_items"},
+)
+"""A part of the core imports only from the layers below its own."""
 FOR_FUNCTIONS = ("ray_sched.client.connecting", "ray_sched.client.state")
 """What executors import from the client: functions use it."""
 NOT_IN_CORE = {"ray", "zmq", "time", "threading", "asyncio", "socket", "os"}
@@ -69,6 +83,20 @@ def test_no_folder_imports_one_above_it() -> None:
         if name.startswith("ray_sched.") and layer_of.get(name.split(".")[1], 99) < layer_of.get(package, 0)
     }
     assert upward == {("inside_ray", "cluster")}  # only in programs that use Ray themselves
+
+
+def test_a_part_of_the_core_imports_only_lower_ones() -> None:
+    layer_of = {part: number for number, layer in enumerate(CORE_LAYERS) for part in layer}
+    core = ROOT / "core"
+    parts = {file: file.relative_to(core).parts[0].removesuffix(".py") for file in core.rglob("*.py")}
+    assert {*parts.values()} == {*layer_of, "__init__"}
+    used = {
+        (part, name.split(".")[2])
+        for file, part in parts.items()
+        for name in imports(file)
+        if name.startswith("ray_sched.core.")
+    }
+    assert not {(part, other) for part, other in used if part != other and layer_of[other] <= layer_of[part]}
 
 
 def test_executors_import_only_the_client_that_functions_use() -> None:
@@ -183,7 +211,7 @@ def test_clients_and_executors_import_neither_ray_nor_the_schedulers_state() -> 
     """Each of these modules would delay the start of every program and executor."""
     program = "import sys, ray_sched.client.declared, ray_sched.executor.executor_server; print(*sys.modules)"
     loaded = {*subprocess.check_output([sys.executable, "-c", program], text=True).split()}
-    assert not loaded & {"ray", "ray_sched.core.policies", "ray_sched.core.values.blobs"}
+    assert not loaded & {"ray", "ray_sched.core.scheduling", "ray_sched.core.values.blobs"}
 
 
 def test_an_executor_starts_with_the_client_and_without_opentelemetry() -> None:

@@ -26,10 +26,10 @@ from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import HandedOverResults, Supply
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
 from ray_sched.config import Config
-from ray_sched.core.catalog.dag_ids import DagId
+from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.catalog.updates import Update
+from ray_sched.core.executors.executor import Address, Status
 from ray_sched.core.pins.events import SendPin, SendUnpin
-from ray_sched.core.placement.executor import Address, Status
 from ray_sched.core.slices import Work
 from ray_sched.errors import TimedOutError
 from ray_sched.ingress.stalls import Collector

@@ -48,21 +48,13 @@ from ray_sched.cluster.pin_log_file import PinLog
 from ray_sched.cluster.reservations import Reservations
 from ray_sched.config import Config
 from ray_sched.core.bounded_dict import BoundedDict
-from ray_sched.core.pins.events import (
-    Effect,
-    Forget,
-    Pin,
-    PinRequest,
-    PinsDone,
-    SendPin,
-    SendUnpin,
-)
+from ray_sched.core.executors.cached_keys import CACHED_KEYS
+from ray_sched.core.executors.executor import Address, Pin
+from ray_sched.core.executors.executor_table import DEPARTED_KEPT, ExecutorTable
+from ray_sched.core.pins.events import Effect, Forget, PinRequest, PinsDone, SendPin, SendUnpin
 from ray_sched.core.pins.pinning import Pinning
-from ray_sched.core.placement.cached_keys import CACHED_KEYS
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import DEPARTED_KEPT, ExecutorTable
-from ray_sched.core.placement.scaling import Needed
-from ray_sched.core.policies import load_policy
+from ray_sched.core.scheduling.policies import load_policy
+from ray_sched.core.scheduling.scaling import Needed
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import RaySchedError
 from ray_sched.journal.runtime_folder import runtime_file

@@ -12,7 +12,7 @@ from ray_sched.cluster import names
 from ray_sched.cluster.launch import ray_cluster, running_groups
 from ray_sched.config import Config
 from ray_sched.core.calls.programs import DETACHED
-from ray_sched.core.placement.limits import ALL_JOBS
+from ray_sched.core.limits.limits import ALL_JOBS
 from ray_sched.errors import NotRunningError
 from ray_sched.observe.node_caches import node_caches
 

@@ -14,7 +14,7 @@ import click
 
 from ray_sched.cli.common import connect_to, host_option, keys_option, print_lines
 from ray_sched.core.calls.programs import is_program
-from ray_sched.core.placement.limits import ALL_JOBS
+from ray_sched.core.limits.limits import ALL_JOBS
 from ray_sched.errors import RefusedError
 
 UNITS_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}

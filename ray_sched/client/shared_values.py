@@ -28,14 +28,13 @@ from ray_sched.client.future import Future
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import at_exit, cancel_at_exit
 from ray_sched.client.unused import when_unused
-from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.core.calls.destination import NO_COPY, SHARED_VALUES
 from ray_sched.core.catalog.registry import EXPIRES_S
 from ray_sched.errors import KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import shared_value_gone
-from ray_sched.runtime.shared_keys import NO_COPY
 
 T = TypeVar("T")
 RENEW_S: Final = 3600.0

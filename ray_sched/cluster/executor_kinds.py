@@ -19,7 +19,7 @@ from ray_sched.code.requirements import log_group_packages
 from ray_sched.config import Config, KindConfig
 from ray_sched.config.cores import usable_cores
 from ray_sched.core.backoff import Backoff
-from ray_sched.core.placement.scaling import Scaling
+from ray_sched.core.scheduling.scaling import Scaling
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.wire.kinds import CPU, GPU, is_nameless
 
@@ -28,7 +28,7 @@ MAX_CRASHES: Final = 2
 CRASH_BACKOFF_S: Final = 5.0
 """How long the calls of a nameless release fail after `MAX_CRASHES`. The next call tries again."""
 EXTRA: Final = "extra"
-"""The name for the `Scaling` of extra executors (see `core/placement/displaced_calls.py`)."""
+"""The name for the `Scaling` of extra executors (see `core/scheduling/displaced_calls.py`)."""
 EXTRA_IDLE_S: Final = 30.0
 START_BACKOFF: Final = Backoff(0.2, 30.0)
 """The delays before an executor that did not start is replaced."""

@@ -1,15 +1,15 @@
 """Starts executors anywhere in the Ray cluster, and watches all of them.
 
 They are ordinary actors that ask Ray for what their kind needs. If there is no capacity, Ray's autoscaler
-adds a node. A thread of the Policy starts and stops as many as `core.placement.scaling` decides.
+adds a node. A thread of the Policy starts and stops as many as `core.scheduling.scaling` decides.
 
 The thread always has a call waiting in each executor, which fails within milliseconds if the executor's
 process dies. Executors are detached actors, so that a restarted Policy finds them by name.
 
 Each release is a further kind, for as long as the Scheduler wants it. After that, its executors leave when
 they have finished their calls. A *nameless release* runs functions with `setup` outside apps. Its executors
-reserve nothing, and share the resources of partners (`core/placement/partners.py`). So do *extra executors*,
-which take the calls that cannot share a process with running ones (`core/placement/displaced_calls.py`).
+reserve nothing, and share the resources of partners (`core/scheduling/partners.py`). So do *extra executors*,
+which take the calls that cannot share a process with running ones (`core/scheduling/displaced_calls.py`).
 
 A *spare* is the first executor of a release that `deploy --watch` will probably make. It saves the start of a
 process. It never takes the last place that `executor.max_count` allows.
@@ -43,10 +43,10 @@ from ray_sched.cluster.watched_executors import Watched, WatchedExecutors
 from ray_sched.config import Config
 from ray_sched.core.backoff import Backoff
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.partners import needed_with_releases
-from ray_sched.core.placement.scaling import Change, Needed, Placed
+from ray_sched.core.executors.executor import Address
 from ray_sched.core.runs.load import CACHE_COUNTS
+from ray_sched.core.scheduling.partners import needed_with_releases
+from ray_sched.core.scheduling.scaling import Change, Needed, Placed
 from ray_sched.errors import RaySchedError
 from ray_sched.wire.kinds import CPU, app_of, is_nameless, is_release, of_extra, without_nameless
 from ray_sched.wire.ports import FIRST_PLACED, MAX_THREADS

@@ -8,10 +8,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from ray_sched.core.catalog.releases import ReleaseLoad
-from ray_sched.core.pins.events import Pin
-from ray_sched.core.placement.executor import Address, Status
-from ray_sched.core.placement.executor_table import ToAdd
-from ray_sched.core.placement.scaling import Needed
+from ray_sched.core.executors.executor import Address, Pin, Status
+from ray_sched.core.executors.executor_table import ToAdd
+from ray_sched.core.scheduling.scaling import Needed
 
 Known = tuple[list[tuple[Status, float]], dict[str, list[str]]]
 """Snapshot of the executors: their last statuses with times, and the cached store keys by IP address."""
@@ -173,7 +172,7 @@ class HandedOverResults(NamedTuple):
 
 
 class Partner(NamedTuple):
-    """An executor whose node and reserved resources another one shares (`core/placement/partners.py`)."""
+    """An executor whose node and reserved resources another one shares (`core/scheduling/partners.py`)."""
 
     actor: str
     node: str

@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 from ray_sched.journal.record_file import PendingRecords
 
 

@@ -16,8 +16,7 @@ from ray.util import get_placement_group, placement_group, placement_group_table
 
 from ray_sched.cluster.ray_nodes import living_nodes
 from ray_sched.config import Config
-from ray_sched.core.pins.events import Pin
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address, Pin
 
 log = logging.getLogger(__name__)
 

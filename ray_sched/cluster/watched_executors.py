@@ -14,8 +14,8 @@ from typing import Any
 
 from ray_sched.cluster.messages import ExecutorInfo, Partner
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.partners import best_partner
+from ray_sched.core.executors.executor import Address
+from ray_sched.core.scheduling.partners import best_partner
 from ray_sched.wire.kinds import without_nameless
 
 
@@ -40,7 +40,7 @@ class Watched:
     """When the Ingress was last asked whether the executor may leave."""
     partner: Partner | None = None
     is_extra: bool = False
-    """See `core/placement/displaced_calls.py`."""
+    """See `core/scheduling/displaced_calls.py`."""
     told: tuple[tuple[str, ...], bool] | None = None
     """The latest arguments of `ExecutorActor.want` for the present process."""
 

@@ -3,7 +3,7 @@
 | layer | built by | subject |
 | --- | --- | --- |
 | `core/lifecycle` | `CallOwner` | accepts, holds, retries and ends calls |
-| `core/dispatch` | `Dispatcher` | takes calls from their queues to executors |
+| `core/scheduling` | `Dispatcher` | takes calls from their queues to executors |
 | this one | `CallData` | where each call is, what it waits for, and who needs its values |
 
 Only these three classes see a whole layer. Each of their parts gets just the objects that it uses.
@@ -15,6 +15,7 @@ import math
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.delays import Delays
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.notices import Notices
 from ray_sched.core.calls.sessions import Sessions
@@ -22,17 +23,16 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.cloudburst.awaited_results import AwaitedResults
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
-from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.dispatch.pacing import Pacing
-from ray_sched.core.lifecycle.delays import Delays
-from ray_sched.core.placement.depths import Depths
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.rules import Rules
+from ray_sched.core.dag_runs import DagRuns
+from ray_sched.core.executors.executor_table import ExecutorTable
+from ray_sched.core.limits.depths import Depths
+from ray_sched.core.limits.rules import Rules
 from ray_sched.core.stats.call_stats import CallStats
 from ray_sched.core.values.arguments import GivenValues
 from ray_sched.core.values.blobs import Blobs
 from ray_sched.core.values.holds import Holds
 from ray_sched.core.values.inputs import Inputs
+from ray_sched.core.values.pacing import Pacing
 from ray_sched.core.values.results import Results
 
 

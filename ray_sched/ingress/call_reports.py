@@ -32,12 +32,12 @@ from ray_sched.core.calls.states import (
     Sent,
     Transition,
 )
-from ray_sched.core.dispatch.pacing import Unread
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.owner import CallOwner
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.limits import NamedLimit
+from ray_sched.core.limits.limits import NamedLimit
 from ray_sched.core.slices import Work, in_slices
 from ray_sched.core.stats.history import MAX_FOUND, Ring, TraceLine
+from ray_sched.core.values.pacing import Unread
 from ray_sched.runtime.current_call import Progress, progress_in
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb

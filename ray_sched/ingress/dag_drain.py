@@ -11,12 +11,12 @@ from typing import Final
 
 from ray_sched.cluster.messages import HandedOverResults
 from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.calls.states import GIVE_UP, Delayed, Ended, Forgotten, HandedOver
-from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.cloudburst.handed_over_calls import BUSY_S
+from ray_sched.core.executors.executor import Address
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.jobs.ledger import Ledger
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 import zmq
 
 from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE, TRIGGER
-from ray_sched.core.placement.executor import Address, Executor
+from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.errors import BadMessageError
 from ray_sched.ingress.port_watch import PortWatch
 from ray_sched.ingress.request_ports import Drop

@@ -26,10 +26,10 @@ from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.catalog.members import is_same_store
 from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE
+from ray_sched.core.executors.executor import MAX_FUNCTIONS, Address, Executor, Status
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.pins.events import SendPin, SendUnpin, parse_answer_name
-from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Executor, Status
-from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress.executor_sender import ExecutorSender, SendOutcome
 from ray_sched.ingress.forwarding import EventForwarding

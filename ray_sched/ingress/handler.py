@@ -30,21 +30,21 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.cluster.messages import CallsWaiting, ExecutorBusy, HandedOverResults, Known, Supply, to_add_of
 from ray_sched.config import Config
+from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.programs import Program, Programs, detached, program_of
-from ray_sched.core.catalog.dag_ids import DagId
 from ray_sched.core.catalog.updates import Subscriber, Update, UpdateOutcome
 from ray_sched.core.clock import SteadyClock
 from ray_sched.core.cloudburst.cloudburst_messages import CALL
+from ray_sched.core.executors.executor import Address
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.jobs.ledger import SHELVED_S
 from ray_sched.core.lifecycle.owner import CallOwner
-from ray_sched.core.placement import release_switch
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.limits import ALL_JOBS
-from ray_sched.core.placement.scaling import Needed, needed_by_calls
-from ray_sched.core.policies import load_policy
+from ray_sched.core.limits.limits import ALL_JOBS
+from ray_sched.core.scheduling import release_switch
+from ray_sched.core.scheduling.policies import load_policy
+from ray_sched.core.scheduling.scaling import Needed, needed_by_calls
 from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
 from ray_sched.core.stats.history import Ring
 from ray_sched.errors import RaySchedError

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 from ray_sched.core.jobs.failure_jobs import failure_job
 from ray_sched.core.jobs.rows import Commit, Row, ScheduleRow
-from ray_sched.core.placement.limits import LimitSettings, Start
+from ray_sched.core.limits.limits import LimitSettings, Start
 from ray_sched.core.slices import in_slices
 from ray_sched.core.values.idempotency_keys import REMEMBERED_S
 from ray_sched.errors import KvsError

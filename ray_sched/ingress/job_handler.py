@@ -21,13 +21,13 @@ from ray_sched.config import Config
 from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.programs import detached, is_program
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.executors.executor import Address
 from ray_sched.core.jobs import rows
 from ray_sched.core.jobs.clock_steps import ClockSteps, Deadline, deadlines
 from ray_sched.core.jobs.ledger import Ledger
 from ray_sched.core.jobs.schedules import Schedules, listed
 from ray_sched.core.lifecycle.owner import CallOwner
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.limits import ALL_JOBS, MAX_LIMITS, LimitSettings
+from ray_sched.core.limits.limits import ALL_JOBS, MAX_LIMITS, LimitSettings
 from ray_sched.core.slices import LongWork
 from ray_sched.errors import BadMessageError, InvalidArgumentError, KvsError, NoResourcesError, RaySchedError
 from ray_sched.ingress.job_file import JobFile

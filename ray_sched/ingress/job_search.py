@@ -19,8 +19,9 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.jobs.rows import FAILED, RUNNING, WAITING, Row, remote_error
+from ray_sched.core.jobs.rows import FAILED, RUNNING, WAITING, Row
 from ray_sched.kvs.shared_file import SharedConnection
+from ray_sched.serialization.values import remote_error
 from ray_sched.wire import jobs_pb2
 
 MAX_FAILURES: Final = 1000

@@ -35,7 +35,7 @@ from ray_sched.config import Config
 from ray_sched.core.calls.destination import RESULTS, SHARED_VALUES, Destination
 from ray_sched.core.calls.effects import Write
 from ray_sched.core.calls.programs import Program
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.ingress.executor_sender import LINGER_MS, ExecutorSender
 from ray_sched.ingress.forwarding import EventForwarding, ReportForwarding, RequestForwarding

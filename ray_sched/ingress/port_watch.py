@@ -16,7 +16,7 @@ from typing import Final
 
 import zmq
 
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import Layout, tcp
 from ray_sched.wire.readiness import Socket, event_reader

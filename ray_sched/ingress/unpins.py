@@ -13,8 +13,8 @@ from typing import Final
 from ray_sched.core.calls.call import Call
 from ray_sched.core.cloudburst.awaited_results import AwaitedResults
 from ray_sched.core.cloudburst.handed_over_calls import BUSY_S, HandedOverCalls, executors_of
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.executors.executor import Address
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.ingress.executor_sender import ExecutorSender
 
 DRAIN_S: Final = 0.3

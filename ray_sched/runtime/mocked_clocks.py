@@ -12,8 +12,8 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
+from ray_sched.core.calls.option_rules import MAX_DELAY_S
 from ray_sched.core.clock import STEP_S
-from ray_sched.core.lifecycle.options import MAX_DELAY_S
 from ray_sched.errors import RaySchedError
 from ray_sched.wire import calls_pb2 as pb
 

@@ -2,7 +2,7 @@
 
 A call from outside has depth 0. A call that a function makes is one deeper than the function's own call.
 While a function waits for a result, its executor runs only deeper calls. So the deepest call always finds
-an executor. A call from outside for which a function waits becomes deeper: see `core/placement/depths.py`.
+an executor. A call from outside for which a function waits becomes deeper: see `core/limits/depths.py`.
 """
 
 from __future__ import annotations

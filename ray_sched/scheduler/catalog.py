@@ -23,7 +23,7 @@ from ray_sched.core.catalog.registry import (
     Registry,
 )
 from ray_sched.core.catalog.updates import Publisher, Update
-from ray_sched.core.pins.events import Pin
+from ray_sched.core.executors.executor import Pin
 from ray_sched.core.stats.history import Ring
 from ray_sched.errors import (
     NoResourcesError,

@@ -32,7 +32,8 @@ from ray_sched.core.catalog.registry import (
     private_functions_of,
 )
 from ray_sched.core.catalog.unnamed_dags import UnnamedDags
-from ray_sched.core.pins.events import Pin, PinRequest, pin_requests
+from ray_sched.core.executors.executor import Pin
+from ray_sched.core.pins.events import PinRequest, pin_requests
 from ray_sched.core.stats.history import REQUEST
 from ray_sched.errors import (
     NoResourcesError,

@@ -15,7 +15,7 @@ from typing import Final
 
 from ray_sched.cluster.messages import HandedOverResults
 from ray_sched.config import Config
-from ray_sched.core.catalog.dag_ids import DagId
+from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.catalog.registry import KnownDag, arguments_of, dag_of_arguments, kept_arguments_of
 from ray_sched.core.pins.events import pin_requests
 from ray_sched.core.runs.load import LATE_S

@@ -463,3 +463,11 @@ NOT_FOUND: Final = dumps(("ERROR", cb.GenericResponse(error=cb.FUNC_NOT_FOUND).S
 """The result of a function that does not exist. Cloudburst sends it without a text."""
 IS_FINAL: Final = cb.Value(error=cb.RemoteError(is_final=True)).SerializeToString()
 """Appended to an error value if the call may have run, at least in part. Its client must not repeat it."""
+
+
+def remote_error(answer: bytes) -> cb.RemoteError:
+    """Return the error in a serialized `Value`; an empty one if it has none."""
+    try:
+        return parse(cb.Value, answer).error
+    except BadMessageError:
+        return cb.RemoteError()

@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from ray_sched.config import Config
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.scaling import Placed, Scaling
+from ray_sched.core.executors.executor import Address
+from ray_sched.core.scheduling.scaling import Placed, Scaling
 from ray_sched.sim.clock import Clock
 from ray_sched.sim.simulated_executor import SimulatedExecutor
 from ray_sched.sim.simulated_group import SimulatedGroup

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 
 
 class SimulationResult:

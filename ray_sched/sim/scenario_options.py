@@ -121,7 +121,7 @@ def each_policy(config: Config, names: Sequence[str]) -> Iterator[Config]:
 
     The policies that a custom one is compared with do not get its options.
     """
-    from ray_sched.core.policies.loading import BUILT_IN, policy_names  # slow to import
+    from ray_sched.core.scheduling.policies.loading import BUILT_IN, policy_names  # slow to import
 
     custom = {*(names or [config.policy.name])} - BUILT_IN.keys()
     for name in dict.fromkeys(names or [*policy_names(), config.policy.name]):

@@ -11,13 +11,13 @@ from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 from ray_sched.core.cloudburst.cloudburst_messages import CALL, TRIGGER
-from ray_sched.core.placement.executor import Address, Status
-from ray_sched.core.placement.references import references_of
+from ray_sched.core.executors.executor import Address, Status
 from ray_sched.core.runs.events import Loaded, PinArrived, Run, ScheduleArrived, TriggerArrived
 from ray_sched.core.runs.load import CacheLog, ExecutorLoad, Utilization
 from ray_sched.core.runs.outcomes import Outcomes
 from ray_sched.core.runs.requests import CloudburstRequest, DagRequest, RunRequest
 from ray_sched.core.runs.run_queue import ExecutorQueue
+from ray_sched.core.values.references import references_of
 from ray_sched.sim.clock import Clock
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -15,11 +15,11 @@ from ray_sched.config import Config
 from ray_sched.core.calls.call import Header
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.catalog.peers import dags_in, locations_in, status_message
+from ray_sched.core.executors.executor import Status
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.owner import CallOwner
-from ray_sched.core.placement.executor import Status
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.scaling import needed_by_calls
-from ray_sched.core.policies import load_policy
+from ray_sched.core.scheduling.policies import load_policy
+from ray_sched.core.scheduling.scaling import needed_by_calls
 from ray_sched.sim.clock import Clock
 from ray_sched.sim.simulated_executor import Surroundings
 from ray_sched.wire import cloudburst_pb2 as cb

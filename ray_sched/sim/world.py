@@ -9,7 +9,7 @@ from functools import cache, partial
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Header
-from ray_sched.core.placement.executor import Address, Status
+from ray_sched.core.executors.executor import Address, Status
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import to_value
 from ray_sched.sim.clock import Clock

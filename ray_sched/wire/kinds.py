@@ -60,7 +60,7 @@ def of_extra(kind: str) -> str:
     """Return the name under which the extra executors of a kind are counted. It is no kind itself.
 
     Extra executors take calls that cannot share a process with running ones
-    (`core/placement/displaced_calls.py`).
+    (`core/scheduling/displaced_calls.py`).
     """
     return f"extra {kind}"
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from ray_sched.cluster import names
 from ray_sched.config import Config
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 from ray_sched.errors import PortTakenError, TimedOutError
 
 

@@ -6,11 +6,11 @@ from collections import Counter
 
 from ray_sched.core.calls.programs import program_of
 from ray_sched.core.calls.states import Delayed, Held, Queued, RunsSteps, Sent
+from ray_sched.core.executors.cached_keys import CachedKeys
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.pins.pinning import Pinning
 from ray_sched.core.pins.states import HELD, LEFT_OVER, NEEDED, PLACED, _groups_of
-from ray_sched.core.placement.cached_keys import CachedKeys
-from ray_sched.core.placement.executor_table import ExecutorTable
 
 
 def check_table(table: ExecutorTable) -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ray_sched.config import Config, PolicyConfig
-from ray_sched.core.placement.executor import Address, Status
-from ray_sched.core.placement.executor_table import ExecutorTable
+from ray_sched.core.executors.executor import Address, Status
+from ray_sched.core.executors.executor_table import ExecutorTable
 from tests.original import LIMITS
 
 A, B = ("10.0.0.1", 0), ("10.0.0.2", 1)

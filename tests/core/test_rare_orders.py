@@ -17,9 +17,9 @@ from ray_sched.core.calls.destination import GIVEN, ONCE
 from ray_sched.core.calls.sessions import ENDED, SUCCESSOR_S
 from ray_sched.core.calls.states import Delayed, NeedsArguments
 from ray_sched.core.cloudburst.handed_over_calls import LAST_SENDS_S
+from ray_sched.core.executors.executor import Status
+from ray_sched.core.executors.executor_table import NO_EXECUTOR_S
 from ray_sched.core.lifecycle.attempts import NO_EXECUTOR_DELAY_S, PROGRAM_GONE
-from ray_sched.core.placement.executor import Status
-from ray_sched.core.placement.executor_table import NO_EXECUTOR_S
 from ray_sched.core.values.blob_names import COPY, REVOKED
 from ray_sched.core.values.machines import AWAY_S
 from ray_sched.errors import RaySchedError

@@ -6,7 +6,7 @@ import itertools
 from collections import defaultdict
 from typing import Any, Final
 
-from ray_sched.core.placement.limits import LimitSettings
+from ray_sched.core.limits.limits import LimitSettings
 from ray_sched.core.runs.requests import RunRequest
 from tests.faults import simulated_table as table
 from tests.faults.simulated_world import Work, World, require

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ray_sched.core.placement.limits import ALL_JOBS, PAUSE_PREFIX
+from ray_sched.core.limits.limits import ALL_JOBS, PAUSE_PREFIX
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.wire import jobs_pb2, message_types

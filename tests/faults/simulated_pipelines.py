@@ -8,8 +8,7 @@ from typing import Final
 
 from ray_sched.client.values import inputs, large_results
 from ray_sched.core.calls.destination import ONCE
-from ray_sched.core.dispatch import pacing
-from ray_sched.core.values import results
+from ray_sched.core.values import pacing, results
 from ray_sched.core.values.blob_names import BLOBS
 from ray_sched.wire import blocks
 from tests.faults import simulated_table as table

@@ -13,8 +13,8 @@ from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.records import Record
 from ray_sched.core.calls.states import Sent
 from ray_sched.core.calls.table import CallTable
+from ray_sched.core.executors.executor import Address
 from ray_sched.core.lifecycle.owner import CallOwner
-from ray_sched.core.placement.executor import Address
 from ray_sched.ingress.handler import CallHandler
 from ray_sched.wire import blocks
 from ray_sched.wire import calls_pb2 as pb

@@ -11,8 +11,8 @@ import zmq
 
 from ray_sched.config import Config
 from ray_sched.core.catalog.updates import Update
+from ray_sched.core.executors.executor import Status
 from ray_sched.core.pins.events import SendPin
-from ray_sched.core.placement.executor import Status
 from ray_sched.ingress.loop import IngressLoop
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2, ports

@@ -10,7 +10,7 @@ import pytest
 
 from ray_sched.core.calls.states import QUEUED
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.placement.limits import LimitSettings
+from ray_sched.core.limits.limits import LimitSettings
 from ray_sched.core.slices import SLICE, Work
 from ray_sched.ingress import call_reports
 from ray_sched.ingress.handler import CallHandler

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ray_sched.core.catalog.dag_ids import DagId
+from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.catalog.registry import KnownDag
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.slices import finish

@@ -10,9 +10,9 @@ import pytest
 from ray_sched.cluster.messages import StatusReceived
 from ray_sched.config import Config
 from ray_sched.core.catalog.updates import Update
+from ray_sched.core.executors.executor import MAX_FUNCTIONS, Address, Status
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.pins.events import SendPin, SendUnpin
-from ray_sched.core.placement.executor import MAX_FUNCTIONS, Address, Status
-from ray_sched.core.placement.executor_table import ExecutorTable
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress.startup import BEHIND
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -12,7 +12,7 @@ import pytest
 
 from ray_sched.cluster.actor_client import ActorClient, Worker
 from ray_sched.cluster.messages import Event, PinAnswered
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 from ray_sched.core.stats.history import Ring
 from ray_sched.errors import NoResourcesError, NotRunningError
 from ray_sched.ingress.forwarding import (

@@ -7,7 +7,7 @@ import pytest
 from ray_sched.core.calls.call import Call, header_of
 from ray_sched.core.calls.sessions import SUCCESSOR_S
 from ray_sched.core.calls.states import DONE, QUEUED, SENT
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 from ray_sched.core.slices import finish
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import internal_pb2

@@ -10,8 +10,7 @@ import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.cluster import names
 from ray_sched.cluster.reservations import group_name, listed
-from ray_sched.core.pins.events import Pin
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address, Pin
 from tests.waiting import WAIT_S
 
 

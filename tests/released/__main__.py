@@ -52,6 +52,9 @@ def extract(commit: str, folder: Path) -> None:
     # This module has no test. It builds a group from internal parts, which have changed.
     for old in folder.glob("tests/*/in_process.py"):
         shutil.copy(ROOT / "tests/actors/in_process.py", old)
+    # That of 0.6.0 loads a file of the package that no longer exists.
+    for old in folder.glob("tests/without_extras/sitecustomize.py"):
+        shutil.copy(ROOT / "tests/without_extras/sitecustomize.py", old)
 
 
 def main() -> None:
@@ -61,6 +64,8 @@ def main() -> None:
     release = RELEASES[options.release]
     folder = ROOT / "build/released" / options.release
     extract(release["commit"], folder)
+    for file in release.get("removed", ()):
+        (folder / file).unlink()
     (folder / "release.yaml").write_text(yaml.safe_dump(release))
     names_tests = any(each.startswith("tests/") for each in for_pytest)
     command = [sys.executable, "-m", "pytest", "-p", "tests.released_plugin", *for_pytest]

@@ -2,21 +2,36 @@
 #
 #   commit     the last commit that counts as this release
 #   moved      internal modules that its tests import, with their present names
+#   removed    files that test only an internal module, which no longer exists
 #   corrected  by reason: tests that expect a wrong result. They must fail.
 #   internal   by reason: tests that use internal names, or read the source tree. They are skipped.
 #
 # The last section, `reworded`, applies to all releases. It maps a phrase in their tests and pages to the present one.
 # The replacement is literal and reaches all their files, so a short phrase needs some of the code around it.
 
-0.5.0:
-  commit: "24623c79"
+0.6.0:
+  commit: b4715aa4
+  moved: &references
+    ray_sched.core.placement.references: ray_sched.core.values.references
   internal:
     it reads the source tree: &source-tree
       - tests/system/test_examples.py::test_the_files_of_the_architecture_page_exist
       - tests/system/test_examples.py::test_the_architecture_page_names_every_folder
+  removed:
+    - tests/system/test_signal_polling.py
+  corrected:
+    start() no longer guesses from reference counts that a group was forgotten:
+      - tests/programs/test_kernel.py::test_a_second_start_names_a_forgotten_group
+
+0.5.0:
+  commit: "24623c79"
+  moved: *references
+  internal:
+    it reads the source tree: *source-tree
 
 0.4.0:
   commit: 451e09fa
+  moved: *references
   internal:
     it reads the source tree: *source-tree
     it prints a private attribute of the client: &private-attribute
@@ -30,6 +45,7 @@
 0.3.0:
   commit: 4967ebc7
   moved:
+    <<: *references
     ray_sched.client.in_flight: ray_sched.client.calls
   internal:
     it reads the source tree: *source-tree

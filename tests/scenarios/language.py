@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from ray_sched.client.request_builders import check_consistency
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 from ray_sched.serialization.values import CloudburstReference, from_value, to_value
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests import dags

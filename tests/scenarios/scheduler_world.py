@@ -10,6 +10,7 @@ from ray_sched.config import PolicyConfig
 from ray_sched.core.calls.effects import Effects, Sends
 from ray_sched.core.catalog.dag_plans import plan_of
 from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE, CloudburstCall, split
+from ray_sched.core.executors.executor import Address, Status
 from ray_sched.core.pins.events import (
     Effect,
     PinRequest,
@@ -20,7 +21,6 @@ from ray_sched.core.pins.events import (
     pin_requests,
 )
 from ray_sched.core.pins.pinning import Pinning
-from ray_sched.core.placement.executor import Address, Status
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.checks import check_calls, check_pins, check_table
 from tests.core.tables import config_of

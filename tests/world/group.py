@@ -12,8 +12,8 @@ from typing import Any
 
 from ray_sched.core.calls.call import Header
 from ray_sched.core.catalog.function_settings import FunctionSettings
-from ray_sched.core.placement.executor import Status
-from ray_sched.core.placement.limits import LimitSettings
+from ray_sched.core.executors.executor import Status
+from ray_sched.core.limits.limits import LimitSettings
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb

@@ -16,7 +16,7 @@ from ray_sched.core.catalog import plans
 from ray_sched.core.catalog.dag_plans import Plan, plan_of
 from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.catalog.updates import Update
-from ray_sched.core.placement.executor import Address, Status
+from ray_sched.core.executors.executor import Address, Status
 from ray_sched.ingress import handler
 from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.port_watch import OPEN, PortState

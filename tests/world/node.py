@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterator
 from typing import Any
 
-from ray_sched.core.placement.executor import Address, Status
+from ray_sched.core.executors.executor import Address, Status
 from ray_sched.core.runs.outcomes import Outcomes
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.serialization.values import failure

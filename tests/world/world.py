@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.calls.effects import Effects, Sends, Write
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress import handler

@@ -28,7 +28,7 @@ from ray_sched.client.values.argument_files import ArgumentFiles, call_type
 from ray_sched.client.values.arguments import ArgumentDependencies, Bodies, Given
 from ray_sched.core.calls.option_rules import may_share_block
 from ray_sched.core.calls.programs import detached
-from ray_sched.core.placement.references import may_refer
+from ray_sched.core.values.references import may_refer
 from ray_sched.runtime import nesting, spans
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb

@@ -389,7 +389,7 @@ def _policy_name(value: str) -> str:
     module, _, cls = value.partition(":")
     if all(part.isidentifier() for part in f"{module}.{cls}".split(".")) and not module.endswith(".py"):
         return value
-    from ray_sched.core.policies.loading import policy_names
+    from ray_sched.core.scheduling.policies.loading import policy_names
 
     try:
         return _one_of(policy_names(), value)

@@ -21,7 +21,7 @@ def with_checked_policy(config: Config) -> Config:
     policy = config.policy
     if policy.name == PolicyConfig.name and not policy.options:
         return config
-    from ray_sched.core.policies.loading import create_policy  # slow to import
+    from ray_sched.core.scheduling.policies.loading import create_policy  # slow to import
 
     module, colon, _ = policy.name.partition(":")
     if colon and module == "__main__":

@@ -13,6 +13,7 @@ from enum import Enum
 from functools import cached_property, lru_cache
 from typing import Final, NamedTuple, Protocol
 
+from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.calls.destination import ONCE, Destination
 from ray_sched.core.calls.states import (
     END,
@@ -25,8 +26,7 @@ from ray_sched.core.calls.states import (
     State,
     Transition,
 )
-from ray_sched.core.catalog.dag_ids import DagId
-from ray_sched.core.placement.executor import SharingKey
+from ray_sched.core.executors.executor import SharingKey
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.answer_forms import is_blob

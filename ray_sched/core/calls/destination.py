@@ -1,4 +1,4 @@
-"""Where the result of a call goes."""
+"""Where the result of a call goes, and the store keys of results and of large values."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ SHARED_VALUES: Final = "ray_sched/shared/"
 
 Removing a store key that ends with a slash removes all below it. Any write renews the time to live.
 """
+NO_COPY: Final = "no-copy/"
+"""Precedes the hash in the store key of a value that was shared with `copy=False`."""
 GIVEN: Final = "ray_sched/given/"
 """Prefix of the store keys of large arguments."""
 RESULTS: Final = "ray_sched/results/"
@@ -77,6 +79,11 @@ class Destination(NamedTuple):
         if last.output_key:
             return self._replace(address="", key=last.output_key)
         return self
+
+
+def is_shared_without_copy(key: str) -> bool:
+    """Return whether a store key is from `Client.share` with `copy=False`."""
+    return key.startswith(SHARED_VALUES) and NO_COPY in key
 
 
 def has_several_sinks(dag: cb.Dag) -> bool:

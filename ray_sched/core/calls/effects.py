@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.destination import Destination
-from ray_sched.core.placement.executor import Address, Executor
+from ray_sched.core.executors.executor import Address, Executor
 
 Sends = list[tuple[Executor, str, bytes]]
 """Messages of the Cloudburst protocol: the executor, the name of its port in `Layout`, and the bytes."""

@@ -1,12 +1,14 @@
 """The rules about a call's options on which the client and the Ingress must agree.
 
-The client applies them to its `Options`, and the Ingress to the `Header` that it receives. A delay needs no
-rule, because only a job (`detached`) can have one.
+The client applies them to its `Options`, and the Ingress to the `Header` that it receives.
+`needs_primary` can ignore a delay, because only a job (`detached`) can have one.
 """
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Final, Protocol
+
+MAX_DELAY_S: Final = 100 * 365 * 86_400
 
 
 class HasOptions(Protocol):
@@ -32,3 +34,7 @@ def needs_primary(call: HasOptions) -> bool:
 def may_share_block(call: HasOptions) -> bool:
     """Return whether the items of a map may be batched in one record: no option stores or counts each one."""
     return not (call.detached or call.key or call.limit or call.lock or call.max_waiting)
+
+
+def is_delay(seconds: float) -> bool:
+    return 0 <= seconds <= MAX_DELAY_S

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from ray_sched.core.calls.call import Call, CallerId, count_of
 from ray_sched.core.calls.programs import CountsByProgram
 from ray_sched.core.calls.shares import Account, FairOrder
-from ray_sched.core.placement.executor import Executor
+from ray_sched.core.executors.executor import Executor
 from ray_sched.core.sorted_items import SortedItems
 
 LOW_PRIORITY_TURN: Final = 8

@@ -33,7 +33,7 @@ from ray_sched.core.calls.states import (
     State,
     Transition,
 )
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 
 Record = tuple[str, list[str], float, Any, Any]
 

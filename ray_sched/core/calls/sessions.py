@@ -29,8 +29,8 @@ from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.numbering import Incoming
 from ray_sched.core.calls.states import CANCEL, Sent
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import MAX_STALL_S
+from ray_sched.core.executors.executor import Address
+from ray_sched.core.executors.executor_table import MAX_STALL_S
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.message_types import CANCELLATION, CREDIT, RECALL, RUN

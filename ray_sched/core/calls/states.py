@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import ClassVar, Final, NamedTuple
 
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 from ray_sched.wire.calls_pb2 import Cancellation, Outcome
 
 QUEUED, SENT, HELD, DONE, FORGOTTEN = "queued", "sent", "held", "done", "forgotten"
@@ -109,14 +109,14 @@ class NeedsInputs(Held):
 
 @dataclass(slots=True)
 class NeedsRules(Held):
-    """The call waits for its lock and its limit, or for a resume: see `core/placement/rules.py`."""
+    """The call waits for its lock and its limit, or for a resume: see `core/limits/rules.py`."""
 
     reason: ClassVar[str] = "rules"
 
 
 @dataclass(slots=True)
 class RunsSteps(Held):
-    """The functions of a DAG run as calls of their own: see `core/dispatch/dag_runs.py`."""
+    """The functions of a DAG run as calls of their own: see `core/dag_runs.py`."""
 
     reason: ClassVar[str] = "steps"
     serial: int

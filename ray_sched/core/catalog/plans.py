@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 
 from ray_sched.core.calls.call import Header, Target, header_of
-from ray_sched.core.catalog.dag_ids import DagId
+from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.catalog.dag_plans import Plan, plan_of
 from ray_sched.errors import NoSuchDagError
 from ray_sched.wire import calls_pb2 as pb

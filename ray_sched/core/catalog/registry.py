@@ -12,7 +12,7 @@ import unicodedata
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from ray_sched.core.catalog.dag_ids import DagId
+from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.catalog.dag_plans import LIMITS, Limits, validate_dag
 from ray_sched.errors import (
     DagExistsError,

@@ -13,10 +13,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ray_sched.core.catalog.dag_ids import DagId
+from ray_sched.core.calls.dag_ids import DagId
 from ray_sched.core.catalog.function_settings import FunctionSettings, Traits
 from ray_sched.core.catalog.nameless_releases import FunctionVersions
-from ray_sched.core.pins.events import Pin
+from ray_sched.core.executors.executor import Pin
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,7 @@ from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.notices import Notices, ToDelay
 from ray_sched.core.calls.states import Delayed
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.placement.references import input_keys
+from ray_sched.core.values.references import input_keys
 
 MAX_KEYS: Final = 200_000
 CHECK_S: Final = 5.0

@@ -22,20 +22,14 @@ message. So:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final
 
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.function_settings import NATIVE_FUNCTION, Traits, traits_of
-from ray_sched.core.placement.executor import Executor
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.policies import Request, Rng, any_reachable
-from ray_sched.core.policies.guard import GuardedPolicy
+from ray_sched.core.executors.executor import Executor
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.errors import BadMessageError
 from ray_sched.wire import cloudburst_pb2 as cb
-
-ONE: Final = (1, 0)
-"""The `sizes` of a pool with one executor, which is not overloaded."""
 
 
 class SharedArgumentError(BadMessageError):
@@ -124,7 +118,7 @@ class CloudburstExecutors:
         """Return a function of a DAG whose Cloudburst executor restarts or may restart; else ""."""
         table = self._table
         for name in plan.names:
-            if name in table.lost_at or any(map(_may_end, table.functions.get(name) or ())):
+            if name in table.lost_at or any(each.may_exit for each in table.functions.get(name) or ()):
                 return name
         return ""
 
@@ -178,73 +172,6 @@ class CloudburstExecutors:
 
     def _has_cloudburst_holder(self, plan: Plan) -> bool:
         return any(map(self.hold, plan.names))
-
-
-def pick_holders(
-    table: ExecutorTable,
-    policy: GuardedPolicy,
-    rng: Rng,
-    plan: Plan,
-    call: Call,
-    requests: Mapping[str, Request],
-) -> list[Executor]:
-    """Return an executor for each function, up to the first one for which there is none."""
-    picked = []
-    colocated = plan.dag.colocated
-    machines = _machines_with_all(table, colocated) if colocated else set()
-    for name in plan.names:
-        pool = holders = table.functions.get(name)
-        if pool is None or holders is None:
-            break
-        if machines and name in colocated:
-            pool = holders.only(each for each in _preferred(table, name) if each.ip in machines)
-        elif table.retired:
-            pool = holders.only(_preferred(table, name) or holders)
-        if policy.prefers_code and pool.sizes == ONE:
-            executor: Executor | None = pool.available.items[0]
-        else:
-            executor = policy.pick(pool, requests.get(name) or Request(name), table, rng, call)
-            holders.cursor = pool.cursor
-            if executor is not None and executor.suspected:
-                executor = any_reachable(pool, rng)  # the policy also picks overloaded ones at random
-        if executor is not None and _may_end(executor):
-            executor = next(filter(_is_usable, pool), None)
-        if executor is None:
-            break
-        if machines and name in colocated:
-            machines = {executor.ip}
-        picked.append(executor)
-    return picked
-
-
-def _preferred(table: ExecutorTable, function: str) -> list[Executor]:
-    """Return the holders of a function that can take calls, without retired ones if there are others."""
-    usable = [*filter(_is_usable, table.functions.get(function, ()))]
-    return [each for each in usable if (each.address, function) not in table.retired] or usable
-
-
-def _machines_with_all(table: ExecutorTable, functions: Iterable[str]) -> set[str]:
-    """Return the machines that hold all of these functions: if possible, those that are not overloaded."""
-    holders = [_preferred(table, function) for function in functions]
-    available = [{each.ip for each in some if not each.overloaded} for some in holders]
-    return set.intersection(*available) or set.intersection(*({each.ip for each in some} for some in holders))
-
-
-def _is_usable(executor: Executor) -> bool:
-    return not (executor.suspected or _may_end(executor))
-
-
-def are_sole_holders(table: ExecutorTable, holders: Iterable[tuple[str, Executor]]) -> bool:
-    """Return whether each function in `holders` is pinned only on that executor, and it can take calls."""
-    for name, executor in holders:
-        pool = table.functions.get(name)
-        if pool is None or pool.sizes != ONE or pool.available.items[0] is not executor or _may_end(executor):
-            return False
-    return True
-
-
-def _may_end(executor: Executor) -> object:
-    return executor.unpinned or executor.is_draining or executor.is_cut_off
 
 
 def check_arguments(executor: Executor, function: str, arguments: cb.Arguments) -> None:

@@ -19,7 +19,7 @@ from ray_sched.core.calls.call import MAX_CACHED_BYTES, Header, header_of
 from ray_sched.core.calls.effects import Sends
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.placement.executor import Address, Executor
+from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.errors import BadMessageError
 from ray_sched.serialization.numpy_pickles import for_numpy_1
 from ray_sched.wire import calls_pb2 as pb

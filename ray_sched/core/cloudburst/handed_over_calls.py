@@ -19,7 +19,7 @@ from ray_sched.core.calls.effects import Effects
 from ray_sched.core.calls.states import GIVE_UP, HandedOver
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.cloudburst.awaited_results import AwaitedResults
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 from ray_sched.core.values.holds import Holds
 from ray_sched.core.values.results import Results
 from ray_sched.serialization.values import failure

@@ -38,6 +38,7 @@ from ray_sched.core.calls.states import (
     Sent,
 )
 from ray_sched.core.clock import STEP_S
+from ray_sched.core.executors.executor import Address
 from ray_sched.core.jobs import durability
 from ray_sched.core.jobs import rows as states
 from ray_sched.core.jobs.kept_inputs import KeptInputs
@@ -51,8 +52,7 @@ from ray_sched.core.jobs.row_states import (
 )
 from ray_sched.core.jobs.rows import Commit, Row, Rows
 from ray_sched.core.lifecycle.owner import CallOwner
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.limits import PAUSE_PREFIX, LimitSettings, Start
+from ray_sched.core.limits.limits import PAUSE_PREFIX, LimitSettings, Start
 from ray_sched.core.slices import SLICE, Work, in_slices
 from ray_sched.core.values import idempotency_keys
 from ray_sched.core.values.blob_names import STORED_S

@@ -18,7 +18,7 @@ from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.runs.retry_rule import encode_backoff, requested_backoff_s
 from ray_sched.core.values import idempotency_keys
 from ray_sched.core.values.results import NOT_IN_STORE
-from ray_sched.serialization.values import failure
+from ray_sched.serialization.values import failure, remote_error
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -60,7 +60,7 @@ def notes_of(row: Row, failures: int) -> AttemptNotes | None:
     """Return what a pending row retains of earlier attempts. The journal may know of further `failures`."""
     if not row.answer:
         return None
-    error = states.remote_error(row.answer)
+    error = remote_error(row.answer)
     earlier = cb.RemoteError(traceback=error.traceback, prints=error.prints)
     return AttemptNotes(arguments=error.arguments, earlier=earlier if failures == failures_of(row) else None)
 
@@ -133,6 +133,6 @@ def end_of(call: Call, ended: Ended) -> RowState:
 
 def _details_in(answer: bytes) -> bytes:
     """Return what lists show of an error value, without its message and its pickle. Those may be huge."""
-    error = states.remote_error(answer)
+    error = remote_error(answer)
     details = cb.RemoteError(traceback=error.traceback, arguments=error.arguments, prints=error.prints)
     return cb.Value(error=details).SerializeToString()

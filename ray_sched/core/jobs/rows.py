@@ -11,13 +11,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
-from ray_sched.core.placement.limits import LimitSettings, Start
+from ray_sched.core.limits.limits import LimitSettings, Start
 from ray_sched.core.stats.tallies import MinuteRow
-from ray_sched.errors import BadMessageError
+from ray_sched.serialization.values import remote_error
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import jobs_pb2
-from ray_sched.wire.codec import parse
 
 WAITING, RUNNING, SUCCEEDED, FAILED, CANCELLED = STATES = "waiting", "running", "done", "failed", "cancelled"
 STATE_AFTER: Final[dict[int, str]] = {pb.Outcome.DONE: SUCCEEDED, pb.Outcome.CANCELLED: CANCELLED}
@@ -144,14 +142,6 @@ class Rows(Protocol):
 
     def starts(self) -> list[Start]:
         """Return the starts of attempts that may still count against a rate."""
-
-
-def remote_error(answer: bytes) -> cb.RemoteError:
-    """Return the error in a row's answer; an empty one if it has none."""
-    try:
-        return parse(cb.Value, answer).error
-    except BadMessageError:
-        return cb.RemoteError()
 
 
 def listed_job(row: Row) -> jobs_pb2.Job:

@@ -1,6 +1,6 @@
 """The life of a call, from its acceptance to its end. `owner.py` connects the parts.
 
-A part uses only those below it in this list, `core/dispatch`, and the objects of `core/call_data.py`. To
+A part uses only those below it in this list, `core/scheduling`, and the objects of `core/call_data.py`. To
 reach a part above it, it leaves a notice (`core/calls/notices.py`).
 
 | part | subject |
@@ -16,5 +16,5 @@ reach a part above it, it leaves a notice (`core/calls/notices.py`).
 | `queue_entry` | what keeps a ready call out of its queue |
 | `cancellation` | ending a call from outside |
 | `attempts` | how an attempt ends, and whether another one follows |
-| `options`, `delays`, `mode` | what these parts look up |
+| `options`, `mode` | what these parts look up |
 """

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.delays import Delays
 from ray_sched.core.calls.states import (
     HOLD,
     IN_QUEUE,
@@ -21,15 +22,14 @@ from ray_sched.core.calls.states import (
     NeedsRules,
 )
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.dispatch.pacing import Pacing
 from ray_sched.core.lifecycle.attempts import Attempts
-from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.dependencies import CallDependencies
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.queue_entry import QueueEntry, Refusals
-from ray_sched.core.placement.rules import Rules
+from ray_sched.core.limits.rules import Rules
 from ray_sched.core.slices import SLICE
 from ray_sched.core.values.inputs import Inputs
+from ray_sched.core.values.pacing import Pacing
 from ray_sched.errors import RaySchedError
 
 

@@ -15,10 +15,10 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.cloudburst import cloudburst_messages
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
-from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.dag_runs import DagRuns
 from ray_sched.core.lifecycle.admission import Admission
 from ray_sched.core.lifecycle.queue_entry import QueueEntry
-from ray_sched.core.placement.depths import Depths
+from ray_sched.core.limits.depths import Depths
 from ray_sched.core.values.arguments import GivenValues, given_in
 from ray_sched.core.values.results import Results
 from ray_sched.errors import (

@@ -23,6 +23,7 @@ from typing import Final
 
 from ray_sched.core.backoff import retry_delay_s
 from ray_sched.core.calls.call import AttemptNotes, Call, Result
+from ray_sched.core.calls.delays import Delays
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.calls.notices import Notices, StepEnded, ToPlace
 from ray_sched.core.calls.states import (
@@ -43,19 +44,17 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.cloudburst import cloudburst_messages
 from ray_sched.core.cloudburst.cloudburst_executors import SharedArgumentError
-from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.jobs.rows import remote_error
-from ray_sched.core.lifecycle.delays import Delays
+from ray_sched.core.dag_runs import DagRuns
 from ray_sched.core.lifecycle.mode import GroupMode
-from ray_sched.core.policies import Rng
 from ray_sched.core.runs.retry_rule import requested_backoff_s
 from ray_sched.core.runs.run_log import CANCELLED
+from ray_sched.core.scheduling.policies import Rng
 from ray_sched.core.stats.call_stats import CallStats
 from ray_sched.core.values.arguments import GivenValues
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.core.values.results import Results
 from ray_sched.errors import NoResourcesError, RaySchedError
-from ray_sched.serialization.values import IS_FINAL, failure
+from ray_sched.serialization.values import IS_FINAL, failure, remote_error
 from ray_sched.wire import answer_forms, blocks
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.calls_pb2 import Outcome

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from ray_sched.core.calls.call import Call, Result
+from ray_sched.core.calls.delays import Delays
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.states import CANCEL, DONE, HOLD, SENT, Delayed, Ended, HandedOver, Queued, Sent
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.dispatch.blocks import BlockSplitter
-from ray_sched.core.dispatch.dag_runs import DagRun, DagRuns
+from ray_sched.core.dag_runs import DagRun, DagRuns
 from ray_sched.core.lifecycle.attempts import Attempts
-from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.mode import STOPS
+from ray_sched.core.scheduling.blocks import BlockSplitter
 from ray_sched.core.values.idempotency_keys import CallKeys
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -1,6 +1,6 @@
 """Lets a call wait for other calls: for the results among its arguments, or in its running function.
 
-A call for which a more deeply nested one waits gets the same depth: see `core/placement/depths.py`.
+A call for which a more deeply nested one waits gets the same depth: see `core/limits/depths.py`.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from ray_sched.core.calls.states import (
     Queued,
     Sent,
 )
-from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.dag_runs import DagRuns
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.queue_entry import QueueEntry
-from ray_sched.core.placement.depths import Depths
-from ray_sched.core.placement.rules import Rules
+from ray_sched.core.limits.depths import Depths
+from ray_sched.core.limits.rules import Rules
 from ray_sched.core.values.inputs import InputError, Inputs
 from ray_sched.errors import BadMessageError
 

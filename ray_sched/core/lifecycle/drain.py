@@ -25,7 +25,7 @@ from ray_sched.core.calls.call import Call, Header, Holder
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.catalog.known_functions import KnownFunctions
 from ray_sched.core.catalog.plans import Plans
-from ray_sched.core.placement.availability import LONG_US, RUN_TIMES_KEPT, Availability
+from ray_sched.core.executors.availability import LONG_US, RUN_TIMES_KEPT, Availability
 
 SHORT_S: Final = 5.0
 LAST_PHASE_S: Final = 20.0

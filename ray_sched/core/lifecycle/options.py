@@ -10,13 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Final
 
 from ray_sched.core.calls.call import Header, header_of
+from ray_sched.core.calls.option_rules import MAX_DELAY_S, is_delay
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.wire import calls_pb2 as pb
-
-MAX_DELAY_S: Final = 100 * 365 * 86_400
 
 
 def check_options(options: pb.CallOptions) -> None:
@@ -44,10 +42,6 @@ def check_options(options: pb.CallOptions) -> None:
 def limits_in(options: pb.CallOptions) -> list[str]:
     """Return the names of the limits that have to exist for a call."""
     return [name for name in (options.limit, options.on_failure.options.limit) if name]
-
-
-def is_delay(seconds: float) -> bool:
-    return 0 <= seconds <= MAX_DELAY_S
 
 
 def with_release(header: Header, deployed: Mapping[str, bytes]) -> Header:

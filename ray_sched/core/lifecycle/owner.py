@@ -18,8 +18,8 @@ from ray_sched.core.calls.call import Call, CallerId, Header, Holder
 from ray_sched.core.calls.notices import StepEnded, ToAdmit, ToDelay, ToPlace, Unsendable
 from ray_sched.core.calls.sessions import ExecutorSession
 from ray_sched.core.calls.states import NeedsArguments, Queued
-from ray_sched.core.dispatch.blocks import may_be_one_record
-from ray_sched.core.dispatch.dispatcher import Dispatcher
+from ray_sched.core.executors.executor import Address, Executor
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.acceptance import Acceptance
 from ray_sched.core.lifecycle.admission import Admission
 from ray_sched.core.lifecycle.amendments import Amendments
@@ -38,11 +38,11 @@ from ray_sched.core.lifecycle.shutdown import Shutdown
 from ray_sched.core.lifecycle.step_ends import StepEnds
 from ray_sched.core.lifecycle.store_failures import StoreFailures
 from ray_sched.core.lifecycle.validation import Validation
-from ray_sched.core.placement.executor import Address, Executor
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.limits import Start
-from ray_sched.core.policies import Rng
-from ray_sched.core.policies.guard import GuardedPolicy
+from ray_sched.core.limits.limits import Start
+from ray_sched.core.scheduling.blocks import may_be_one_record
+from ray_sched.core.scheduling.dispatcher import Dispatcher
+from ray_sched.core.scheduling.policies import Rng
+from ray_sched.core.scheduling.policies.guard import GuardedPolicy
 from ray_sched.core.slices import Work, finish
 from ray_sched.errors import BadMessageError, NoSuchDagError
 from ray_sched.wire import blocks

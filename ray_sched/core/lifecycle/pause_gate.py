@@ -17,9 +17,9 @@ from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.catalog.known_functions import KnownFunctions
 from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.placement.limits import ALL_JOBS
-from ray_sched.core.placement.rules import Rules
+from ray_sched.core.dag_runs import DagRuns
+from ray_sched.core.limits.limits import ALL_JOBS
+from ray_sched.core.limits.rules import Rules
 from ray_sched.errors import NoResourcesError
 from ray_sched.wire import kinds
 

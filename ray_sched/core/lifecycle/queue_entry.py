@@ -7,6 +7,7 @@ do that. `admission.py` decides when a call is ready.
 from __future__ import annotations
 
 from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.delays import Delays
 from ray_sched.core.calls.states import (
     END,
     FORGET,
@@ -17,14 +18,13 @@ from ray_sched.core.calls.states import (
 )
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.cloudburst.cloudburst_executors import SharedArgumentError
-from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.dispatch.dispatcher import Dispatcher
+from ray_sched.core.dag_runs import DagRuns
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
-from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.mode import STORE_DELAY_S, GroupMode
 from ray_sched.core.lifecycle.pause_gate import PauseGate, paused_error
-from ray_sched.core.placement.rules import Rules
+from ray_sched.core.limits.rules import Rules
+from ray_sched.core.scheduling.dispatcher import Dispatcher
 from ray_sched.core.slices import Work
 from ray_sched.errors import RaySchedError
 from ray_sched.wire import calls_pb2 as pb

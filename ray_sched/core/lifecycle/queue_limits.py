@@ -10,13 +10,13 @@ import itertools
 
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Header
+from ray_sched.core.calls.delays import Delays
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.dispatch.queue_selector import QueueSelector
-from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.pause_gate import PauseGate
-from ray_sched.core.placement.rules import Rules
+from ray_sched.core.limits.rules import Rules
+from ray_sched.core.scheduling.queue_selector import QueueSelector
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.errors import (
     QueueFullError,

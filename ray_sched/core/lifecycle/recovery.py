@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.delays import Delays
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.states import (
     CANCEL,
@@ -21,9 +22,8 @@ from ray_sched.core.calls.states import (
 )
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
-from ray_sched.core.dispatch.dag_runs import DagRuns, has_blob_for_next, position_of
+from ray_sched.core.dag_runs import DagRuns, has_blob_for_next, position_of
 from ray_sched.core.lifecycle.admission import Admission
-from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.slices import Work, in_slices
 from ray_sched.core.values.arguments import GivenValues
 from ray_sched.core.values.blobs import Blobs

@@ -12,13 +12,13 @@ from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result
 from ray_sched.core.calls.sessions import ENDED, ExecutorSession, Sessions
 from ray_sched.core.calls.states import STREAM, Ended
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.dispatch.blocks import BlockSplitter
-from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.dag_runs import DagRuns
+from ray_sched.core.executors.executor import Address, Executor
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.attempts import Attempts
-from ray_sched.core.placement.executor import Address, Executor
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.rules import Rules
+from ray_sched.core.limits.rules import Rules
 from ray_sched.core.runs.retry_rule import outcome_after, requested_backoff_s
+from ray_sched.core.scheduling.blocks import BlockSplitter
 from ray_sched.core.scheduling.meter import Meter
 from ray_sched.core.scheduling.preferences import Preferences
 from ray_sched.core.stats.call_stats import CallStats

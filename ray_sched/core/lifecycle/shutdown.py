@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from ray_sched.core.calls.call import Call, Holder
+from ray_sched.core.calls.delays import Delays
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.states import HELD, QUEUED, SENT, Delayed, Forgotten
 from ray_sched.core.calls.table import CallTable
-from ray_sched.core.dispatch.dag_runs import DagRuns
+from ray_sched.core.dag_runs import DagRuns
 from ray_sched.core.lifecycle.cancellation import Cancellations
-from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.mode import STOPS, GroupMode
 from ray_sched.core.slices import Work
 from ray_sched.core.values.blobs import Blobs

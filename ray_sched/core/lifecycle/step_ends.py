@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from ray_sched.core.calls.call import Call, Header, Result
 from ray_sched.core.calls.states import SUCCEEDED, Ended
-from ray_sched.core.dispatch.dag_runs import DagRun, DagRuns, has_blob_for_next
+from ray_sched.core.dag_runs import DagRun, DagRuns, has_blob_for_next
 from ray_sched.core.lifecycle.attempts import Attempts
 from ray_sched.core.lifecycle.cancellation import Cancellations
 from ray_sched.core.values.blobs import Blobs

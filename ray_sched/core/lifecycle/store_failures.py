@@ -9,9 +9,9 @@
 from __future__ import annotations
 
 from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.delays import Delays
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.lifecycle.attempts import Attempts
-from ray_sched.core.lifecycle.delays import Delays
 from ray_sched.core.lifecycle.mode import STORE_DELAY_S, GroupMode
 from ray_sched.core.values.blobs import LOST, Blobs, why_not_again
 from ray_sched.core.values.inputs import Inputs

@@ -11,11 +11,11 @@ from ray_sched.core.calls.states import (
     HandedOver,
 )
 from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
-from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.dispatch.targets import ResolvedTargets
+from ray_sched.core.dag_runs import DagRuns
 from ray_sched.core.lifecycle.options import limits_in
 from ray_sched.core.lifecycle.pause_gate import PauseGate, paused_error
-from ray_sched.core.placement.rules import Rules
+from ray_sched.core.limits.rules import Rules
+from ray_sched.core.scheduling.targets import ResolvedTargets
 from ray_sched.core.values.idempotency_keys import CallKeys
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.errors import (

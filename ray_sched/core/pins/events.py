@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from ray_sched.core.catalog.function_settings import NO_TRAITS, Traits, traits_of
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address, Pin
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
 
@@ -21,12 +21,6 @@ class PinRequest(NamedTuple):
     """The hash of the function's code; empty if it is not known."""
     deleted_dag: str = ""
     """The former name of the pin's DAG, if that was deleted."""
-
-
-class Pin(NamedTuple):
-    dag: str
-    function: str
-    address: Address
 
 
 # --- effects ---

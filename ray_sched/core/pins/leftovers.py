@@ -14,10 +14,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from ray_sched.core.executors.executor import Address
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.pins.placement import Placement
 from ray_sched.core.pins.states import ENDED, HELD, LEAVING, LOST, PLACED, WANTED, PinTable, TrackedPin
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import ExecutorTable
 
 UNPINS: Final = 4
 LATE_S: Final = 60.0

@@ -27,7 +27,9 @@ from dataclasses import replace
 from typing import Final
 
 from ray_sched.config import PolicyConfig
-from ray_sched.core.pins.events import Effect, Pin, PinRequest, PinsDone, parse_answer_name
+from ray_sched.core.executors.executor import Address, Pin
+from ray_sched.core.executors.executor_table import MAX_STALL_S, RESTART_S, ExecutorTable
+from ray_sched.core.pins.events import Effect, PinRequest, PinsDone, parse_answer_name
 from ray_sched.core.pins.leftovers import Leftovers
 from ray_sched.core.pins.placement import Placement
 from ray_sched.core.pins.states import (
@@ -46,11 +48,9 @@ from ray_sched.core.pins.states import (
     PinTable,
     TrackedPin,
 )
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import MAX_STALL_S, RESTART_S, ExecutorTable
-from ray_sched.core.placement.scaling import Needed
-from ray_sched.core.policies import Rng, load_policy
-from ray_sched.core.policies.guard import GuardedPolicy
+from ray_sched.core.scheduling.policies import Rng, load_policy
+from ray_sched.core.scheduling.policies.guard import GuardedPolicy
+from ray_sched.core.scheduling.scaling import Needed
 from ray_sched.core.stats.history import REQUEST, Ring, serving
 
 REPAIR_DELAY_S: Final = 0.05

@@ -20,6 +20,8 @@ from collections import Counter
 from collections.abc import Iterable
 
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.executors.executor import Address, Executor
+from ray_sched.core.executors.executor_table import ExecutorTable, ToAdd
 from ray_sched.core.pins.states import (
     CANCELLED,
     HELD,
@@ -31,11 +33,9 @@ from ray_sched.core.pins.states import (
     PinTable,
     TrackedPin,
 )
-from ray_sched.core.placement.executor import Address, Executor
-from ray_sched.core.placement.executor_table import ExecutorTable, ToAdd
-from ray_sched.core.policies import Rng
-from ray_sched.core.policies.guard import GuardedPolicy
-from ray_sched.core.policies.views import ExecutorViews
+from ray_sched.core.scheduling.policies import Rng
+from ray_sched.core.scheduling.policies.guard import GuardedPolicy
+from ray_sched.core.scheduling.policies.views import ExecutorViews
 from ray_sched.policy import PinView
 from ray_sched.wire import kinds
 

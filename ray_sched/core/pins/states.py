@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-from ray_sched.core.pins.events import Effect, Forget, Pin, PinRequest, SendPin, SendUnpin
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address, Pin
+from ray_sched.core.pins.events import Effect, Forget, PinRequest, SendPin, SendUnpin
 from ray_sched.core.stats.history import REQUEST, Ring, serving
 
 PinState = Enum("PinState", "WANTED SENT HELD CANCELLED LEAVING LOST ENDED")

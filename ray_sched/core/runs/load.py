@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Final
 
-from ray_sched.core.placement.availability import LONG_US
+from ray_sched.core.executors.availability import LONG_US
 from ray_sched.wire import internal_pb2 as internal
 
 REPORT_S: Final = 0.0005

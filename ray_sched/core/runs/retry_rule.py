@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 
-from ray_sched.core.lifecycle.options import is_delay
+from ray_sched.core.calls.option_rules import is_delay
 from ray_sched.errors import BadMessageError, ExecutionError, Retry
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.calls_pb2 import Outcome

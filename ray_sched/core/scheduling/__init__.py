@@ -1,4 +1,4 @@
-"""Decides which call runs where. `Dispatcher._decide` in `core/dispatch/dispatcher.py` has the four steps.
+"""Decides which call runs where. `Dispatcher._decide` in `dispatcher.py` has the four steps.
 
 | step | question | rules |
 | --- | --- | --- |
@@ -7,12 +7,21 @@
 | `rank` | Which of them is best, and is it worth waiting for? | the policy |
 | `batch` | How many calls go in this message? | run time, `chunksize`, `batch_size` |
 
-The filters keep the guarantees, so a policy cannot override them. The other modules serve these steps:
+The filters keep the guarantees, so a policy cannot override them. `steps` connects the four with these parts:
 
-| part | subject |
-| --- | --- |
-| `steps` | connects all of these |
-| `deferral` | the calls that wait for the executors which their policy prefers |
-| `preferences` | what a policy knows of a call: its inputs, its affinity and its failures |
-| `meter` | how much executor time calls have used |
+| when | part | subject |
+| --- | --- | --- |
+| before | `targets` | the cached kind, code and plan of a function or DAG |
+| | `queue_selector` | which queue a call waits in, and how a DAG call runs |
+| | `function_queues`, `release_switch` | the queues of functions with batches or state, and of releases |
+| | `shortage` | when calls fail because no executor can run them |
+| order | `meter` | how much executor time calls have used |
+| filters | `reserve`, `displaced_calls` | the executor for short calls; calls that cannot share a process |
+| rank | `preferences` | what a policy knows of a call: its inputs, its affinity and its failures |
+| | `policies` | loads a policy, asks it, and checks its answer |
+| | `deferral` | the calls that wait for the executors which their policy prefers |
+| batch | `blocks` | how a block of a map is cut into smaller blocks and single calls |
+| after | `run_sender`, `handover` | send calls to native executors, and to Cloudburst ones |
+
+`scaling` and `partners` decide how many executors are needed, and which ones share their resources.
 """

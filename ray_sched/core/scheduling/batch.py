@@ -16,10 +16,10 @@ from typing import Final
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import DeferredQueue, FunctionQueue, WaitingCalls
-from ray_sched.core.dispatch.blocks import BlockSplitter
-from ray_sched.core.placement.availability import BLOCK_US, RESERVED_CAPACITY_US
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.function_queues import FunctionQueues
+from ray_sched.core.executors.availability import BLOCK_US, RESERVED_CAPACITY_US
+from ray_sched.core.executors.executor_table import ExecutorTable
+from ray_sched.core.scheduling.blocks import BlockSplitter
+from ray_sched.core.scheduling.function_queues import FunctionQueues
 from ray_sched.core.scheduling.order import Offer
 from ray_sched.core.scheduling.preferences import Preferences
 from ray_sched.core.scheduling.rank import Assignment, Ranker

@@ -22,11 +22,11 @@ from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import CallQueue, DeferredQueue, WaitingCalls, line_key
-from ray_sched.core.placement.executor import Executor
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.function_queues import FunctionQueues
-from ray_sched.core.policies.guard import Ranking
+from ray_sched.core.executors.executor import Executor
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.filters import Filters
+from ray_sched.core.scheduling.function_queues import FunctionQueues
+from ray_sched.core.scheduling.policies.guard import Ranking
 
 PATIENCE: Final = 20
 LEAST_PATIENCE_S: Final = 1.0

@@ -1,9 +1,9 @@
 """Step 2: which executors may run a call?
 
 A *candidate* has the call's kind, and the function's pin if the call needs one. It has not refused the call
-(`core/placement/displaced_calls.py`), and is not reserved for shorter calls (`core/placement/reserve.py`).
+(`core/scheduling/displaced_calls.py`), and is not reserved for shorter calls (`core/scheduling/reserve.py`).
 
-A candidate is *free* if it has capacity (`core/placement/availability.py`). Some count as free only if no
+A candidate is *free* if it has capacity (`core/executors/availability.py`). Some count as free only if no
 others are: first Cloudburst executors, then executors on which a function or a generator waits.
 """
 
@@ -17,12 +17,12 @@ from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import CallQueue, FunctionQueue, WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.catalog.plans import Plans
-from ray_sched.core.placement.displaced_calls import DisplacedCalls, refuses
-from ray_sched.core.placement.executor import Executor
-from ray_sched.core.placement.executor_pool import ExecutorPool, by_node
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.function_queues import FunctionQueues
-from ray_sched.core.placement.reserve import Reserves
+from ray_sched.core.executors.executor import Executor
+from ray_sched.core.executors.executor_pool import ExecutorPool, by_node
+from ray_sched.core.executors.executor_table import ExecutorTable
+from ray_sched.core.scheduling.displaced_calls import DisplacedCalls, refuses
+from ray_sched.core.scheduling.function_queues import FunctionQueues
+from ray_sched.core.scheduling.reserve import Reserves
 
 Free = ExecutorPool | Sequence[Executor]
 """Free candidates. They are usually a whole pool of the table, which is not copied."""

@@ -16,7 +16,7 @@ from typing import Final
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.shares import Account
-from ray_sched.core.placement.executor import Executor
+from ray_sched.core.executors.executor import Executor
 
 _NOBODY: Final = Account()
 

@@ -25,10 +25,10 @@ from ray_sched.core.calls.queue import (
     WaitingCalls,
     line_key,
 )
-from ray_sched.core.placement.executor import Executor
-from ray_sched.core.placement.function_queues import FunctionQueues
+from ray_sched.core.executors.executor import Executor
 from ray_sched.core.scheduling.deferral import Deferrals
 from ray_sched.core.scheduling.filters import Filters, Free
+from ray_sched.core.scheduling.function_queues import FunctionQueues
 
 PRODUCER_TURN: Final = 63
 """Rule 2 is skipped once in this many turns, so that a stream of consumers starves no other call."""

@@ -12,13 +12,13 @@ from ray_sched import policy
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.states import Sent
-from ray_sched.core.dispatch.dag_runs import DagRuns
-from ray_sched.core.placement.executor import Address, Executor
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.references import input_keys
-from ray_sched.core.placement.rules import Rules
-from ray_sched.core.policies.views import ExecutorViews, ReadOnlyCall
+from ray_sched.core.dag_runs import DagRuns
+from ray_sched.core.executors.executor import Address, Executor
+from ray_sched.core.executors.executor_table import ExecutorTable
+from ray_sched.core.limits.rules import Rules
+from ray_sched.core.scheduling.policies.views import ExecutorViews, ReadOnlyCall
 from ray_sched.core.values.inputs import Inputs
+from ray_sched.core.values.references import input_keys
 from ray_sched.wire import blocks
 
 BYTES_PER_S: Final = 50e6

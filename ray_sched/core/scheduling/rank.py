@@ -7,16 +7,16 @@ from typing import NamedTuple
 
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import CallQueue, DeferredQueue
-from ray_sched.core.placement.availability import load_us
-from ray_sched.core.placement.executor import Executor
-from ray_sched.core.placement.executor_pool import ExecutorPool
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.policies import Rng, any_reachable
-from ray_sched.core.policies.guard import GuardedPolicy, Ranking
-from ray_sched.core.policies.views import ExecutorViews, ReadOnlyCandidates
+from ray_sched.core.executors.availability import load_us
+from ray_sched.core.executors.executor import Executor
+from ray_sched.core.executors.executor_pool import ExecutorPool
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.deferral import Deferrals
 from ray_sched.core.scheduling.filters import Filters, Free
 from ray_sched.core.scheduling.order import Offer
+from ray_sched.core.scheduling.policies import Rng, any_reachable
+from ray_sched.core.scheduling.policies.guard import GuardedPolicy, Ranking
+from ray_sched.core.scheduling.policies.views import ExecutorViews, ReadOnlyCandidates
 from ray_sched.core.scheduling.preferences import Preferences, ReadOnlyQueuedCall
 from ray_sched.policy.default import LOADED_CODE, by_code_and_load
 

@@ -14,20 +14,20 @@ from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.plans import Plans
-from ray_sched.core.dispatch.blocks import BlockSplitter
-from ray_sched.core.dispatch.run_sender import RunSender
-from ray_sched.core.placement.executor import Executor
-from ray_sched.core.placement.executor_table import ExecutorTable
-from ray_sched.core.placement.function_queues import FunctionQueues
-from ray_sched.core.policies import Rng
-from ray_sched.core.policies.guard import GuardedPolicy
+from ray_sched.core.executors.executor import Executor
+from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.batch import Batcher
+from ray_sched.core.scheduling.blocks import BlockSplitter
 from ray_sched.core.scheduling.deferral import Deferrals
 from ray_sched.core.scheduling.filters import Filters
+from ray_sched.core.scheduling.function_queues import FunctionQueues
 from ray_sched.core.scheduling.meter import Charge, Meter
 from ray_sched.core.scheduling.order import CallOrder, Offer
+from ray_sched.core.scheduling.policies import Rng
+from ray_sched.core.scheduling.policies.guard import GuardedPolicy
 from ray_sched.core.scheduling.preferences import Preferences
 from ray_sched.core.scheduling.rank import Ranker
+from ray_sched.core.scheduling.run_sender import RunSender
 
 _origin_of: Final = attrgetter("header", "turn")
 

@@ -9,13 +9,12 @@ from __future__ import annotations
 import operator
 from dataclasses import dataclass, field
 
+from ray_sched.core.executors.executor import MAX_NAME
 from ray_sched.wire import internal_pb2
 
 MAX_NAMES = 10_000
 """Different names that are counted between two reports. Names come from clients."""
 
-MAX_NAME = 1024
-"""Characters of the longest name that is counted."""
 
 MAX_GAPS = 100_000
 """Gaps that are kept for one DAG between two reports."""

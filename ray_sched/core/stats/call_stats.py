@@ -18,8 +18,9 @@ from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Sen
 from ray_sched.core.calls.table import TransitionLog
 from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.executors.executor import MAX_NAME
 from ray_sched.core.slices import SLICE
-from ray_sched.core.stats.arrivals import MAX_NAME, Arrivals
+from ray_sched.core.stats.arrivals import Arrivals
 from ray_sched.core.stats.tallies import Logged, Tallies, count_in
 from ray_sched.wire.calls_pb2 import Outcome
 

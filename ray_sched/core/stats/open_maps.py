@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from ray_sched.core.bounded_dict import BoundedDict
-from ray_sched.core.stats.arrivals import MAX_NAME
+from ray_sched.core.executors.executor import MAX_NAME
 from ray_sched.wire.calls_pb2 import MapState
 
 MAX_MAPS: Final = 20

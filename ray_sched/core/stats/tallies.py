@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from ray_sched.core.calls.call import Target
 from ray_sched.core.calls.states import Ended, HandedOver, NeedsRules, Transition
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.stats.arrivals import MAX_NAME
+from ray_sched.core.executors.executor import MAX_NAME
 from ray_sched.wire.calls_pb2 import Outcome
 
 MINUTE_S: Final = 60

@@ -31,8 +31,8 @@ from ray_sched.core.calls.sessions import ExecutorSession, Sessions
 from ray_sched.core.calls.states import STORE
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.placement.executor import Address
-from ray_sched.core.placement.executor_table import MAX_STALL_S
+from ray_sched.core.executors.executor import Address
+from ray_sched.core.executors.executor_table import MAX_STALL_S
 from ray_sched.core.values.blob_names import BLOBS, COPY, REVOKED
 from ray_sched.core.values.blob_states import (
     CACHE,

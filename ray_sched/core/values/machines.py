@@ -11,7 +11,7 @@ import math
 from typing import Final
 
 from ray_sched.core.calls.sessions import PROBE_S, ExecutorSession
-from ray_sched.core.placement.executor import Address
+from ray_sched.core.executors.executor import Address
 from ray_sched.core.values.blob_states import Blob
 
 AWAY_S: Final = 5.0

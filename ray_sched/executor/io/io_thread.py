@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from ray_sched.blobs.shared_files import remove_spare
 from ray_sched.core.catalog.registry import FUNCTIONS, is_named_by_content
-from ray_sched.core.placement.availability import BLOCK_US
-from ray_sched.core.placement.cached_keys import CACHED_KEYS
+from ray_sched.core.executors.availability import BLOCK_US
+from ray_sched.core.executors.cached_keys import CACHED_KEYS
 from ray_sched.executor.parts import LINGER_MS, Components, FunctionsChanged, FunctionsUnchecked
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.time_limits import TimeLimits

@@ -12,7 +12,7 @@ from typing import Any, Final
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.blobs.reader import Ref
 from ray_sched.code.hashes import short_hash_of
-from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.core.calls.destination import SHARED_VALUES, is_shared_without_copy
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_log import CANCELLED
 from ray_sched.errors import ExecutionError, KvsError, RaySchedError, TimedOutError
@@ -28,7 +28,6 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import shared_value_gone
-from ray_sched.runtime.shared_keys import is_shared_without_copy
 from ray_sched.serialization.values import as_error, from_content, from_value, loads
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb

@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, cast
 
-from ray_sched.core.placement.executor import NO_CALLS
+from ray_sched.core.executors.executor import NO_CALLS
 from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError

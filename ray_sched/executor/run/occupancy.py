@@ -10,7 +10,7 @@ anything of the present program runs.
    and only nested calls start beside it. These may have time limits, too.
 
 Calls with `threads` count as async here.
-Any other call is refused, and the Ingress finds another process (`core/placement/displaced_calls.py`).
+Any other call is refused, and the Ingress finds another process (`core/scheduling/displaced_calls.py`).
 
 A *bound* call cannot go elsewhere: it comes from a Cloudburst scheduler, its function is pinned and keeps
 state, or its chain has begun. It waits here. It does not wait for calls that may be waiting for it: it takes
@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterable
 from types import FrameType
 from typing import Any, Final
 
-from ray_sched.core.placement.executor import NO_CALLS
+from ray_sched.core.executors.executor import NO_CALLS
 from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import NoResourcesError

@@ -18,13 +18,13 @@ from typing import Any, Final
 
 from ray_sched.blobs.shared_files import MAX_MAPPED
 from ray_sched.core.bounded_dict import BoundedDict
+from ray_sched.core.calls.destination import is_shared_without_copy
 from ray_sched.core.calls.programs import program_of
 from ray_sched.errors import KeyMissingError
 from ray_sched.executor.code.fresh_functions import HINT_AFTER_S
 from ray_sched.executor.state.value_cache import CachedValue, ValueCache, load_object, size_of
 from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.runtime import nesting
-from ray_sched.runtime.shared_keys import is_shared_without_copy
 from ray_sched.serialization import unpickling
 
 MAX_OBJECTS: Final = MAX_MAPPED // 2

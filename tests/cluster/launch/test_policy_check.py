@@ -19,7 +19,7 @@ from ray_sched.cli.node.definition import Node
 from ray_sched.cluster.launch.config_loading import load
 from ray_sched.cluster.launch.policy_check import with_checked_policy
 from ray_sched.config import Config, PolicyConfig
-from ray_sched.core.policies import loading
+from ray_sched.core.scheduling.policies import loading
 from ray_sched.errors import ConfigError
 
 WITH_OPTION = "class Mine(Policy):\n def __init__(self, share): self.inverse = 1 / share"

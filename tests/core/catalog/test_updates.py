@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ray_sched.core.catalog.updates import Publisher, Subscriber, UpdateOutcome
-from ray_sched.core.pins.events import Pin
+from ray_sched.core.executors.executor import Pin
 
 
 def test_updates_are_applied_in_order_after_a_snapshot() -> None:

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from ray_sched.core.catalog.function_settings import CLOUDBURST_FUNCTION, NATIVE_CLASS, NATIVE_FUNCTION
-from ray_sched.core.placement.executor import Status
-from ray_sched.core.placement.executor_table import NO_EXECUTOR_S
+from ray_sched.core.executors.executor import Status
+from ray_sched.core.executors.executor_table import NO_EXECUTOR_S
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import BadMessageError, NoSuchDagError
 from ray_sched.reference import CloudburstReference

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from ray_sched.core.backoff import JOB_BACKOFF
-from ray_sched.core.placement.limits import Start
+from ray_sched.core.limits.limits import Start
 from ray_sched.wire import jobs_pb2
 from tests.core.jobs.actions import YEAR, both_ways, listed, schedule, step
 from tests.world.head import DAY, HOUR, Head

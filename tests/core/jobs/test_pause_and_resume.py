@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ray_sched.core.catalog.updates import Update
-from ray_sched.core.placement.limits import ALL_JOBS, PAUSE_PREFIX
+from ray_sched.core.limits.limits import ALL_JOBS, PAUSE_PREFIX
 from ray_sched.core.slices import SLICE
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress import call_reports

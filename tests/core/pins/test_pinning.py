@@ -8,10 +8,11 @@ import pytest
 
 from ray_sched.config import PolicyConfig
 from ray_sched.core.catalog.function_settings import CLOUDBURST_FUNCTION, NATIVE_FUNCTION
+from ray_sched.core.executors.executor import Address, Pin, Status
+from ray_sched.core.executors.executor_table import RESTART_S, ExecutorTable
 from ray_sched.core.pins.events import (
     Effect,
     Forget,
-    Pin,
     PinRequest,
     PinsDone,
     SendPin,
@@ -21,8 +22,6 @@ from ray_sched.core.pins.events import (
 )
 from ray_sched.core.pins.leftovers import LATE_S
 from ray_sched.core.pins.pinning import Pinning
-from ray_sched.core.placement.executor import Address, Status
-from ray_sched.core.placement.executor_table import RESTART_S, ExecutorTable
 from ray_sched.core.stats.history import serving
 from tests.core.tables import config_of
 

@@ -9,8 +9,8 @@ import pytest
 from ray_sched.client.shared_values import Shared
 from ray_sched.core.calls.destination import SHARED_VALUES
 from ray_sched.core.catalog.function_settings import FunctionSettings
-from ray_sched.core.placement.cached_keys import NOTE_S
-from ray_sched.core.placement.executor import Status
+from ray_sched.core.executors.cached_keys import NOTE_S
+from ray_sched.core.executors.executor import Status
 from ray_sched.core.scheduling.deferral import PATIENCE
 from ray_sched.core.scheduling.rank import Ranker
 from ray_sched.ingress import call_reports

@@ -14,7 +14,7 @@ import pytest
 
 import ray_sched
 from ray_sched.client.functions import plain
-from ray_sched.core.placement.executor import NO_CALLS
+from ray_sched.core.executors.executor import NO_CALLS
 from ray_sched.executor.run import async_calls, time_limits
 from ray_sched.runtime import nesting
 from ray_sched.wire import calls_pb2 as pb

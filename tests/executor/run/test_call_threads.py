@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import ray_sched
-from ray_sched.core.placement.executor import NO_CALLS
+from ray_sched.core.executors.executor import NO_CALLS
 from ray_sched.executor.run import time_limits
 from ray_sched.executor.run.call_threads import CallThread
 from ray_sched.runtime import nesting

@@ -1,0 +1,1 @@
+"""What a scheduler knows of its executors: their load, their functions, and what their nodes cache."""
