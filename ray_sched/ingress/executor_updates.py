@@ -84,7 +84,7 @@ class ExecutorUpdates:
         """When each silent executor was removed. A Cloudburst one may still run its calls."""
         self._unheard: dict[Address, float] = {}
         """Cloudburst executors that may have restarted unnoticed, and have not reported since."""
-        self._unpins = Unpins(table, owner.handed_over, owner.awaited, out)
+        self._unpins = Unpins(table, owner, out)
         self._peer_seen_at = -math.inf
         """When another scheduler has last said where functions are pinned."""
 

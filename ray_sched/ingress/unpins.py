@@ -10,9 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call
-from ray_sched.core.cloudburst.awaited_results import AwaitedResults
-from ray_sched.core.cloudburst.handed_over_calls import BUSY_S, HandedOverCalls, executors_of
+from ray_sched.core.cloudburst.handed_over_calls import BUSY_S, executors_of
 from ray_sched.core.executors.executor import Address
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.ingress.executor_sender import ExecutorSender
@@ -31,12 +31,11 @@ class _Drain:
 
 
 class Unpins:
-    def __init__(
-        self, table: ExecutorTable, handed_over: HandedOverCalls, results: AwaitedResults, out: ExecutorSender
-    ) -> None:
+    def __init__(self, table: ExecutorTable, data: CallData, out: ExecutorSender) -> None:
         self._table = table
-        self._handed_over = handed_over
-        self._results = results
+        self._plans = data.plans
+        self._handed_over = data.handed_over
+        self._results = data.awaited
         self._out = out
         self._drains: dict[Address, _Drain] = {}
 
@@ -80,9 +79,13 @@ class Unpins:
 
     def _lacks_results(self, address: Address, now: float) -> bool:
         """Return whether an executor may still have work for a DAG call whose result goes to the store."""
-        calls = self._handed_over.latest_stored_dags(address)
+        calls = filter(self._has_dag, self._handed_over.latest_stored_dags(address))
         missing = [call for call in calls if self._results.is_missing(call.header.key_of(call.id))]
         return any(self._may_run(call, address, now) for call in missing)
+
+    def _has_dag(self, call: Call) -> bool:
+        """Return False if a call's DAG was deleted. The deletion has waited for its results already."""
+        return self._plans.of(call.header.name, call.header.target.generation) is not None
 
     def _may_run(self, call: Call, address: Address, now: float) -> bool:
         began = self._drains[address].began

@@ -97,7 +97,7 @@ def test_other_programs_see_how_far_a_job_is(client: Client, tmp_path: Path) -> 
 
 
 def test_a_failed_job_keeps_the_start_of_its_arguments(client: Client) -> None:
-    job = client.function(third_attempt).options(retries=1).enqueue(17, "x" * 100)
+    job = client.function(third_attempt).options(retries=1).enqueue(17, "x" * 101)
     assert isinstance(job.exception(WAIT_S), ConnectionError)
     [failed] = [each for each in client.jobs(state="failed") if each.id == job.id]
     assert (failed.arguments, failed.error) == (f"17, '{'x' * 40}'...", "ConnectionError: attempt 2")

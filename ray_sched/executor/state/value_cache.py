@@ -132,13 +132,13 @@ class ValueCache:
             else:
                 copies[key] = cached
         if copies:
-            for key, value in self._ask_store(copies, are_inputs=are_inputs).items():
+            for key, value in self._ask_store(copies, keys, are_inputs=are_inputs).items():
                 found[key] = value
                 self._note_check(key, counts[key], value)
         return found
 
     def _ask_store(
-        self, copies: Mapping[str, CachedValue | None], *, are_inputs: bool
+        self, copies: Mapping[str, CachedValue | None], may_be_cached: Mapping[str, bool], *, are_inputs: bool
     ) -> dict[str, Lattice | CachedValue | None]:
         """Return the current value of each key: its copy if that is still valid, or else a fetched one."""
         found: dict[str, Lattice | CachedValue | None] = {}
@@ -146,7 +146,13 @@ class ValueCache:
         began = time.monotonic()
         versions = {key: cached.version if cached else 0 for key, cached in copies.items()}
         for key, answer in self._kvs.get_changed(versions, FETCHED_ONCE_BYTES).items():
-            value = self._copy_or_fetch(key, answer, copies[key]) if isinstance(answer, LeftOut) else answer
+            value: Lattice | CachedValue | None
+            if not isinstance(answer, LeftOut):
+                value = answer
+            elif may_be_cached[key]:
+                value = self._copy_or_fetch(key, answer, copies[key])
+            else:
+                value = self._kvs.get(key)
             if isinstance(value, CachedValue):
                 mark_used(self._files.path_of(key))  # for `_is_fresh`
                 found[key] = value.as_found()
