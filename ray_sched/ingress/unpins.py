@@ -85,7 +85,9 @@ class Unpins:
 
     def _has_dag(self, call: Call) -> bool:
         """Return False if a call's DAG was deleted. The deletion has waited for its results already."""
-        return self._plans.of(call.header.name, call.header.target.generation) is not None
+        plans, dag = self._plans, call.header.dags[0]
+        is_present = dag.name in plans and plans.generations.get(dag.name, 0) == dag.generation
+        return is_present or dag in plans.draining
 
     def _may_run(self, call: Call, address: Address, now: float) -> bool:
         began = self._drains[address].began
