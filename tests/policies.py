@@ -2,7 +2,7 @@
 
 import math
 
-from ray_sched.core.scheduling.policies.locality import LocalityPolicy
+from ray_sched.core.policies.locality import LocalityPolicy
 
 from ray_sched.policy import Policy, Prefer
 
