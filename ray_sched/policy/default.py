@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from operator import attrgetter
 from random import Random
 from typing import Final, TypeVar
@@ -142,9 +142,12 @@ class Policy:
         return Prefer(sorted(warm, key=_load_of), _unless_cheap(call.warm_up_s), "affinity", otherwise)
 
     def _by_code_and_load(self, call: CallView, candidates: Candidates) -> Prefer:
-        with_code = filter(candidates.free.__contains__, call.loaded_on)
-        executor, reason = by_code_and_load(with_code, candidates.free, _load_of, self.rng.random)
-        return Prefer([executor], reason=reason)
+        """Prefer an idle executor that has the code, and else one with little load."""
+        free = candidates.free
+        for executor in call.loaded_on:
+            if executor in free and not executor.load_s:
+                return Prefer([executor], reason=LOADED_CODE)
+        return Prefer([min(_sample(free, self.rng.random), key=_load_of)], reason=LOAD)
 
     def _among_cloudburst(self, call: CallView, candidates: Candidates) -> Prefer:
         """Choose as Cloudburst's scheduler does: a node that caches most of the keys."""
@@ -176,19 +179,6 @@ class Policy:
 
     def _any_of(self, items: Sequence[T]) -> T:
         return items[int(self.rng.random() * len(items))]
-
-
-def by_code_and_load(
-    with_code: Iterable[T], free: Sequence[T], load_of: Callable[[T], float], random: Callable[[], float]
-) -> tuple[T, str]:
-    """Return an idle executor that has the code, or else one with little load, and the name of that rule.
-
-    `with_code` are those of the `free` executors that have the code.
-    """
-    for executor in with_code:
-        if not load_of(executor):
-            return executor, LOADED_CODE
-    return min(_sample(free, random), key=load_of), LOAD
 
 
 def _sample(executors: Sequence[T], random: Callable[[], float]) -> list[T]:

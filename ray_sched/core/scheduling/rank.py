@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import CallQueue, DeferredQueue
-from ray_sched.core.executors.availability import load_us
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_pool import ExecutorPool
 from ray_sched.core.executors.executor_table import ExecutorTable
@@ -18,7 +17,7 @@ from ray_sched.core.scheduling.policies import Rng, any_reachable
 from ray_sched.core.scheduling.policies.guard import GuardedPolicy, Ranking
 from ray_sched.core.scheduling.policies.views import ExecutorViews, ReadOnlyCandidates
 from ray_sched.core.scheduling.preferences import Preferences, ReadOnlyQueuedCall
-from ray_sched.policy.default import LOADED_CODE, by_code_and_load
+from ray_sched.policy.default import LOADED_CODE
 
 
 class Assignment(NamedTuple):
@@ -54,11 +53,6 @@ class Ranker:
         queue, call, free = offer.queue, offer.call, offer.free
         if isinstance(queue, DeferredQueue) and offer.preferred is not None:
             return Assignment(offer.preferred, queue.reason)
-        native = self._table.with_capacity[queue.kind]
-        if free is native and self._has_no_preference(queue.kind, call):  # this saves the policy's views
-            with_code = filter(native.__contains__, self._preferences.loaded_on(call, function))
-            choice = by_code_and_load(with_code, native.available.items, load_us, self._rng.random)
-            return Assignment(*choice, depends_on_inputs=len(self._table.nodes[queue.kind]) > 1)
         view, ranking = self._ask(offer, function, now)
         for executor in ranking.executors:
             if executor.suspected and isinstance(free, ExecutorPool) and executor in free:
