@@ -63,7 +63,7 @@ class _Handler(BaseHTTPRequestHandler):
             if file.startswith(name.replace("-", "_") + "-")
         ]
         body = wheels[name].read_bytes() if name in wheels else "".join(links).encode()
-        self.send_response(200)
+        self.send_response(404 if name.endswith(".whl") and name not in wheels else 200)
         self.send_header("Content-Type", "application/zip" if name in wheels else "text/html")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

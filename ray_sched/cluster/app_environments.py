@@ -27,6 +27,7 @@ from typing import Any, Final
 
 from ray_sched.cluster.launch.processes import machine_id
 from ray_sched.cluster.launch.running_groups import state_folder
+from ray_sched.code.requirements import OF_GROUP
 from ray_sched.errors import DeployError
 
 KEPT: Final = 5
@@ -46,6 +47,8 @@ class AppEnvironment:
         content = json.dumps([runtime_env["pip"], _group_environment()], sort_keys=True)
         self.folder = _folder_of(group) / hashlib.sha256(content.encode()).hexdigest()[:16]
         self._python = str(self.folder / "bin/python")
+        bases = dict.fromkeys(("base", "platbase"), str(self.folder))
+        self._packages = Path(sysconfig.get_path("purelib", "posix_prefix", bases))
 
     @property
     def is_built(self) -> bool:
@@ -67,6 +70,7 @@ class AppEnvironment:
             try:
                 self._create()
                 self._install(self._runtime_env["pip"])
+                self._remove_group_packages()
             except (DeployError, OSError):
                 shutil.rmtree(self.folder, ignore_errors=True)
                 raise
@@ -80,10 +84,8 @@ class AppEnvironment:
 
     def _create(self) -> None:
         venv.create(self.folder, clear=True, symlinks=True)
-        bases = dict.fromkeys(("base", "platbase"), str(self.folder))
-        packages = Path(sysconfig.get_path("purelib", "posix_prefix", bases))
         lines = [f"import site; site.addsitedir({each!a})\n" for each in site_folders()]
-        (packages / "group.pth").write_text("".join(lines))
+        (self._packages / "group.pth").write_text("".join(lines))
         (self.folder / "pip.conf").symlink_to(Path(sys.prefix, "pip.conf"))
 
     def _install(self, options: Mapping[str, Any]) -> None:
@@ -95,6 +97,15 @@ class AppEnvironment:
         self._pip("install", "-r", file.name, *options["pip_install_options"])
         if options.get("pip_check"):
             self._pip("check")
+
+    def _remove_group_packages(self) -> None:
+        """Remove copies of Ray and ray_sched. pip installs one from a URL even if the group has it."""
+        for name in OF_GROUP:
+            module = name.replace("-", "_")
+            if any(self._packages.glob(f"{module}-*-info")):
+                self._pip("uninstall", "--yes", name)
+            if (self._packages / module / "__init__.py").exists():
+                raise DeployError(f"a package has its own copy of {module}: remove it from the requirements")
 
     def _pip(self, *arguments: str) -> None:
         timeout_s = self._runtime_env["config"]["setup_timeout_seconds"]

@@ -9,6 +9,7 @@ A group with its own Ray cluster runs pip itself: see `app_environments.py`.
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import logging
 import math
@@ -17,9 +18,10 @@ import re
 import socket
 import textwrap
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, TypeVar
+from urllib.parse import quote, unquote
 
 import ray
 from ray.exceptions import RayTaskError, RuntimeEnvSetupError
@@ -28,11 +30,15 @@ from ray.runtime_env import RuntimeEnv
 from ray_sched.cluster import ray_nodes
 from ray_sched.cluster.app_environments import AppEnvironment, site_folders
 from ray_sched.cluster.ray_environment import ANY_RAY
-from ray_sched.code.requirements import PipLine, local_path, without_group_packages
+from ray_sched.code.requirements import OF_GROUP, PipLine, local_path, variable_names, without_group_packages
 from ray_sched.config import Config, KindConfig
 from ray_sched.errors import DeployError, InvalidArgumentError
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Variables = set[tuple[str, str]]
+"""Names of variables with their values, which may differ between nodes. The value "" means unset."""
 
 _OTHER_PYTHON: Final = ("conda", "container", "image_uri", "py_executable")
 """The fields of a `runtime_env` with which an executor would not see the packages."""
@@ -41,8 +47,14 @@ _PIP_OPTIONS: Final = ("--disable-pip-version-check",)
 _PIP_FOR_SOME_HASHES: Final = ">=26.3"
 """Older versions of pip check hashes only if all packages have them."""
 _REPOSITORY: Final = re.compile(r"(git|hg|svn|bzr)\+")
-_TOKEN_AS_USER: Final = re.compile(r"://\$\{\w+\}:(?!\$\{)")
-"""pip prints a user name that is followed by a password, and Ray logs what pip prints."""
+_PRINTED_TOKEN: Final = re.compile(r"://(\$\{\w+\}:(?!\$\{)|[^/\s]+/\S*\$\{)")
+"""pip prints a URL's path, and a user name that is followed by a password. Ray logs what pip prints."""
+_MERGED_LINE: Final = re.compile(
+    r" \(from (line \d+ of|-r) (\S*ray_runtime_env_\w+|requirements)\.txt( \(line \d+\))?\)"
+)
+"""pip's reference to the file that it was given. The user's files have other line numbers."""
+_SHORT_SECRET: Final = 5
+"""A value with at most so many characters is masked only where it is a whole word."""
 _IN_WORKING_DIR: Final = "${RAY_RUNTIME_ENV_CREATE_WORKING_DIR}"
 """Ray sets this variable only while it installs packages."""
 _MIN_TIMEOUT_S: Final = 3600
@@ -78,7 +90,7 @@ def with_requirements(kind: KindConfig, requirements: Sequence[str], timeout_s: 
     options["packages"] = [*of_kind, *of_release, *_own_requirements()]
     if installer == "pip":
         options.setdefault("pip_install_options", [*_PIP_OPTIONS])
-        if any(map(_TOKEN_AS_USER.search, requirements)):
+        if any(map(_PRINTED_TOKEN.search, requirements)):
             options["pip_install_options"] = [*options["pip_install_options"], "--quiet"]
         if of_kind or any(_REPOSITORY.match(PipLine(each).source) for each in requirements):
             options = _allowing_missing_hashes(options)
@@ -122,19 +134,53 @@ def own_environment(config: Config, kind: KindConfig) -> AppEnvironment | None:
     return AppEnvironment(config.group_name, kind.runtime_env)
 
 
-def failure_text(error: BaseException) -> str:
-    """Return the end of the installer's output, without Ray's traceback and without passwords in URLs."""
+def variables_of(requirements: Iterable[str], kind: KindConfig) -> Variables:
+    """Return the variables that requirements name, as pip would see them on this node."""
+    values = {**os.environ, **kind.runtime_env.get("env_vars", {})}
+    names = variable_names(requirements) - variable_names([_IN_WORKING_DIR])
+    return {(name, values.get(name, "")) for name in names}
+
+
+def failure_text(error: BaseException, variables: Variables) -> str:
+    """Return the end of the installer's output, without Ray's traceback and without secrets.
+
+    The last line is a summary, because tables show only that.
+    """
     _, *output = re.split(r"Last \d+ lines of \w+:\n", str(error), maxsplit=1)
     if isinstance(error, DeployError):
         output = [str(error)]
-    lines = output[0].splitlines() if output else str(error).strip().splitlines()[-1:]
-    lines = [line for line in lines if line.strip() and "Requirement already satisfied" not in line]
-    text = re.sub(r"://[^/\s]+@", "://****@", textwrap.dedent("\n".join(lines[-_ERROR_LINES:])))
+    text = output[0] if output else str(error).strip().rpartition("\n")[2]
+    text = textwrap.dedent(_masked(_MERGED_LINE.sub("", text), variables))
+    lines = [each for each in text.splitlines() if each.strip() and "already satisfied" not in each]
+    shown = lines[-_ERROR_LINES:]
+    errors = [each for each in lines if each.startswith("ERROR: ")]
     if "No module named pip" in text:
-        text += "\nInstall pip in the group's Python environment, for example with: uv pip install pip"
+        shown.append("Install pip in the group's Python environment, for example with: uv pip install pip")
     elif "ResolutionImpossible" in text:
-        text += "\nThe requirements must agree with each other, with the kind's, and with ray_sched's."
-    return f"its requirements could not be installed:\n{text}"
+        shown.append("The requirements must agree with each other, with the kind's, and with ray_sched's.")
+    elif errors and errors[-1] != lines[-1]:
+        shown.append(errors[-1].partition(". ")[0])
+    if unset := sorted(f"${{{name}}}" for name, value in variables if not value):
+        shown.append(
+            f"Set {', '.join(unset)} on all nodes, or in the kind's env_vars. pip does not see --env."
+        )
+    return "\n".join(["its requirements could not be installed:", *shown])
+
+
+def _masked(text: str, variables: Variables) -> str:
+    """Return a text without the values of variables, and without the credentials of URLs.
+
+    pip prints parts of a value that has a URL's delimiters, and may change its case or its escapes.
+    """
+    secrets = set()
+    for _, value in variables:
+        parts = [] if os.path.exists(value) else re.split(r"[/:@#?&;\s]", value)
+        for each in filter(None, [value, *parts]):
+            secrets |= {each, quote(each), quote(each, safe=""), unquote(each)}
+    for secret in sorted(secrets, key=len, reverse=True):
+        pattern = re.escape(secret) if len(secret) > _SHORT_SECRET else rf"(?<!\w){re.escape(secret)}(?!\w)"
+        text = re.sub(pattern, "****", text, flags=re.IGNORECASE)
+    return re.sub(r"://[^/\s]+@", "://****@", text)
 
 
 class Installation:
@@ -157,6 +203,7 @@ class Installation:
         self._requirements = requirements
         self._environment = environment
         self._nodes = nodes
+        self.variables = variables_of(requirements, kind)
         self._cancelled = threading.Event()
         threading.Thread(target=self._run, name="packages", daemon=True).start()
 
@@ -169,7 +216,7 @@ class Installation:
             try:
                 self._install()
             except Exception as error:  # whatever it is, the release has to show it
-                self.error = failure_text(error)
+                self.error = failure_text(error, self.variables)
                 if not self._cancelled.is_set():
                     log.warning("a release failed to start: %s", self.error)
                 self._cancelled.wait(_RETRY_S)
@@ -179,15 +226,29 @@ class Installation:
 
     def _install(self) -> None:
         links = [link for each in self._requirements for link in PipLine(each).options.find_links]
+        plain = replace(self._kind, runtime_env={"env_vars": self._kind.runtime_env.get("env_vars", {})})
+        found = []
+        if not self._environment:
+            with contextlib.suppress(RayTaskError):  # a node may get ray_sched only from the kind
+                found = self._on_nodes(plain, _inspect_node, self._requirements)
+        if found:
+            self.variables = {each for variables, _ in found for each in variables}
         if links := [link for link in links if local_path(link) and _IN_WORKING_DIR not in link]:
-            only_variables = {"env_vars": self._kind.runtime_env.get("env_vars", {})}
-            self._on_nodes(replace(self._kind, runtime_env=only_variables), _check_links, links)
+            self._on_nodes(plain, _check_links, links)
         if self._environment:
             self._environment.build()
-        self._on_nodes(self._kind, _import_executor)
+        allowed = {name: {origins[name] for _, origins in found} for name in self._fixed() if found}
+        self._on_nodes(self._kind, _check_environment, allowed)
 
-    def _on_nodes(self, kind: KindConfig, function: Callable[..., None], *arguments: object) -> None:
-        """Run a function on all nodes, and raise its error. A node that is lost meanwhile does not count."""
+    def _fixed(self) -> set[str]:
+        """Return the group's packages, except for those that the kind itself installs from a URL."""
+        options = self._kind.runtime_env.get("uv") or self._kind.runtime_env.get("pip") or {}
+        lines = map(PipLine, options.get("packages", ()))
+        return {*OF_GROUP} - {line.name for line in lines if line.source}
+
+    def _on_nodes(self, kind: KindConfig, function: Callable[..., T], *arguments: object) -> list[T]:
+        """Return a function's results from all nodes, or raise its error. A lost node does not count."""
+        results = []
         remote = ray.remote(num_cpus=0, max_calls=1, max_retries=0)(function)
         tasks = [
             remote.options(**ray_nodes.options_beside(kind, node)).remote(*arguments) for node in self._nodes
@@ -197,9 +258,10 @@ class Installation:
                 if self._cancelled.is_set():
                     raise DeployError("the installation was cancelled")
                 done, tasks = ray.wait(tasks, timeout=1)
-                for error in [task.future().exception() for task in done]:
-                    if isinstance(error, (RuntimeEnvSetupError, RayTaskError)):
-                        raise error
+                for future in [task.future() for task in done]:
+                    if isinstance(future.exception(), (RuntimeEnvSetupError, RayTaskError, type(None))):
+                        results.append(future.result())
+            return results
         finally:
             for task in tasks:
                 ray.cancel(task)
@@ -212,6 +274,21 @@ def _check_links(links: Sequence[str]) -> None:
             raise FileNotFoundError(f"--find-links {link} does not exist on {socket.gethostname()}")
 
 
-def _import_executor() -> None:
+def _inspect_node(requirements: Sequence[str]) -> tuple[Variables, dict[str, str]]:
+    return variables_of(requirements, KindConfig()), {name: _origin(name) for name in OF_GROUP}
+
+
+def _origin(package: str) -> str:
+    """Return pip's record of the URL or path from which a package was installed; "" for an index."""
+    from importlib import metadata  # slow to import
+
+    found = metadata.distributions(name=package, path=site_folders())
+    return next((each.read_text("direct_url.json") or "" for each in found), "")
+
+
+def _check_environment(origins: Mapping[str, Collection[str]]) -> None:
     """Check the new environment. This also compiles the modules, which Ray has copied without bytecode."""
+    for name, allowed in origins.items():
+        if _origin(name) not in ("", *allowed):
+            raise ImportError(f"a URL or path replaces the group's {name}: remove it from the requirements")
     importlib.import_module("ray_sched.executor.executor_server")

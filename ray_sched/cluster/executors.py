@@ -395,6 +395,9 @@ class Executors:
             reasons.append(f"the app's minimum is {state.least}")
         elif state.least:
             reasons.append(f"executor.kinds.{kind}.count is {state.least}")
+        if state.installation and state.awaits_packages:
+            error = state.installation.error.rpartition("\n")[2]
+            reasons.append(f"its packages fail to install: {error}" if error else "it installs its packages")
         if state.error:
             reasons.append(f"the last one failed to start: {state.error.splitlines()[-1]}")
         waited_s = now - min((each.since for each in starting), default=now)
@@ -598,7 +601,7 @@ class Executors:
         elif isinstance(error, (RuntimeEnvSetupError, ActorUnschedulableError)):
             wanted = (self._releases or {}).get(watched.kind)
             if wanted and wanted.requirements and isinstance(error, RuntimeEnvSetupError):
-                self._on_failed(watched.kind, app_packages.failure_text(error))  # its calls wait for a retry
+                self._on_install_failed(watched.kind, wanted, error)  # its calls wait for a retry
             elif watched.is_placed:  # the text has tracebacks, and all output of the installer
                 lines = [line.strip() for line in str(error).splitlines() if line.strip()]
                 self._on_failed(watched.kind, " ".join(lines[-2:]), is_broken=watched.reserves)
@@ -633,6 +636,13 @@ class Executors:
         log.warning("kind=%s failed to start: %s", kind, error)
         if (state := self._kinds.get(kind)) is not None:
             state.on_failed(error, time.monotonic(), is_broken=is_broken)
+
+    def _on_install_failed(self, kind: str, wanted: WantedRelease, error: BaseException) -> None:
+        if (state := self._kinds.get(kind)) is not None:
+            variables = app_packages.variables_of(wanted.requirements, state.settings)
+            if state.installation:  # it has asked the nodes
+                variables = state.installation.variables
+            self._on_failed(kind, app_packages.failure_text(error, variables))
 
     def _on_crashed(self, kind: str, error: str) -> None:
         """Note that an executor has ended, or has to be ended, while it loaded its release."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import codecs
+import hashlib
 import locale
 import logging
 import os
@@ -22,7 +23,7 @@ from ray_sched.errors import InvalidArgumentError
 
 log = logging.getLogger(__name__)
 
-_OF_GROUP: Final = ("ray", "ray-sched")
+OF_GROUP: Final = ("ray", "ray-sched")
 """The packages whose versions the group decides."""
 
 _BYTE_ORDER_MARKS: Final = {
@@ -38,6 +39,8 @@ _COMMENT: Final = re.compile(r"(^|\s)#.*")
 _QUOTED_OR_SPACE: Final = re.compile(r"""("[^"]*"|'[^']*')|\s+""")
 _VARIABLE: Final = re.compile(r"\$\{([A-Z0-9_]+)\}")
 _NAMED: Final = re.compile(r"(?P<name>\w[\w.-]*) ?(?P<extras>\[[^]]*\])? ?(@ ?(?P<url>.+)|[(<>=!~].*)?")
+_PROJECT_NAME: Final = re.compile(r"""^\[project\].*\n(?:(?!\[).*\n)*?name *= *["']([\w.-]+)""", re.MULTILINE)
+"""The name in a `pyproject.toml`. Python 3.10 has no parser for TOML."""
 _EXTRAS: Final = re.compile(r"\[[^]]*\]$")
 _ARCHIVE: Final = re.compile(r"\.(whl|zip|tar(\.\w+)?|tgz|tbz|txz)$")
 _ABSOLUTE: Final = re.compile(r"(file:)?(/|~|\$\{)|(?!file:)[a-z][\w+.-]+:", re.IGNORECASE)
@@ -75,7 +78,7 @@ class PipLine:
 
     def __init__(self, text: str) -> None:
         self.text = text
-        requirement, *options = re.split(r"(?:^| )(?=-)", text, maxsplit=1)
+        requirement, *options = re.split(r"(?:^| )(?=-)", _COMMENT.sub("", text), maxsplit=1)
         try:
             self.options, _ = _OPTIONS.parse_known_args(shlex.split("".join(options)))
         except ValueError:
@@ -115,13 +118,13 @@ def _name_in(source: str) -> str:
     return last.rsplit("-", 1)[0] if _ARCHIVE.search(last) else last.removesuffix(".git")
 
 
-def read_requirements(file: Path) -> list[str]:
-    """Return a release's requirements: the lines of a file and of those that it includes, without comments.
+def read_requirements(file: Path, project: Path = Path()) -> list[str]:
+    """Return a release's requirements: the lines of a file and of those that it includes.
 
-    Logs which lines are left out. Raises InvalidArgumentError. Errors do not quote a line, because it may
-    contain a password.
+    The relative path of a package starts at `project`. Logs which lines are left out. Raises
+    InvalidArgumentError. Messages do not quote a line, because it may contain a password.
     """
-    lines = [*_lines_of(file, set())]
+    lines = [*_lines_of(file, project, set())]
     if own := [line.source for line in lines if _is_project(line)]:
         log.info(
             "Left out of the requirements: %s. The release contains the project's code. Its dependencies are "
@@ -154,7 +157,7 @@ def _without_group_version(line: PipLine) -> str:
     `ray[serve]==2.53` becomes `ray[serve]`, which installs only further packages. A file with hashes lists
     these itself.
     """
-    if line.name not in _OF_GROUP:
+    if line.name not in OF_GROUP:
         return line.text
     if not line.extras or line.options.hash:
         return ""
@@ -163,7 +166,12 @@ def _without_group_version(line: PipLine) -> str:
 
 def package_names(requirements: Iterable[str]) -> list[str]:
     """Return the sorted names of the packages that requirements add to a release."""
-    return sorted({PipLine(each).name for each in requirements} - {"", *_OF_GROUP})
+    return sorted({PipLine(each).name for each in requirements} - {"", *OF_GROUP})
+
+
+def variable_names(requirements: Iterable[str]) -> set[str]:
+    """Return the names of the environment variables that pip expands in requirements."""
+    return {name for each in requirements for name in _VARIABLE.findall(each)}
 
 
 def local_path(location: str) -> str | None:
@@ -180,19 +188,74 @@ def _is_project(line: PipLine) -> bool:
     return is_relative and (line.is_editable or os.path.normpath(line.source.removeprefix("file:")) == ".")
 
 
-def _lines_of(file: Path, seen: set[Path]) -> Iterator[PipLine]:
+def _lines_of(file: Path, project: Path, seen: set[Path]) -> Iterator[PipLine]:
     if file.resolve() in seen:
         return
     seen.add(file.resolve())
     for number, text in _joined_lines(_text_of(file)):
-        line = PipLine(text)
+        line = _named_by_folder(PipLine(text), project)
         included = line.options.requirement
         if included and (path := local_path(included[0])) is not None:
-            yield from _lines_of(file.parent / path, seen)
+            yield from _lines_of(file.parent / path, project, seen)
         elif problem := _problem_of(line):
             raise InvalidArgumentError(f"{file}, line {number}: {problem}")
-        else:
+        elif _is_project(line) or line.name in OF_GROUP:
             yield line
+        else:
+            yield _with_digest(line, f"{file}, line {number}")
+
+
+def _named_by_folder(line: PipLine, project: Path) -> PipLine:
+    """Return the line, with the package's name if it installs Ray or ray_sched from a folder of any name."""
+    if not line.source or (path := local_path(line.source)) is None:
+        return line
+    try:
+        found = _PROJECT_NAME.search((project / path / "pyproject.toml").read_text("utf-8", "replace"))
+    except (OSError, ValueError):
+        return line
+    if not found or PipLine(found[1]).name not in OF_GROUP:
+        return line
+    marker = f" ; {line.marker}" if line.marker else ""
+    return PipLine(f"{found[1]}{line.extras} @ {line.source}{marker}")
+
+
+def _with_digest(line: PipLine, place: str) -> PipLine:
+    """Return the line, with a digest of the files that it names as a comment. Warn if that is impossible.
+
+    An installation is found by the text of its lines, so a changed file has to change that text.
+    """
+    options = line.options
+    files = [*options.constraint, *options.requirement, *filter(local_path, options.find_links)]
+    if local_path(line.source) and not line.is_editable and not options.hash:
+        files.append(line.source)
+    if not files:
+        return line
+    digests = [_digest_of(each, is_package=each == line.source) for each in files]
+    if all(digests):
+        return PipLine(f"{line.text} # {' '.join(digests)}")
+    log.warning(
+        "Warning: %s: a deployment cannot see changes in this file or folder, and reuses the packages that "
+        "are installed. After a change, give it a new name.",
+        place,
+    )
+    return line
+
+
+def _digest_of(location: str, *, is_package: bool) -> str:
+    """Return a digest of a file, or of the listing of a folder with wheels; "" if there is none."""
+    path = local_path(location)
+    if not path or (is_package and not path.endswith(".whl")):  # pip caches what it builds from source
+        return ""
+    try:
+        if os.path.isdir(path):
+            archives = [each for each in sorted(Path(path).iterdir()) if _ARCHIVE.search(each.name)]
+            stats = {each.name: each.stat() for each in archives}
+            content = ascii([(name, each.st_size, each.st_mtime_ns) for name, each in stats.items()]).encode()
+        else:
+            content = Path(path).read_bytes()
+    except (OSError, ValueError):
+        return ""
+    return hashlib.sha256(content).hexdigest()[:16]
 
 
 def _problem_of(line: PipLine) -> str:
@@ -206,7 +269,7 @@ def _problem_of(line: PipLine) -> str:
             "constraints with a relative path do not exist on the executors' machines; use a URL, or pin the "
             "versions in this file, for example with pip-compile"
         )
-    if not all(map(_ABSOLUTE.match, line.locations)) and not _is_project(line) and line.name not in _OF_GROUP:
+    if not all(map(_ABSOLUTE.match, line.locations)) and not _is_project(line) and line.name not in OF_GROUP:
         return (
             "a relative path does not exist on the executors' machines; use a URL, or an absolute path that "
             "all nodes have"

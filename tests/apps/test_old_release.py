@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import shutil
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ import ray
 
 import ray_sched
 from ray_sched.cluster.launch import running_groups
-from tests.apps.shop import running_group
+from tests.apps.shop import Project, running_group
 from tests.commands import PATIENCE_S
 from tests.waiting import eventually
 from tests.wheels import write_wheel
@@ -40,3 +41,12 @@ def test_an_app_that_pins_ray_serves_after_an_upgrade_and_restarts_without_an_in
         wheel.unlink()
         group.up()
         check_job()
+
+        group.down()
+        (environments,) = (running_groups.state_folder() / "packages").glob(f"{ip}-*")
+        shutil.rmtree(environments)
+        group.up()
+        with ray_sched.connect(ip, timeout_s=PATIENCE_S) as client:
+            job = client.function("versions").enqueue()
+        shell = Project(tmp_path, ip)
+        eventually(lambda: "its packages fail to install: ERROR" in shell.command("why", job.id))

@@ -12,10 +12,11 @@ from ray.runtime_env import RuntimeEnv
 
 import ray_sched
 from ray_sched.client.client import Client
+from ray_sched.client.uploads.deployments import _warn_of_packages
 from ray_sched.cluster.app_packages import failure_text, with_requirements
 from ray_sched.config import KindConfig
 from ray_sched.errors import BadMessageError, DeployError, InvalidArgumentError
-from ray_sched.wire.apps_pb2 import AppReleases
+from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, ReleaseSettings
 from tests.apps.shop import CAPACITY, Project, RunningGroup
 from tests.commands import PATIENCE_S
 from tests.waiting import eventually
@@ -62,7 +63,14 @@ def test_a_kind_with_another_python_takes_no_requirements() -> None:
 
 def test_an_error_has_no_traceback_and_no_password() -> None:
     error = RuntimeError("Traceback\nLast 50 lines of stdout:\n    ERROR: https://me:secret@host/a\n")
-    assert failure_text(error).splitlines()[1:] == ["ERROR: https://****@host/a"]
+    assert failure_text(error, set()).splitlines()[1:] == ["ERROR: https://****@host/a"]
+
+
+@pytest.mark.parametrize("kind", ["cpu", "reports"])
+def test_a_change_of_the_kind_gets_a_warning(caplog: pytest.LogCaptureFixture, kind: str) -> None:
+    live = AppRelease(state=AppRelease.SERVING, settings=ReleaseSettings(kind="reports"))
+    _warn_of_packages([live], [AppRelease(request="1", settings=ReleaseSettings(kind=kind))], "1")
+    assert ("changes the kind from reports to" in caplog.text) == (kind == "cpu")
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ import ray
 import ray_sched
 from ray_sched.cluster import app_environments
 from ray_sched.cluster.app_environments import KEPT, AppEnvironment
-from ray_sched.cluster.app_packages import with_requirements
+from ray_sched.cluster.app_packages import failure_text, variables_of, with_requirements
 from ray_sched.code.requirements import read_requirements
 from ray_sched.config import KindConfig
 from ray_sched.errors import DeployError
@@ -90,6 +90,44 @@ def test_a_dependency_cannot_replace_ray_sched(tmp_path: Path) -> None:
     write_wheel(tmp_path, "flavour", "1", "ray-sched==0.1")
     with pytest.raises(DeployError, match="ResolutionImpossible"):
         environment_of(["--no-index", f"-f {tmp_path}", "flavour"]).build()
+
+
+def test_a_copy_of_ray_sched_with_the_groups_version_has_no_effect(tmp_path: Path) -> None:
+    copy = write_wheel(tmp_path, "ray_sched", ray_sched.__version__)
+    environment = environment_of([str(write_wheel(tmp_path, "flavour", "1", f"ray-sched @ {copy.as_uri()}"))])
+    assert value_in(environment, "flavour, ray_sched", "ray_sched.__file__") == ray_sched.__file__
+
+
+def failure_of(*lines: str) -> str:
+    with pytest.raises(DeployError) as raised:
+        environment_of(lines).build()
+    return failure_text(raised.value, variables_of(lines, KindConfig()))
+
+
+@pytest.mark.parametrize(
+    ("url", "value"),
+    [
+        ("http://{}/${{TOKEN}}/simple", "madeUp7"),
+        ("http://${{TOKEN}}:x-oauth-basic@{}/a-1-py3-none-any.whl", "madeUp7"),
+        ("http://127.0.0.1:${{TOKEN}}@{}/a-1-py3-none-any.whl", "made/Up7#x"),
+    ],
+)
+def test_a_failure_shows_no_value_of_a_variable(
+    monkeypatch: pytest.MonkeyPatch, url: str, value: str
+) -> None:
+    monkeypatch.setenv("TOKEN", value)
+    with package_index() as index:
+        url = url.format(f"127.0.0.1:{index.server_port}")
+        text = failure_of(url if url.endswith(".whl") else f"{url}/a-1-py3-none-any.whl")
+    assert "****" in text and "made" not in text and "Up7" not in text
+
+
+def test_a_failure_names_its_cause_in_the_last_line(tmp_path: Path) -> None:
+    wheel = write_wheel(tmp_path, "flavour", "1")
+    assert failure_of(f"{wheel} --hash=sha256:{'0' * 64}").endswith("HASHES FROM THE REQUIREMENTS FILE")
+    text = failure_of("-f /${NOT_SET}", "flavour=1")
+    assert "'flavour=1'" in text and "line 2" not in text
+    assert text.splitlines()[-1].startswith("Set ${NOT_SET} on all nodes")
 
 
 def test_a_package_of_the_release_hides_that_of_the_group(tmp_path: Path) -> None:

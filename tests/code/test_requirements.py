@@ -6,6 +6,7 @@ import codecs
 import itertools
 import json
 import logging
+import shutil
 import subprocess
 import sys
 from importlib import metadata
@@ -118,6 +119,33 @@ def test_the_groups_packages_and_the_project_are_left_out_with_one_message(
         assert lines_of(tmp_path, f"a\n{line}") == ["a", *kept]
     (message,) = caplog.messages
     assert message.startswith("Left out of the requirements: ")
+
+
+@pytest.mark.parametrize("line", ["file://{}/clone2", "-e {}/clone2", "./clone2"])
+def test_a_clone_of_ray_sched_is_left_out_under_any_name(tmp_path: Path, line: str) -> None:
+    (tmp_path / "clone2").mkdir()
+    shutil.copy(Path(__file__).parents[2] / "pyproject.toml", tmp_path / "clone2")
+    (tmp_path / "all.txt").write_text(f"{line.format(tmp_path)}\n    # via shop\na")
+    assert read_requirements(tmp_path / "all.txt", tmp_path) == ["a"]
+
+
+@pytest.mark.parametrize("line", ["-c {}/a-1-py3-none-any.whl", "{}/a-1-py3-none-any.whl", "-f {}"])
+def test_a_changed_file_changes_the_requirements(tmp_path: Path, line: str) -> None:
+    (tmp_path / "files").mkdir()
+    file, line = tmp_path / "files/a-1-py3-none-any.whl", line.format(tmp_path / "files")
+    file.write_text("old")
+    before = lines_of(tmp_path, line)
+    assert lines_of(tmp_path, line) == before and package_names(before) == package_names([line])
+    file.write_text("newer")
+    assert lines_of(tmp_path, line) != before
+
+
+@pytest.mark.parametrize("line", ["-c https://host/pins.txt", "/elsewhere/a-1-py3-none-any.whl", "{}"])
+def test_a_file_whose_changes_cannot_be_seen_gets_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, line: str
+) -> None:
+    lines_of(tmp_path, f"a\n{line.format(tmp_path)}")
+    assert "line 2: a deployment cannot see changes" in caplog.text
 
 
 def test_the_names_of_packages_have_no_part_of_a_url() -> None:

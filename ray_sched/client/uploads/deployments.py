@@ -149,7 +149,7 @@ class Deployments(Jobs):
             raise InvalidArgumentError(
                 f"requirements must be the path of a file, got a {type(requirements).__name__}"
             )
-        packages = [] if requirements is None else read_requirements(Path(folder, requirements))
+        packages = [] if requirements is None else read_requirements(Path(folder, requirements), Path(folder))
         self.peer.check_options("deploy", Options(threads=threads))
         try:
             settings = ReleaseSettings(
@@ -320,10 +320,19 @@ class Deployments(Jobs):
 
 
 def _warn_of_packages(earlier: Iterable[AppRelease], found: Iterable[AppRelease], request_id: str) -> None:
-    """Log the packages that the live release has, and that the release of this request lacks."""
+    """Log the packages that the live release has, and that the release of this request may lack."""
     live = next((each for each in earlier if each.state == releases.SERVING), None)
     new = next((each for each in found if each.request == request_id), None)
-    if live and new and (dropped := sorted({*live.packages} - {*new.packages})):
+    if not live or not new:
+        return
+    if new.settings.kind != live.settings.kind:
+        log.warning(
+            "Warning: release %d changes the kind from %s to %s, and with it the kind's packages and "
+            "resources.%s",
+            new.number, live.settings.kind, new.settings.kind,
+            "" if new.copy_of else " To keep a kind, pass --kind to every deployment.",
+        )  # fmt: skip
+    if dropped := sorted({*live.packages} - {*new.packages}):
         advice = (
             "" if new.packages or new.copy_of else " To keep them, pass --requirements to every deployment."
         )

@@ -5,6 +5,7 @@ The tests share the cluster and the program, and run in this order. The last but
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Iterator
 
@@ -141,7 +142,9 @@ def test_changing_packages_fails_no_request_call_or_job(cluster: LocalCluster) -
             shop.deploy(f"flavour=={version}")
             shop.await_answers(version)
         for wheel in wheels:  # from now on, an installation would fail
-            wheel.unlink()
+            before = wheel.stat()  # with another size or time, the deployment would see a change
+            wheel.write_bytes(bytes(before.st_size))
+            os.utime(wheel, ns=(before.st_atime_ns, before.st_mtime_ns))
         shop.deploy("flavour==2")
         write_wheel(cluster.shared, "pydantic", "1")
         assert "must agree with" in shop.deploy("pydantic<2", fails=True)
