@@ -22,6 +22,8 @@
   corrected:
     start() no longer guesses from reference counts that a group was forgotten:
       - tests/programs/test_kernel.py::test_a_second_start_names_a_forgotten_group
+    a requirements file may list the app's own folder:
+      - "tests/apps/test_requirements.py::test_lines_that_cannot_work_on_another_machine_are_refused[-e .-line 2: a relative path]"
 
 0.5.0:
   commit: "24623c79"
