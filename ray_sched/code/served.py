@@ -95,7 +95,8 @@ class Served:
             if run.failure is not None and time.monotonic() < run.failure[0]:
                 raise run.failure[1].with_traceback(run.failure[2])
             try:
-                _completed(self.setup())
+                if type(result := self.setup()) is CoroutineType:
+                    nesting.library().await_setup(result)
             except BaseException as error:
                 run.failure = time.monotonic() + SETUP_BACKOFF_S, error, error.__traceback__
                 raise

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime  # mocks replace the class in this module
+import functools
 import time
 from collections.abc import Iterator
 from typing import Final
@@ -21,22 +22,20 @@ LONG_AGO: Final = 1.0
 """A Unix time that has passed on every clock. 0 would mean that a job has no start time."""
 _offsets_s: Final[dict[str, float]] = {}
 """The Unix time of each local group minus the monotonic time, by the group's address."""
-
-
-def _real_monotonic() -> float:
-    return time.clock_gettime(time.CLOCK_MONOTONIC)  # mocks leave this one alone
+real_monotonic: Final = functools.partial(time.clock_gettime, time.CLOCK_MONOTONIC)
+"""Like `time.monotonic`, but freezegun leaves it alone."""
 
 
 @contextlib.contextmanager
 def clock_of_group(address: str) -> Iterator[None]:
     """Remember the clock of a local group that starts now. Raises RaySchedError if the time is frozen."""
     is_freezegun = getattr(time.monotonic, "__module__", "") == "freezegun.api"
-    if is_freezegun and abs(time.monotonic() - _real_monotonic()) > STEP_S:
+    if is_freezegun and abs(time.monotonic() - real_monotonic()) > STEP_S:
         raise RaySchedError(
             "a local group cannot start while freezegun stops its timers: freeze the time after the group "
             "has started, for example in the test, or in a fixture that requests ray_sched_group"
         )
-    _offsets_s[address] = time.time() - _real_monotonic()
+    _offsets_s[address] = time.time() - real_monotonic()
     try:
         yield
     finally:
@@ -48,7 +47,7 @@ def adjust_start(options: pb.CallOptions, address: str) -> None:
     if (offset_s := _offsets_s.get(address)) is None:
         return
     mocked = datetime.datetime.now(datetime.timezone.utc).timestamp()
-    if abs(mocked - _real_monotonic() - offset_s) <= STEP_S:
+    if abs(mocked - real_monotonic() - offset_s) <= STEP_S:
         return
     if options.at_unix_s > mocked:
         options.delay_s = min(options.at_unix_s - mocked, MAX_DELAY_S)  # the job waits for both

@@ -33,6 +33,8 @@ def test_waiting_calls_get_the_threads_of_a_new_release_and_the_old_one_flushes(
     printed = capsys.readouterr().err
     assert all(f"[threaded.meet] before {number} after {number}\n" in printed for number in range(4))
     assert client.function("threaded.alone")().result().endswith("-run")
+    for kind in ("plain", "async", "threaded"):
+        assert client.function(f"threaded.{kind}_settings")().result() == ("acme", 12), kind
 
     assert not [*Path().glob("flushed *")]
     Path("go").touch()

@@ -18,6 +18,7 @@
       - tests/system/test_examples.py::test_the_files_of_the_architecture_page_exist
       - tests/system/test_examples.py::test_the_architecture_page_names_every_folder
   removed:
+    - tests/programs/test_commands.py
     - tests/system/test_signal_polling.py
   corrected:
     start() no longer guesses from reference counts that a group was forgotten:

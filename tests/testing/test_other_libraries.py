@@ -102,6 +102,8 @@ def test_a_start_time_refers_to_the_frozen_clock(today: str) -> None:
         tomorrow = now() + timedelta(days=1)
         later = remote.options(at=tomorrow).enqueue()
         assert remote.options(at=now() - timedelta(days=1)).enqueue().result(WAIT_S) == now()
+        with pytest.raises(TimeoutError):
+            later.result(0.05)
         group.hold_jobs()
         assert [(job.id, job.due_at) for job in group.enqueued()] == [(later.id, tomorrow)]
         clock.move_to(tomorrow)

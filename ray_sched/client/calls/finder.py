@@ -261,5 +261,6 @@ class Finder:
 def _not_found(name: str) -> KeyMissingError:
     return KeyMissingError(
         f"call {name!r} is not pending, and has no retained result. Results are retained if the function "
-        "ran for a second or longer, or if the call has the option `key` or `detached`"
+        "ran for a second or longer, or if the call has the option `key` or `detached`. If the call has a "
+        "result key such as `output_key`, read that key with client.get()"
     )

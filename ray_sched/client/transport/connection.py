@@ -38,6 +38,7 @@ from ray_sched.client.transport.port_sockets import (
 )
 from ray_sched.client.transport.sockets import Sockets
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
+from ray_sched.runtime.mocked_clocks import real_monotonic
 from ray_sched.wire.authentication import ALL_USERS, Users
 from ray_sched.wire.codec import ACCEPTED, OK, WORKING
 from ray_sched.wire.curve import Keys
@@ -375,8 +376,8 @@ class Connection:
             if not taken[0]:
                 return
             own_epoll.modify(self._epoll_fd, 0)
-            until = math.inf if timeout_s is None else time.monotonic() + timeout_s
-            while not is_done() and not self.is_closed and (left_s := until - time.monotonic()) > 0:
+            until = math.inf if timeout_s is None else real_monotonic() + timeout_s
+            while not is_done() and not self.is_closed and (left_s := until - real_monotonic()) > 0:
                 self._receive(left_s)
         except (OSError, ValueError, zmq.ZMQError):  # another thread may have closed the sockets
             if not self.is_closed:

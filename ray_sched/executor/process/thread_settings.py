@@ -78,7 +78,17 @@ def separate_context(original: contextvars.Context | None = None) -> contextvars
     return context
 
 
-def _set_copies(original: contextvars.Context) -> None:
+def take_changes(task: contextvars.Context) -> None:
+    """Set the variables that a task has changed in its copy of the present context."""
+    present = contextvars.copy_context()
+    changed = {
+        each: value for each, value in task.items() if each not in present or present[each] is not value
+    }
+    changed.pop(nesting.caller, None)
+    _set_copies(changed)
+
+
+def _set_copies(original: Mapping[contextvars.ContextVar[Any], Any]) -> None:
     for variable, value in original.items():
         if (attributes := attributes_in(variable, value)) is None:
             variable.set(_copied(value))

@@ -8,9 +8,10 @@ A *chain* is a DAG without branches, which one executor can run as a whole.
 
 from __future__ import annotations
 
+import contextvars
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
@@ -24,6 +25,7 @@ from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.executor.parts import Components
 from ray_sched.executor.process.forks import end_if_child
+from ray_sched.executor.process.thread_settings import take_changes
 from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.event_loop import explain_other_loop
 from ray_sched.executor.run.generators import ItemStream
@@ -289,6 +291,15 @@ class FunctionRunner:
         if type(result) is GeneratorType:
             return list(result)
         return self._parts.async_calls.wait_for(_awaited(result)) if type(result) in UNFINISHED else result
+
+    def await_setup(self, setup: Coroutine[Any, Any, object]) -> None:
+        """Run an async `setup`, and give this thread the context variables that it has set."""
+
+        async def context_after() -> contextvars.Context:
+            await setup
+            return contextvars.copy_context()
+
+        take_changes(self._parts.async_calls.wait_for(context_after()))
 
     def _in_thread(self, work: Callable[[], Any]) -> Any:
         try:

@@ -108,6 +108,7 @@ class RunThread:
         self._waits = NestedWaits(parts, self._work_while, self._report)
         self._runner = FunctionRunner(parts)
         parts.library.completed = self._runner.completed
+        parts.library.await_setup = self._runner.await_setup
         self._blocks = BlockRunner(parts, self._runner)
         self._history = parts.history
         self._release = parts.release if isinstance(parts.release, LoadedRelease) else None
@@ -157,6 +158,7 @@ class RunThread:
             is_ready = self._as_setup(release.kind, partial(release.load, parts.functions, parts.unlocked))
         else:
             parts.prints.keep_level()
+            parts.programs.enter(None, {})  # otherwise the first call would undo the settings of the imports
             load = partial(release.load, parts.kvs, parts.programs, parts.unlocked)
             is_ready = self._as_setup(release.kind, load)
             parts.functions.deploy(release.functions)

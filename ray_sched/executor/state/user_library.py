@@ -60,6 +60,8 @@ class UserLibrary:
         self._receive = receive
         self.completed: Callable[[Any], Any] = lambda result: result
         """Returns the items of a generator, or the result of a coroutine. Steps of DAGs use it."""
+        self.await_setup: Callable[[Any], object] = self.completed
+        """Runs the coroutine of an async `setup`."""
 
     def get(self, ref: str | list[str], deserialize: bool = True) -> Any:
         """Return the value at a store key, or None. For a list of store keys, return a dictionary.

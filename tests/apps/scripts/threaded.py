@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import contextvars
 import decimal
 import os
 import pathlib
@@ -15,6 +16,7 @@ import ray_sched
 THREADS = 4
 barrier = threading.Barrier(THREADS, timeout=90)
 local = threading.local()
+tenant = contextvars.ContextVar("tenant", default="")
 atexit.register(pathlib.Path(f"flushed {os.getpid()}").touch)
 decimal.getcontext().prec = 12
 
@@ -41,6 +43,25 @@ def meet(number):
 @ray_sched.function(threads=1)
 def alone():
     return threading.current_thread().name
+
+
+async def sign_in():
+    tenant.set("acme")
+
+
+@ray_sched.function(setup=sign_in)
+def threaded_settings():
+    return tenant.get(), decimal.getcontext().prec
+
+
+@ray_sched.function(threads=1)
+def plain_settings():
+    return tenant.get(), decimal.getcontext().prec
+
+
+@ray_sched.function
+async def async_settings():
+    return tenant.get(), decimal.getcontext().prec
 
 
 @ray_sched.function
