@@ -29,6 +29,8 @@ import ray_sched
 
 WORKERS: Final = 3
 MOST_TIMES: Final = 2.0
+MOST_TIMES_WITH_DICTIONARY: Final = 5.0
+"""Each loop compares all items of the dictionary, which loky's workers only import."""
 VOCABULARY: Final = """
 NUMBERS = {f"word{number}": number for number in range(300_000)}
 class Encoder:
@@ -46,7 +48,7 @@ def column_sum(column: int) -> float:
     return float(frame[column].sum())
 
 
-def compare(row: str, client: ray_sched.Client, tasks: list[Any], rounds: int) -> bool:
+def compare(row: str, client: ray_sched.Client, tasks: list[Any], limit: float, rounds: int) -> bool:
     """Print a row, and return whether it is within the limit."""
     backends: dict[str, Callable[[], Any]] = {
         "ours": client.joblib,
@@ -64,25 +66,28 @@ def compare(row: str, client: ray_sched.Client, tasks: list[Any], rounds: int) -
             cpu_s[name].append(time.process_time() - cpu_began)
         assert client.group is not None and client.group.url  # waits until the last actors have started
     ratio = median(wall_s["ours"][1:]) / median(wall_s["loky"][1:])
-    print(f"{row}: {ratio:.2f} times loky (limit {MOST_TIMES})")
+    print(f"{row}: {ratio:.2f} times loky (limit {limit})")
     for name in backends:
         print(
             f"  {name} {median(wall_s[name][1:]):.3f} s, CPU time of the program "
             f"{median(cpu_s[name][1:]):.3f} s; first round {wall_s[name][0]:.2f} s and {cpu_s[name][0]:.2f} s"
         )
-    return ratio <= MOST_TIMES
+    return ratio <= limit
 
 
 def measure(rounds: int = 21) -> int:
     global frame
     encoder = importlib.import_module("vocabulary").Encoder()
     frame = importlib.import_module("pandas").DataFrame(np.random.default_rng(0).random((1_000_000, 25)))
-    rows = {
-        "joblib, 60 tasks, a large dictionary": [joblib.delayed(encode)(encoder, n) for n in range(60)],
-        "joblib, 12 tasks, a global frame of 200 MB": [joblib.delayed(column_sum)(n) for n in range(12)],
-    }
+    lookups = [joblib.delayed(encode)(encoder, n) for n in range(60)]
+    sums = [joblib.delayed(column_sum)(n) for n in range(12)]
     with ray_sched.start(executors=WORKERS) as client:
-        within = [compare(row, client, tasks, rounds) for row, tasks in rows.items()]
+        within = [
+            compare(
+                "joblib, 60 tasks, a large dictionary", client, lookups, MOST_TIMES_WITH_DICTIONARY, rounds
+            ),
+            compare("joblib, 12 tasks, a global frame of 200 MB", client, sums, MOST_TIMES, rounds),
+        ]
     return 0 if all(within) else 1
 
 

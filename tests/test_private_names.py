@@ -17,7 +17,6 @@ SINGLE_USERS = {
     "client/graphs/files.py": {"_zmode"},  # zarr
     "code/captured.py": {"_abc_impl"},  # abc
     "code/core_schemas.py": {"_is_protocol", "_types_namespace"},  # typing, pydantic
-    "code/plain_data.py": {"_ctypes"},  # ctypes
     "code/process_objects.py": {"_inst", "_rand"},  # random, numpy
     "executor/code/release_finder.py": {"_frozen_importlib_external", "_NamespaceLoader"},  # importlib
     "executor/process/child_processes.py": {"_extra_reducers"},  # multiprocessing

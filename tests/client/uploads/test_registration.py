@@ -11,7 +11,6 @@ import pytest
 from ray_sched.client.uploads import registration
 from ray_sched.client.uploads.registration import LatestFunctions
 from ray_sched.code.captured import CHECKS_BEFORE_HINT, Captured
-from ray_sched.code.plain_data import VERSIONED_ITEMS
 from ray_sched.config import Config
 from ray_sched.errors import KvsError
 from ray_sched.kvs.client import KvsClient
@@ -91,7 +90,7 @@ def test_the_client_forgets_functions_with_much_data(monkeypatch: pytest.MonkeyP
         lambda data: data.update(twin=[1]),
     ],
 )
-@pytest.mark.parametrize("padding", [0, VERSIONED_ITEMS])
+@pytest.mark.parametrize("padding", [0, 10_000])
 def test_a_function_with_plain_data_is_sent_again_only_after_a_change(
     change: Callable[[Any], None], padding: int
 ) -> None:
