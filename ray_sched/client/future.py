@@ -8,7 +8,7 @@ import contextlib
 import itertools
 import os
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 from ray_sched.blobs.shared_files import Content
@@ -39,6 +39,9 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
 R = TypeVar("R")
+
+GRACE_S: Final = 1.0
+"""Running calls get this long to end after an abort. Stopping one restarts its executor's process."""
 
 
 class LargeResult:
@@ -363,6 +366,15 @@ class Future(CompactFuture[R], Generic[R]):
             return None, BadMessageError(f"the result of {self.what} cannot be read: {error}")
         refusal = as_error(result) if type(result) is tuple else None
         return (result, None) if refusal is None else (None, error_of(value, refusal, self.what, self.why))
+
+
+def stop_running(futures: Sequence[Future[Any]]) -> None:
+    """Give calls `GRACE_S` to end, and then terminate their functions. Raises RaySchedError."""
+    try:
+        concurrent.futures.wait(futures, GRACE_S)
+    finally:  # a second Ctrl-C ends only the wait
+        for future in futures:
+            future.cancel(force=True)
 
 
 def _after_fork() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import concurrent.futures
 import contextlib
 import contextvars
 import queue
@@ -26,7 +25,7 @@ from ray_sched import pickling
 from ray_sched.blobs import own_files
 from ray_sched.client.calls.routing import Router
 from ray_sched.client.functions import applying
-from ray_sched.client.future import Future
+from ray_sched.client.future import Future, stop_running
 from ray_sched.client.mapping import LEAST_AHEAD
 from ray_sched.client.peers.peer import Peer
 from ray_sched.client.private_arrays import with_private_arrays
@@ -43,8 +42,6 @@ LEAST_JOBS: Final = 2
 """The minimum for a negative `n_jobs`. With one job, joblib would run the tasks in the program."""
 MOST_BYTES: Final = 1 << 28
 """While the arguments in flight exceed this size, no batch is sent ahead of the executors."""
-ABORT_S: Final = 1.0
-"""Running batches get this long to end after an abort. Stopping one restarts its executor's process."""
 MOST_FUNCTIONS: Final = 16
 """How many combinations of task functions are cached."""
 
@@ -184,11 +181,7 @@ class _Loop:
     def _stop(self, futures: list[Future[Any]]) -> None:
         with contextlib.suppress(RaySchedError):  # the program gets the reason for the abort instead
             self._client.router.member.futures.cancel_all(futures)
-            try:
-                concurrent.futures.wait(futures, ABORT_S)
-            finally:  # a second Ctrl-C ends only the wait
-                for future in futures:
-                    future.cancel(force=True)
+            stop_running(futures)
 
     def _send_all(self) -> None:
         own_files.expects_reuse.set(True)

@@ -11,6 +11,7 @@ iterables. When the calls are made depends on the iterables:
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import contextvars
 import functools
 import itertools
@@ -27,10 +28,10 @@ from typing import Any, Final, TypedDict, TypeVar
 
 from ray_sched.client.calls.map_parts import Item, MapParts
 from ray_sched.client.calls.pending_block import BlockMaker, PendingBlock
-from ray_sched.client.future import Future
+from ray_sched.client.future import Future, stop_running
 from ray_sched.client.progress_bar import progress_bar
 from ray_sched.code.captured import CONSTANTS
-from ray_sched.errors import BadMessageError, InvalidArgumentError, NotRunningError
+from ray_sched.errors import BadMessageError, InvalidArgumentError, NotRunningError, RaySchedError
 from ray_sched.runtime import nesting, program_warnings
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization.small_values import loads_result
@@ -131,11 +132,17 @@ class Mapping:
         constants = _constant(iterables) if is_fixed and ahead is None else None
         self._is_constant = constants is not None
         self._items: Iterator[Item] = zip(*(constants or iterables), strict=False)
+        has_collection = any(isinstance(each, Collection) and type(each) is not range for each in iterables)
+        try:
+            self._begin(sends_all=ahead is None and has_collection)
+        except KeyboardInterrupt:
+            self._interrupt()
+            raise
+
+    def _begin(self, *, sends_all: bool) -> None:
         if self._is_constant:
             self._send_rounds(max(1, self._ahead // self._round))
-        elif ahead is None and any(
-            isinstance(each, Collection) and type(each) is not range for each in iterables
-        ):
+        elif sends_all:
             while not self.is_sent:
                 self._send_next()
         else:
@@ -223,10 +230,26 @@ class Mapping:
                 raise self._error
             if number >= HINT_ITEMS and number / (time.monotonic() - self._began) >= HINT_ITEMS_PER_S:
                 _suggest_batches()
+        except KeyboardInterrupt:
+            self._interrupt()
+            raise
         finally:
-            self.stop()
-            while parts and os.getpid() == self._pid:
-                parts.pop().future.cancel()  # the last first: the others would take their places on executors
+            self._cancel()
+
+    def _cancel(self) -> list[Future[Any]]:
+        """Cancel the calls that no executor has yet. Return the others that have not ended."""
+        self.stop()
+        parts, running = self._made.parts, []
+        while parts and os.getpid() == self._pid:
+            future = parts.pop().future  # the last first: the others would take their places on executors
+            if not future.cancel() and not future.has_ended():
+                running.append(future)
+        return running
+
+    def _interrupt(self) -> None:
+        """Stop all calls after Ctrl-C, so that the program's next call need not wait for them."""
+        with contextlib.suppress(RaySchedError):  # the program gets the KeyboardInterrupt instead
+            stop_running(self._cancel())
 
     def _take_call(self, number: int) -> Any:
         part = self._made.parts[0]

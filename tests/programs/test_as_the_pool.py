@@ -30,6 +30,12 @@ def test_the_items_of_a_map_are_calls_of_their_own(program: Program) -> None:
     assert lines == ["{1}", "True", "1000", "550", "12000 4950"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("chunksize", [pytest.param("1", marks=pytest.mark.nightly), "10"])
+def test_ctrl_c_in_a_map_stops_its_running_items(program: Program, chunksize: str) -> None:
+    assert run(program, "interrupted_map.py", chunksize) == ["1"]
+
+
 def test_a_normal_end_runs_all_items_and_calls_that_wait_for_others(program: Program) -> None:
     run(program, "normal_exit.py")
     eventually(lambda: len([*(program.folder / "saved").iterdir()]) == 1001, "all calls have run")
