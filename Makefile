@@ -314,9 +314,14 @@ $(addsuffix /bin/python,$(LOCAL_VENV) $(LOWEST_VENV) $(LATEST_VENV)): %/bin/pyth
 		$(PYTHON) -m venv --clear --without-pip $* && \
 		$(PYTHON) -m pip --python $@ install --quiet pip; }
 
+# $(call install-early,PACKAGE) installs one package of requirements/dev.txt.
+install-early = sed -n '/^$(1)==/,/[^\]$$/p' requirements/dev.txt | \
+	$(BIN)/python -m pip install --quiet --require-hashes --requirement /dev/stdin
+
+# pip is upgraded first, because parallel steps use it while the other packages are installed.
 $(BIN)/uv: | $(BIN)/python
-	-sed -n '/^uv==/,/[^\]$$/p' requirements/dev.txt | \
-		$(BIN)/python -m pip install --quiet --require-hashes --requirement /dev/stdin
+	$(call install-early,pip)
+	-$(call install-early,uv)
 
 # With byte code, for shells in which Python does not write it.
 $(VENV)/.installed: requirements/run.txt pyproject.toml | $(BIN)/uv
