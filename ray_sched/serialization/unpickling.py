@@ -56,6 +56,8 @@ class _ClassState(NamedTuple):
 SentClasses = list[_ClassState]
 _names_of: Final[WeakKeyDictionary[type, list[str]]] = WeakKeyDictionary()
 """For each class that was sent with its code, the attributes that were set last."""
+_PERMANENT: Final = ("__module__", "__doc__")
+"""Python cannot delete these. A pickle lacks them if a base has the same object."""
 
 
 @dataclass
@@ -92,7 +94,7 @@ def restore(classes: SentClasses) -> None:
     """
     for cls, state, set_state, names in classes:
         if (before := _names_of.get(cls)) is not names:
-            for name in {*(before or ())}.difference(names).intersection(vars(cls)):
+            for name in {*(before or ())}.difference(names, _PERMANENT).intersection(vars(cls)):
                 delattr(cls, name)
             set_state(cls, state)
             _names_of[cls] = names

@@ -111,3 +111,22 @@ def test_an_executor_uses_the_sent_code_without_the_programs_module(
     assert _loaded(sent) == (1, "sent", "RED")
     monkeypatch.setattr(unpickling, "program_modules", frozenset({"__main__"}))
     assert _loaded(sent) == (1, "own", "RED")
+
+
+@pytest.mark.parametrize("name", ["__module__", "__doc__"])
+def test_an_executor_loads_a_subclass_whose_pickle_omits_a_permanent_attribute(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Base:
+        """Text."""
+
+    class Derived(Base):
+        """Text."""
+
+    inherited = getattr(Base, name)
+    setattr(Derived, name, inherited.encode().decode())
+    with_attribute = pickling.dumps(Derived(), 5, by_name=True)
+    setattr(Derived, name, inherited)
+    without = pickling.dumps(Derived(), 5, by_name=True)
+    monkeypatch.setattr(unpickling, "program_modules", frozenset())
+    assert [type(unpickling.load(each)) for each in (with_attribute, without)] == [Derived, Derived]
