@@ -174,7 +174,7 @@ test-cluster: $(VENV)/.installed-dev $(if $(QUICK),,$(if $(CONDA),$(KUBERNETES)/
 # $(call test-versions,ENVIRONMENT) installs the wheel, and runs the tests in a folder without the package's source.
 define test-versions
 	$(call pip,$(1),install --quiet --force-reinstall --no-deps --no-index $(WHEEL)/*.whl)
-	rm -rf $(1)/work && mkdir $(1)/work && cp -r tests benchmarks docs examples pyproject.toml $(1)/work
+	rm -rf $(1)/work && mkdir $(1)/work && cp -r tests benchmarks docs examples requirements pyproject.toml $(1)/work
 	$(1)/bin/python --version
 	cd $(1)/work && ../bin/python -m pytest $(PARALLEL) -n $(VERSION_JOBS) -W ignore::ResourceWarning $(or $(ARGS),-m "not slow and not nightly" $(VERSION_TESTS))
 endef
