@@ -2,21 +2,24 @@
 
 Whoever reads a value from the key-value store may not have the program's modules, so stored values contain
 the code. Between a program and its own functions, which have its modules, names are enough. They are faster,
-and work for modules with locks, connections and other objects that cannot be pickled.
+and work for modules with locks, connections and other objects that cannot be pickled. For the
+definitions of a script, see `code/definitions.py`.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import enum
 import functools
 import importlib
 import io
 import pickle
 import sys
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from operator import attrgetter, methodcaller
-from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final, NamedTuple
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
+from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
 import cloudpickle
@@ -31,6 +34,8 @@ References = Mapping[int, tuple[str, str]]
 """By id: the objects that are variables of the program's modules, each with its module and name."""
 _CACHED: Final = type(functools.cache(len))
 _GENERIC: Final[Any] = functools.singledispatch(len)
+_OF_MEMBERS: Final = frozenset(("_name_", "_value_", "_sort_order_", "_inverted_", "__objclass__"))
+"""The attributes that Python gives to the members of an enum."""
 _WRAPPED: Final = ("", ".__wrapped__", ".function", ".function.__wrapped__")
 """Where a decorated function is, below its own name."""
 
@@ -43,6 +48,33 @@ from_script: Final[WeakSet[FunctionType]] = WeakSet()
 """On an executor: the functions that were unpickled with `SCRIPT_MARK`, and their copies."""
 sent_classes: Final[WeakSet[type]] = WeakSet()
 """The classes that this process has pickled with their code."""
+named_classes: Final[WeakSet[type]] = WeakSet()
+"""The unpickled classes that their sender's module had under their names."""
+IS_LOCAL: Final = "is_local"
+"""A key in the spare argument of cloudpickle's class constructors: the class's name does not identify it."""
+ENUM_MEMBERS: Final = "members"
+"""A key in the part of a class's state that cloudpickle ignores: the attributes of each member of an enum."""
+CARRIER: Final = "ray_sched_definitions"
+"""The name of the function that has the definitions for a call's values: see `code/definitions.py`."""
+ITEMS_AFTER_MISS: Final = 20
+"""An `ItemPickler` skips this many values after one that it could not take. They are probably alike."""
+MAX_DEFINITIONS: Final = 1000
+
+
+class _Namer(Protocol):
+    """See `code/definitions.py`."""
+
+    def carries(self, definition: Any) -> bool: ...
+
+    def reduce(self, obj: Any, by_value: Callable[[Any], Any]) -> Any: ...
+
+
+namer: Final[ContextVar[_Namer | None]] = ContextVar("namer", default=None)
+"""While the values of a call are pickled: names the definitions that its function carries."""
+find_carried: Callable[[str], Any] | None = None
+"""Returns the definition that has a key. `code/definitions.py` provides this function."""
+on_class: Final[ContextVar[Callable[[type], None] | None]] = ContextVar("on_class", default=None)
+"""Gets each of the program's classes that is pickled."""
 
 executors_python: str | None = None
 """The executors' version of Python, if it differs from this one, and so their bytecode does too.
@@ -114,6 +146,13 @@ def call_before(function: Callable[[bytes], None], argument: bytes) -> bytes:
     return pickle.PROTO + b"\x04" + found.encode() + given + pickle.TUPLE1 + pickle.REDUCE + pickle.POP
 
 
+def with_number(number: int, pickled: bytes) -> bytes:
+    """Return a pickle that loads as `pickled` does, and differs for each number."""
+    if not number:
+        return pickled
+    return pickle.PROTO + b"\x04" + pickle.INT + b"%d\n" % number + pickle.POP + pickled
+
+
 def dumps_with_code(
     obj: Any, protocol: int, on_buffer: OnBuffer | None = None, *, keeps_files: bool = True
 ) -> bytes:
@@ -141,6 +180,7 @@ def dumps_by_name(
     file = file or io.BytesIO()
     pickler = _ByName(file, protocol, on_buffer)
     pickler.references, pickler.code, pickler.is_argument = references or {}, [], is_argument
+    pickler.namer = namer.get() if is_argument else None
     pickler.keeps_files = keeps_files
     pickler.dump(obj)
     return file.getvalue(), tuple(pickler.code) if pickler.needs_modules else ()
@@ -246,19 +286,19 @@ class _WithCode(Pickler):
         make, arguments, (attributes, state), *rest = reduced
         if isinstance(obj, type):
             sent_classes.add(obj)
-            if make.__name__ == cloudpickle_internals.MAKE_CLASS and obj.__qualname__ != obj.__name__:
-                arguments[3]["__qualname__"] = obj.__qualname__  # its module may have a class of this name
-            if make.__name__ == cloudpickle_internals.MAKE_CLASS and not obj.__dictoffset__:
-                # cloudpickle's copy would have a `__dict__`, so its objects would not load as this class.
-                arguments[3]["__slots__"] = vars(obj).get("__slots__", ())
-            return make, arguments, (self._imported(attributes), state), *rest
+            _note_class(obj)
+            attributes = self._imported(_attributes_of(obj, attributes))
+            if members := _member_attributes(obj):
+                state = {ENUM_MEMBERS: members}
+            return make, _constructor_arguments(obj, arguments), (attributes, state), *rest
         state = {
             **state,
             "__globals__": self._imported(state["__globals__"]),
             "__defaults__": obj.__defaults__ and tuple(map(self._stand_in, obj.__defaults__)),
             "__kwdefaults__": obj.__kwdefaults__ and self._imported(obj.__kwdefaults__),
         }
-        return make, arguments, (attributes, state), *rest
+        reduced = make, arguments, (attributes, state), *rest
+        return _named_in_script(obj, reduced) if obj.__qualname__ == CARRIER else reduced
 
     def _imported(self, variables: dict[str, Any]) -> dict[str, Any]:
         return {name: self._stand_in(value) for name, value in variables.items()}
@@ -273,6 +313,7 @@ class _ByName(_WithCode):
     references: References
     code: list[Any]
     is_argument: bool
+    namer: _Namer | None
 
     def reducer_override(self, obj: Any) -> Any:
         if executors_python and type(obj) is FunctionType and obj in made_by:
@@ -280,6 +321,8 @@ class _ByName(_WithCode):
             return make, (argument,)
         if obj is CloudburstReference:
             return NotImplemented
+        if self.namer and type(obj) is object:
+            return self.namer.reduce(obj, super().reducer_override) or NotImplemented
         name = getattr(obj, "__name__" if type(obj) is ModuleType else "__module__", None)
         if (
             name == cloudpickle_internals.MODULE and type(obj) is FunctionType
@@ -287,17 +330,27 @@ class _ByName(_WithCode):
             return NotImplemented
         if not isinstance(name, str) or not own_modules.is_own(name):
             return super().reducer_override(obj)
+        if not isinstance(obj, (type, FunctionType, ModuleType, _CACHED)) and not hasattr(
+            obj, "__qualname__"
+        ):
+            self.needs_modules |= name != "__main__"
+            return super().reducer_override(obj)
         home = home_of(obj)
-        if isinstance(obj, (type, FunctionType, ModuleType)) or (home and type(obj) is _CACHED):
-            self.code.append(obj)
+        if isinstance(obj, type):
+            _note_class(obj)
         if (
             self.is_argument
             and variables_for
-            and type(obj) is FunctionType
             and not home
+            and type(obj) is FunctionType
             and own_modules.tops()
         ):
             self.references = {**self.references, **variables_for((obj,))[1]}
+        if self.namer and not home and (reduced := self.namer.reduce(obj, super().reducer_override)):
+            return reduced
+        is_code = isinstance(obj, (type, FunctionType, ModuleType)) or (home and type(obj) is _CACHED)
+        if is_code and not (home and self.namer and self.namer.carries(obj)):
+            self.code.append(obj)
         if name == "__main__":
             reduced = super().reducer_override(obj)
             return _named_in_script(obj, reduced) if type(obj) is FunctionType else reduced
@@ -309,7 +362,7 @@ class _ByName(_WithCode):
         reduced = super().reducer_override(obj)
         module = sys.modules.get(name)
         if type(obj) is FunctionType and module and obj.__globals__ is vars(module):  # a closure or a lambda
-            return _within(module, reduced)
+            return with_globals(PickledCall(vars, module), reduced)
         return reduced
 
     def _stand_in(self, value: Any) -> Any:
@@ -317,6 +370,126 @@ class _ByName(_WithCode):
             return super()._stand_in(value)
         self.needs_modules = True
         return Variable(*self.references[id(value)])
+
+
+class ItemPickler(_ByName):
+    """Pickles many small values as `dumps(by_name=True)` does, and looks at each class only once.
+
+    Use it in one thread at a time, and only while the program's definitions stay the same.
+    """
+
+    def __init__(self, namer: _Namer, max_bytes: int, *, keeps_files: bool) -> None:
+        self._file = io.BytesIO()
+        super().__init__(self._file, 5, _refuse_if_large)
+        self.namer = namer
+        self.keeps_files = keeps_files
+        self.is_argument = True
+        self.references = {}
+        self.code = []
+        self._max_bytes = max_bytes
+        self._definitions: dict[int, tuple[Any, Any]] = {}
+        """By id: each class and function that is pickled by a name, with its reduce value."""
+        self._ordinary: set[type] = set()
+        """The classes whose objects need no reducer of this package."""
+        self._pause = 0
+        own_modules.find()
+
+    def dumps(self, obj: Any) -> bytes | None:
+        """Return an object's pickle; None if it is large, has unnamed code, or cannot be pickled."""
+        if self._pause:
+            self._pause -= 1
+            return None
+        try:
+            self.dump(obj)
+            if self._file.tell() <= self._max_bytes:
+                return self._file.getvalue()
+        except Exception:  # `dumps` reports it
+            pass
+        finally:
+            self.memo: Any = {}  # `clear_memo` would keep the size of the largest one
+            self.references, self.code = {}, []
+            self._file.seek(0)
+            self._file.truncate()
+        self._pause = ITEMS_AFTER_MISS
+        return None
+
+    def reducer_override(self, obj: Any) -> Any:
+        if (kind := type(obj)) in self._ordinary:
+            return NotImplemented
+        if (known := self._definitions.get(id(obj))) is not None:
+            return known[1]
+        reduced = super().reducer_override(obj)
+        if self.code:
+            raise ValueError("the function does not carry this code")
+        if isinstance(obj, (type, FunctionType)) or _is_builtin_function(obj):
+            is_named = reduced is NotImplemented or isinstance(reduced, str) or reduced[0] is _named
+            if is_named and len(self._definitions) < MAX_DEFINITIONS:
+                self._definitions[id(obj)] = obj, reduced
+        elif reduced is NotImplemented and not (kind is object or callable(obj) or _is_array(kind)):
+            self._ordinary.add(kind)
+        return reduced
+
+
+def _is_builtin_function(obj: Any) -> bool:
+    return type(obj) is BuiltinFunctionType and type(obj.__self__) is ModuleType
+
+
+def _is_array(kind: type) -> bool:
+    return issubclass(kind, arrays.classes())
+
+
+def _refuse_if_large(buffer: pickle.PickleBuffer) -> bool:
+    if buffer.raw().nbytes >= arrays.LARGE_BYTES:
+        raise ValueError("the array belongs into a file")
+    return True
+
+
+def _note_class(cls: type) -> None:
+    if (note := on_class.get()) is not None:
+        note(cls)
+
+
+def _constructor_arguments(cls: type, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Complete the arguments with which cloudpickle creates a class or an enum."""
+    *first, class_id, spare = arguments
+    if isinstance(cls, enum.EnumMeta):  # cloudpickle leaves out the aliases
+        first[3] = {name: member._value_ for name, member in _members_of(cls).items()}
+    else:
+        if cls.__qualname__ != cls.__name__:
+            first[3]["__qualname__"] = cls.__qualname__  # its module may have a class of this name
+        if not cls.__dictoffset__ and NamedTuple not in first[2]:  # that base sets them itself
+            # cloudpickle's copy would have a `__dict__`, so its objects would not load as this class.
+            first[3]["__slots__"] = vars(cls).get("__slots__", ())
+    if cls not in named_classes and find_in(sys.modules.get(cls.__module__), cls.__qualname__) is not cls:
+        spare = {IS_LOCAL: True}
+    return *first, class_id, spare
+
+
+def _members_of(cls: Any) -> Mapping[str, enum.Enum]:
+    return cls.__members__ if isinstance(cls, enum.EnumMeta) else {}
+
+
+def _attributes_of(cls: type, sent: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes of a class in their order.
+
+    `sent` are those that cloudpickle has chosen. It sorts them, and omits overrides with a base's value.
+    """
+
+    def is_override(name: str, value: Any) -> bool:
+        is_of_python = name[:1] == "_" == name[-1:]
+        return not is_of_python and any(vars(base).get(name, cls) is value for base in cls.__bases__)
+
+    own = {name: value for name, value in [*vars(cls).items()] if name in sent or is_override(name, value)}
+    members = _members_of(cls)
+    return {name: value for name, value in (own | sent).items() if name not in members}
+
+
+def _member_attributes(cls: type) -> dict[str, dict[str, Any]]:
+    """Return what the members of an enum have besides their names and values."""
+    return {
+        name: {key: value for key, value in vars(member).items() if key not in _OF_MEMBERS}
+        for name, member in _members_of(cls).items()
+    }
 
 
 def _named_in_script(function: FunctionType, reduced: Any) -> Any:
@@ -343,14 +516,22 @@ def find_in(module: ModuleType | None, path: str) -> Any:
         return None
 
 
+def reference_to(key: str) -> PickledCall:
+    """Return an object whose pickle loads as a definition that the call's function carries."""
+    return PickledCall(_named, "__main__", f"{CARRIER}.{key}")
+
+
 def _named(module: str, path: str) -> Any:
+    """Return the object at a path in a module. Pickles refer to this function by its name."""
+    if find_carried is not None and path.startswith(CARRIER):
+        return find_carried(path.partition(".")[2])
     return attrgetter(path)(importlib.import_module(module))
 
 
-def _within(module: ModuleType, reduced: Any) -> Any:
-    """Let a function that cloudpickle has taken apart use the variables of its module, and not copies."""
+def with_globals(variables: PickledCall, reduced: Any) -> Any:
+    """Let a function that cloudpickle has taken apart use these global variables, and not copies."""
     make, (code, _, *others), (attributes, state), *rest = reduced
-    return make, (code, PickledCall(vars, module), *others), (attributes, {**state, "__globals__": {}}), *rest
+    return make, (code, variables, *others), (attributes, {**state, "__globals__": {}}), *rest
 
 
 def other_python(what: str) -> OtherPythonError:

@@ -18,6 +18,7 @@ from ray_sched.client.dags import RemoteDag
 from ray_sched.client.functions import RemoteFunction, applying, plain, with_handler
 from ray_sched.client.future import Future
 from ray_sched.client.graphs import computing
+from ray_sched.client.item_calls import ItemCalls
 from ray_sched.client.jobs import Job
 from ray_sched.client.mapping import MapOptions, with_progress
 from ray_sched.client.mapping import Mapping as MappedCalls
@@ -47,17 +48,6 @@ R = TypeVar("R")
 
 _WITHOUT_OBJECTS: Final = frozenset((FunctionType, type, str, RemoteFunction, RemoteDag))
 """Callables of other types, such as methods and partial functions, are pickled with objects."""
-_SEQUENCES: Final = (list, tuple, range)
-_BRIEF: Final = 200
-"""If a map has at most this many items, its function is sent inside its calls."""
-
-
-def _pack_item(
-    objects: CallableObjects, call: Callable[..., Future[Any]], pack: Callable[[Sequence[Any]], R],
-    item: Sequence[Any],
-) -> R | Callable[[], Future[Any]]:  # fmt: skip
-    """Pack an item as `BlockMaker.pack` does, unless it shares an object with the callable."""
-    return partial(call, *item) if objects.are_in(item) else pack(item)
 
 
 class OwnGroup(Protocol):
@@ -239,18 +229,17 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         title, chunk_size = remote.title, min(int(chunksize or 0), MAX_ITEMS)
         if tracing.current() is not None:
             return iter([remote(*item) for item in zip(*iterables, strict=False)])
-        if is_fixed := isinstance(remote, RemoteFunction):
-            is_brief = any(type(each) in _SEQUENCES and not each[_BRIEF:] for each in iterables)  # type: ignore[index]
-            remote = remote.fixed(is_brief)
-            blocks = remote.block_maker(chunk_size)
-            if type(fn) not in _WITHOUT_OBJECTS:
-                objects = CallableObjects(fn)
-                remote = partial(self._call_item, fn, objects, remote)
-                blocks = blocks and blocks._replace(pack=partial(_pack_item, objects, remote, blocks.pack))
-        mapped = MappedCalls(
-            remote, iterables, blocks, is_fixed=is_fixed, chunk_size=chunk_size, errors=errors,
-            timeout_s=timeout, ahead=buffersize, title=title,
-        )  # fmt: skip
+        calls = None
+        if isinstance(remote, RemoteFunction):
+            has_objects = type(fn) not in _WITHOUT_OBJECTS
+            calls = ItemCalls(remote, iterables, chunk_size, CallableObjects(fn) if has_objects else None,
+                              partial(self._call_with_objects, fn))  # fmt: skip
+            remote, blocks = calls.call, calls.blocks
+        with contextlib.nullcontext() if calls is None else calls.starting():
+            mapped = MappedCalls(
+                remote, iterables, blocks, is_fixed=calls is not None, chunk_size=chunk_size, errors=errors,
+                timeout_s=timeout, ahead=buffersize, title=title,
+            )  # fmt: skip
         self.calls.channel.answers.maps[id(mapped)] = mapped
         if not mapped.is_sent:
             with self._maps_lock:
@@ -258,12 +247,10 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         results = mapped.results()
         return with_progress(results, iterables) if progress else results
 
-    def _call_item(
-        self, fn: Any, objects: CallableObjects, remote: Callable[..., Future[Any]], *item: Any
-    ) -> Future[Any]:
-        if objects.are_in(item):
-            remote, item = self._latest_functions.of(applying([fn])), (fn, *item)
-        return remote(*item)
+    def _call_with_objects(self, fn: Any, *item: Any) -> Future[Any]:
+        """Call a function that has an object in common with its arguments."""
+        future: Future[Any] = self._latest_functions.of(applying([fn]))(fn, *item)
+        return future
 
     @overload
     def cancel(self, id: str, *, force: bool = True, timeout_s: float | None = None) -> bool: ...

@@ -7,21 +7,23 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
-from types import FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar
+from types import FunctionType, MappingProxyType, MethodType
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast
 
+from ray_sched import pickling
 from ray_sched.client import tracing
 from ray_sched.client.calls.option_values import Handler
 from ray_sched.client.calls.pending_block import BlockMaker
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Changes, Options
-from ray_sched.client.request_builders import build_arguments, check_consistency
+from ray_sched.client.request_builders import build_arguments, check_consistency, is_one_short_list
 from ray_sched.client.session import Session
 from ray_sched.client.streams import Items, Stream
 from ray_sched.client.uploads.registration import Registration, qualified_name
-from ray_sched.client.values.arguments import ArgumentDependencies
+from ray_sched.client.values.arguments import ArgumentDependencies, PackedArguments
 from ray_sched.code.around import without_settings
-from ray_sched.code.captured import HasFunction, is_code, is_imported
+from ray_sched.code.captured import CONSTANTS, HasFunction, is_code, is_imported
+from ray_sched.code.definitions import Definitions, Namer, warn_of_own_copies
 from ray_sched.code.function_code import is_async, is_generator
 from ray_sched.errors import InvalidArgumentError, InvalidDagError, RaySchedError
 from ray_sched.pickling import by_value
@@ -153,6 +155,11 @@ def check_arguments(function: Any, args: Sequence[Any], keywords: Mapping[str, A
     return [*signature.parameters][len(args) : len(bound.args)]
 
 
+def _has_objects(args: Sequence[Any], keywords: Mapping[str, Any] | None) -> bool:
+    """Return False if arguments certainly have no definitions and no futures."""
+    return bool(keywords) or not (CONSTANTS.issuperset(map(type, args)) or is_one_short_list(*args))
+
+
 def with_handler(client: Any, options: Options) -> Options:
     """Return the options with a registered function as `on_failure`, or with none if no job can follow.
 
@@ -224,6 +231,8 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
     function: Callable[P, R]
     """The Python function, which runs in this process. It is None if only the function's name is known."""
+    _classes: Definitions = MappingProxyType({})
+    """`Registration.classes` of a `fixed` function."""
     _pickled_fingerprint = ""
     """A copy on an executor lacks the Python function, and must share idempotency keys with the original."""
 
@@ -240,6 +249,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         """`function` is the Python function, if it is known. `register` registers it under a `name`."""
         self._client = client
         self._name = name
+        self._registration = name if isinstance(name, Registration) else None
         self._body = b""
         self._consistency = consistency
         self._options = options
@@ -473,13 +483,21 @@ class RemoteFunction(HasFunction, Generic[P, R]):
     ) -> Future[R]:
         client = self._client
         in_position = self._in_position(args, keywords or {}) if keywords or items is not None else ()
+        registration, variant = self._registration, None
         try:
-            name, body = (self._name, self._body) if isinstance(self._name, str) else self._name.for_call()
+            if registration is None:
+                name, body = cast(str, self._name), self._body
+            elif registration.may_carry and _has_objects(args, keywords) and self.carries_definitions:
+                variant, packed = self._variant_for(args, keywords, response_key, in_position)
+            else:
+                name, body = registration.for_call()
         except RaySchedError as error:
             if isinstance(error, ValueError) or items:  # the caller's mistake, or a stream without a future
                 raise
             return client.failed(qualified_name(self.function), error)
-        return client.router.maker(name, self._options).call_function(
+        if variant is not None:
+            return variant.call_packed(packed, response_key, consistency, timeout_s, items)
+        future: Future[R] = client.router.maker(name, self._options).call_function(
             name,
             args,
             keywords,
@@ -492,25 +510,87 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             function=body,
             in_position=in_position,
         )
+        if registration and registration.classes:
+            future.classes, future.kind = registration.classes, self._options.executor
+        return future
 
-    def fixed(self, is_brief: bool) -> RemoteFunction[P, R]:
+    @property
+    def carries_definitions(self) -> bool:
+        """Internal: whether arguments only name the program's definitions. See `code/definitions.py`."""
+        options = self._options
+        may_outlive_program = options.detached or options.key is not None
+        is_private = self._registration is not None and self._registration.may_carry
+        can_load = self._client.peer.splits_code and not pickling.executors_python
+        return is_private and can_load and not may_outlive_program
+
+    def pack(
+        self, args: Sequence[Any], keywords: dict[str, Any] | None, namer: Namer, response_key: str = "",
+        in_position: Sequence[str] = (),
+    ) -> PackedArguments:  # fmt: skip
+        """Internal: pickle the arguments of a function that `carries_definitions`."""
+        return self._client.router.maker("", self._options).pack(
+            self.title, args, keywords, namer, options=self._options, has_result_key=bool(response_key),
+            in_position=in_position,
+        )  # fmt: skip
+
+    def _variant_for(
+        self, args: Sequence[Any], keywords: dict[str, Any] | None, response_key: str,
+        in_position: Sequence[str],
+    ) -> tuple[RemoteFunction[P, R], PackedArguments]:  # fmt: skip
+        """Pickle arguments. Return them with the `fixed` function that carries their definitions."""
+        packed = self.pack(args, keywords, Namer(), response_key, in_position)
+        try:
+            return self.fixed(True, packed.needs.definitions), packed
+        except InvalidArgumentError as error:
+            failure = error
+        # These two lines raise if the function or an argument is at fault.
+        alone = self.fixed(True)
+        packed = self.pack(args, keywords, Namer({}), response_key, in_position)
+        warn_of_own_copies(failure)
+        return alone, packed
+
+    def call_packed(
+        self, packed: PackedArguments, response_key: str = "", consistency: str | None = None,
+        timeout_s: float | None = None, items: Items | None = None,
+    ) -> Future[R]:  # fmt: skip
+        """Internal: call a `fixed` function that carries the definitions for these arguments."""
+        name = self.name
+        future: Future[R] = self._client.router.maker(name, self._options).call_function(
+            name,
+            (),
+            packed=packed,
+            options=self._options,
+            response_key=response_key,
+            consistency=consistency or self._consistency,
+            timeout_s=self._client.timeout_or_default(timeout_s),
+            register=self._register,
+            items=items,
+            function=self._body,
+        )
+        if self._classes:
+            future.classes, future.kind = self._classes, self._options.executor
+        return future
+
+    def fixed(self, is_brief: bool, definitions: Definitions | None = None) -> RemoteFunction[P, R]:
         """Return the function as it is now, whatever the program changes later. For `Client.map`.
 
-        With `is_brief`, the function gets so few calls that it is sent inside them. Raises as `name` does.
+        With `is_brief`, the function gets so few calls that it is sent inside them. It carries the
+        `definitions`. Raises as `name` does.
         """
         if (remote := self.of_client()) is not self:
-            return remote.fixed(is_brief)
+            return remote.fixed(is_brief, definitions)
         if isinstance(self._name, str):
             return self
-        name, body = self._name.for_call() if is_brief else (self._name.register(), b"")
+        registration = self._name.carrying(definitions or {})
+        name, body = registration.for_call() if is_brief else (registration.register(), b"")
         options = self._for_call(self._options)
         fixed: RemoteFunction[P, R] = RemoteFunction(self._client, name, self._consistency, options=options)
-        fixed._body, fixed._register = body, self._register
+        fixed._body, fixed._register, fixed._classes = body, registration.register, registration.classes
         return fixed
 
     def call_many(self, items: Sequence[Sequence[Any]]) -> list[Future[R]] | None:
         """Call a `fixed` function once for each item: see `Calls.call_many`."""
-        return self._client.router.maker(self.name, self._options).call_many(
+        futures = self._client.router.maker(self.name, self._options).call_many(
             self.name,
             items,
             options=self._options,
@@ -519,6 +599,9 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             register=self._register,
             function=self._body,
         )
+        for future in futures if futures and self._classes else ():
+            future.classes, future.kind = self._classes, self._options.executor
+        return futures
 
     def block_maker(self, chunk_size: int) -> BlockMaker | None:
         """Internal: return the `BlockMaker` of a `fixed` function. See `Calls.block_maker`."""

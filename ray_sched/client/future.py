@@ -8,7 +8,8 @@ import contextlib
 import itertools
 import os
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 from ray_sched.blobs.shared_files import Content
@@ -34,7 +35,8 @@ from ray_sched.runtime import nesting, placeholders
 from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.runtime.current_call import Progress
 from ray_sched.runtime.remote_errors import error_of
-from ray_sched.serialization.values import as_error, dumps, from_content, from_value
+from ray_sched.serialization.small_values import loads_result
+from ray_sched.serialization.values import as_error, dumps, from_content
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import parse
 
@@ -102,6 +104,10 @@ class Future(CompactFuture[R], Generic[R]):
     """Internal: True if the future gets its result from the scheduler, although the call has a result key."""
     argument_bytes = 0
     """The size of the call's arguments, unless they are only numbers and short texts."""
+    classes: Mapping[str, type] = MappingProxyType({})
+    """Internal: the program's classes that the result may contain: see `code/definitions.py`."""
+    kind: str | None = None
+    """Internal: set with `classes`. The kind of executor that can load them."""
 
     def __init__(
         self,
@@ -360,12 +366,12 @@ class Future(CompactFuture[R], Generic[R]):
                 if isinstance(received, (SetLattice, OrderedSetLattice)):
                     return object_in(received), None
                 received = payload_of(received)
-            value = parse(cb.Value, received)
-            result = from_value(value)
+            result = loads_result(received)
         except BadMessageError as error:
             return None, BadMessageError(f"the result of {self.what} cannot be read: {error}")
-        refusal = as_error(result) if type(result) is tuple else None
-        return (result, None) if refusal is None else (None, error_of(value, refusal, self.what, self.why))
+        if type(result) is not tuple or (refusal := as_error(result)) is None:
+            return result, None
+        return None, error_of(parse(cb.Value, received), refusal, self.what, self.why)
 
 
 def stop_running(futures: Sequence[Future[Any]]) -> None:

@@ -30,6 +30,7 @@ from ray_sched.client.calls.map_parts import Item, MapParts
 from ray_sched.client.calls.pending_block import BlockMaker, PendingBlock
 from ray_sched.client.future import Future, stop_running
 from ray_sched.client.progress_bar import progress_bar
+from ray_sched.client.values.repeated_objects import are_passive
 from ray_sched.code.captured import CONSTANTS
 from ray_sched.errors import BadMessageError, InvalidArgumentError, NotRunningError, RaySchedError
 from ray_sched.runtime import nesting, program_warnings
@@ -133,6 +134,8 @@ class Mapping:
         self._is_constant = constants is not None
         self._items: Iterator[Item] = zip(*(constants or iterables), strict=False)
         has_collection = any(isinstance(each, Collection) and type(each) is not range for each in iterables)
+        if are_passive(iterables):
+            self._made.send_only_full_blocks()
         try:
             self._begin(sends_all=ahead is None and has_collection)
         except KeyboardInterrupt:

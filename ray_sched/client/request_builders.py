@@ -116,12 +116,12 @@ def small_arguments(args: Sequence[Any], allows_list: bool = False) -> bytes | N
     values = b""
     for argument in args:
         if (value := dumps_small(argument)) is None:
-            return delimited(_VALUES, dumps(argument)) if allows_list and _is_one_short_list(*args) else None
+            return delimited(_VALUES, dumps(argument)) if allows_list and is_one_short_list(*args) else None
         values += delimited(_VALUES, value)
     return values
 
 
-def _is_one_short_list(first: Any, *others: Any) -> bool:
+def is_one_short_list(first: Any, *others: Any) -> bool:
     return not others and type(first) is list and len(first) <= 100 and NUMBERS.issuperset(map(type, first))
 
 

@@ -28,6 +28,7 @@ from ray_sched.client.future import Future
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import at_exit, cancel_at_exit
 from ray_sched.client.unused import when_unused
+from ray_sched.code.definitions import Definitions, add_to_call
 from ray_sched.core.calls.destination import NO_COPY, SHARED_VALUES
 from ray_sched.core.catalog.registry import EXPIRES_S
 from ray_sched.errors import KeyMissingError, RaySchedError
@@ -46,8 +47,11 @@ class Shared(Generic[T]):
 
     def __init__(self, key: str) -> None:
         self.key = key
+        self.classes: Definitions = {}
+        """Internal: the program's classes that the value contains."""
 
     def __reduce__(self) -> tuple[Any, ...]:
+        add_to_call(self.classes)
         return _value_of, (self.key,)
 
     def __deepcopy__(self, memo: Any = None) -> Shared[T]:

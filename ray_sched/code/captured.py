@@ -42,6 +42,8 @@ log = logging.getLogger(__name__)
 
 MISSING: Final = object()
 CACHED: Final[Any] = type(cache(len))
+SMALL_ITEMS: Final = 4000
+SMALL_BYTES: Final = 1 << 16
 LARGE_ITEMS: Final = 100_000
 LARGE_PICKLE_BYTES: Final = 500_000
 BUFFER_SPEEDUP: Final = 40
@@ -120,6 +122,14 @@ class Captured:
         """The objects that can change in place; None unless all of them are plain data."""
         self.large: list[Any] = []
         """The objects that can change in place, and take long to pickle."""
+        self.small: list[Any] = []
+        """The objects that can change in place, and are small enough to be checked before each call."""
+        self.not_small: list[Any] = []
+        """All other objects that can change in place."""
+        self.classes: list[type] = []
+        """The program's classes. The result of a call may contain their objects."""
+        self.assigned: dict[tuple[int, str], Any] = {}
+        """The values of global variables and class attributes, by the id of their owner and their name."""
         self.largest_buffer_bytes = 0
         """The size of the largest array, which may be inside a data frame or any other object."""
         self.may_keep_state = False
@@ -149,14 +159,15 @@ class Captured:
 
     def count_checks(self, counts: Counter[str]) -> None:
         """Count a check of each large object for changes, and log one hint if it is checked often."""
-        for value in self.large:
-            names = [Place.parse(place).name for place, each in self.values if each is value]
-            what = (
-                f"the variable {names[0].removeprefix('cell ')!r}" if names else f"a {type(value).__name__}"
-            )
+        for what in map(self.describe, self.large):
             counts[what] += 1
             if counts[what] == CHECKS_BEFORE_HINT:
                 log.warning(SLOW_CHECKS, what)
+
+    def describe(self, value: Any) -> str:
+        """Return how a message names one of the objects."""
+        names = [Place.parse(place).name for place, each in self.values if each is value]
+        return f"the variable {names[0].removeprefix('cell ')!r}" if names else f"a {type(value).__name__}"
 
     def _follow(self, look_up: Callable[[], Any]) -> None:
         """Watch a lookup: `is_same` becomes False when `look_up()` returns a different object than now."""
@@ -197,12 +208,16 @@ class Captured:
         self.is_constant, self.may_keep_state = False, True
         items_before = len(self.data or ())
         if self.data is not None and self.data.add(value):
-            is_large = len(self.data) - items_before >= LARGE_ITEMS
+            items = len(self.data) - items_before
+            is_small, is_large = items <= SMALL_ITEMS, items >= LARGE_ITEMS
         else:
             self.data = None
             self._walker = self._walker or _Walker(self._left)
-            is_large = self._walker.walk(value) >= LARGE_PICKLE_BYTES
+            pickle_bytes, buffer_bytes = self._walker.walk(value), sum(self._walker.buffer_sizes)
+            is_small = pickle_bytes + buffer_bytes <= SMALL_BYTES
+            is_large = pickle_bytes + buffer_bytes // BUFFER_SPEEDUP >= LARGE_PICKLE_BYTES
             self.largest_buffer_bytes = max([self.largest_buffer_bytes, *self._walker.buffer_sizes])
+        (self.small if is_small else self.not_small).append(value)
         if is_large:
             self.large.append(value)
 
@@ -244,6 +259,8 @@ class Captured:
         if issubclass(type(pickling.find_in(sys.modules.get(cls.__module__), cls.__qualname__)), type):
             self._define((cls.__module__, cls.__qualname__), cls)  # even if a reload has replaced it
         self._left += *cls.__bases__, type(cls)
+        if is_own(str(cls.__module__)):
+            self.classes.append(cls)
         if owner and caches_of(cls):
             self.cached.append(cls)
         self._watch(members, members)
@@ -257,6 +274,7 @@ class Captured:
                     continue
             elif is_code(member) or is_setting(cls, name, member):
                 self._found(str(place), member, _WHOLE)
+                self.assigned[id(cls), name] = member
             else:
                 continue
             # Decorators such as `dataclass` generate special methods, and do so again on executors.
@@ -311,6 +329,7 @@ class Captured:
             self._follow(partial(variables.get, name, MISSING))
             if value is not MISSING:
                 self._found(str(place), value, ())
+                self.assigned[id(variables), name] = value
             if is_own(place.module) and _is_module(variables):
                 if value is not MISSING:
                     self.variables[place] = value
@@ -340,12 +359,12 @@ class _Walker(Pickler):
         self._found = found
 
     def walk(self, value: Any) -> int:
-        """Walk through an object, and return the cost of checking it, in bytes of a pickle."""
+        """Walk through an object, and return the size of its pickle without its arrays."""
         self.buffer_sizes.clear()
         self._file.size = 0
         with suppress(Exception):  # sending the value reports the error
             self.dump(value)
-        return self._file.size + sum(self.buffer_sizes) // BUFFER_SPEEDUP
+        return self._file.size
 
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)

@@ -19,6 +19,7 @@ from ray_sched.code import process_objects, sources, variables
 from ray_sched.code.annotations import names_in
 from ray_sched.code.captured import CACHED, Captured
 from ray_sched.code.changed_code import with_changed_code
+from ray_sched.code.contents import count_assignments
 from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
@@ -105,6 +106,7 @@ def _pickled(body: Any, name: str, captured: Captured, large: list[Piece] | None
     sent = variables.pickle_variables(captured, large)
     references = variables.references_of(captured, sent)
     code, named = pickling.dumps_by_name(body, 5 if on_buffer else PROTOCOL, on_buffer, file, references)
+    code = pickling.with_number(sum(count_assignments(captured).values()), code)
     if named or sent or large:
         value = cb.Value(named=code, variables=[cb.Variable(name=key, value=sent[key]) for key in sent])
         value.data_bytes = sum(len(piece.content) for piece in large or ())

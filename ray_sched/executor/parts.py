@@ -227,14 +227,15 @@ class Components:
         )
         self._code = code = StoredCode(config, self.cache.function, self.blobs.open)
         others = {tcp(host, STATUS): host for host in config.scheduler_ips if host != config.address}
-        self._home = nesting.Home(
-            config.address, ip, config.kvs.routing_ports, keys, self.objects.read, code.open, others
-        )
-        if not is_local:
-            nesting.home = self._home
         folder = runtime_folder(config.executor.runtime_dir) / "programs"
         self.programs = LoadedPrograms(folder, self._stored_program) if owns_process else None
         self.functions = Functions(code.read, self.library, self.programs, CloudburstLibrary(self.library))
+        self._home = nesting.Home(
+            config.address, ip, config.kvs.routing_ports, keys, self.objects.read, code.open, others,
+            self.functions.code_of,
+        )  # fmt: skip
+        if not is_local:
+            nesting.home = self._home
         self.notices = ProgramNotices(self.reports, self.programs, self.functions)
         self.prints.source_at = self.functions.source_at
         self.functions.on_stateless = self.reports.set_stateless

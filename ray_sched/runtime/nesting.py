@@ -26,6 +26,7 @@ from ray_sched.wire.curve import Keys
 if TYPE_CHECKING:
     from ray_sched.blobs.reader import Ref
     from ray_sched.blobs.shared_files import Content
+    from ray_sched.serialization.unpickling import SentCode
 
 T = TypeVar("T")
 
@@ -46,6 +47,8 @@ class Home(NamedTuple):
     """Returns a large value. Raises OSError."""
     others: Mapping[str, str] = MappingProxyType({})
     """The other schedulers that use this executor: their hosts, by the addresses of their sessions."""
+    code_of: Callable[[str], SentCode | None] | None = None
+    """Returns the classes and functions that were pickled with a loaded private function."""
 
 
 home: Home | None = None

@@ -3,7 +3,8 @@
 cloudpickle makes a new class for such an object if another process sent it, and otherwise writes the sent
 attributes into the program's class. So an object that a program stored the day before would come back as one
 of another class, and `isinstance` and `except` would fail. Here the program's own class is used, as it is.
-So is a function of the program's script, if it has the same code.
+So is a function of the program's script, if it has the same code. On an executor, a future or a stored
+value does not change the classes of the running function either.
 
 Bytecode of another version of Python would end this process. So functions with such code raise an error when
 they are called.
@@ -12,13 +13,14 @@ they are called.
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib
 import io
 import pickle
 import re
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from types import CodeType, FunctionType, ModuleType, resolve_bases
 from typing import Any, Final, NamedTuple
@@ -66,9 +68,28 @@ class SentCode:
     of_script: dict[str, Any] = field(default_factory=dict)
     """The functions and classes of the program's script, by their qualified names."""
 
+    @functools.cached_property
+    def carried(self) -> Mapping[str, Any]:
+        """The definitions that a function carries for its values, by key: see `code/definitions.py`."""
+        return getattr(self.of_script.get(pickling.CARRIER), "__dict__", {})
+
+    @functools.cached_property
+    def keys(self) -> Mapping[int, str]:
+        """The keys of the `carried` definitions, by their ids."""
+        return {id(definition): key for key, definition in self.carried.items()}
+
+
+def _no_call() -> None:
+    return None
+
+
+code_of_call: Callable[[], SentCode | None] = _no_call
+"""Returns what was pickled with the running function, if that is private. See `code/definitions.py`."""
+
 
 class _Thread(threading.local):
     recorded: SentCode | None = None
+    loads_earlier_value = False
 
 
 _thread: Final = _Thread()
@@ -85,6 +106,16 @@ def recording() -> Iterator[SentCode]:
         _thread.recorded = before
 
 
+@contextlib.contextmanager
+def earlier_value() -> Iterator[None]:
+    """Unpickle a value that was pickled before the running call. It leaves the function's classes alone."""
+    before, _thread.loads_earlier_value = _thread.loads_earlier_value, True
+    try:
+        yield
+    finally:
+        _thread.loads_earlier_value = before
+
+
 def restore(classes: SentClasses) -> None:
     """Give classes the attributes with which they were recorded.
 
@@ -98,9 +129,17 @@ def restore(classes: SentClasses) -> None:
             _names_of[cls] = names
 
 
+def _set_unless_of_call(classes: SentClasses) -> None:
+    """Set the attributes of a value's classes: see `earlier_value`."""
+    if _thread.loads_earlier_value and (code := code_of_call()) is not None:
+        of_call = {id(each.cls) for each in code.classes}
+        classes = [each for each in classes if id(each.cls) not in of_call]
+    restore(classes)
+
+
 def replay(code: SentCode) -> None:
     """Repeat the side effects of a recorded unpickling, for an object that is used again."""
-    restore(code.classes)
+    _set_unless_of_call(code.classes)
     if _thread.recorded is not None:
         _thread.recorded.classes += code.classes
     for path, obj in code.of_script.items():
@@ -136,11 +175,19 @@ def _refuse(*args: Any, **keywords: Any) -> None:
     raise pickling.other_python("a function created on an executor cannot run here")
 
 
+def _with_members(set_state: Callable[[type, Any], type], cls: Any, state: Any) -> type:
+    """Set the attributes of a class, and those of its members if it is an enum."""
+    for name, attributes in state[1].get(pickling.ENUM_MEMBERS, {}).items():
+        vars(cls[name]).update(attributes)
+    return set_state(cls, state)
+
+
 def _set_state(set_state: Callable[[type, Any], type], cls: type, state: Any) -> type:
+    set_state = functools.partial(_with_members, set_state)
     if program_modules is None:
         return set_state(cls, state)
     sent = _ClassState(cls, state, set_state, [*state[0]])
-    restore([sent])
+    _set_unless_of_call([sent])
     if _thread.recorded is not None:
         _thread.recorded.classes.append(sent)
     return cls
@@ -224,13 +271,16 @@ class _Unpickler(pickle.Unpickler):
         `parents` are its bases, and its metaclass if the pickle has that.
         """
         # A class may be inside another one, as `Order.DoesNotExist` is.
-        own = pickling.find_in(module_of(module), name)
+        is_named = not (args[-1] or {}).get(pickling.IS_LOCAL)
+        own = pickling.find_in(module_of(module), name) if is_named else None
         if not isinstance(own, type) or (own.__module__, own.__qualname__) != (module, name):
             made = make(*args)
             if program_modules is not None and not _has_parents(made, parents):
                 internals.switch_class(made, lambda other: _has_parents(other, parents))
                 made = make(*args)
-            if module == "__main__":
+            if is_named and made not in pickling.sent_classes:
+                pickling.named_classes.add(made)
+            if is_named and module == "__main__":
                 _on_made(name, made)
             if program_modules is None and made in pickling.sent_classes:  # such as a class inside a function
                 self._own.add(made)

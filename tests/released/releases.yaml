@@ -25,12 +25,16 @@
       - tests/programs/test_kernel.py::test_a_second_start_names_a_forgotten_group
     a requirements file may list the app's own folder:
       - "tests/apps/test_requirements.py::test_lines_that_cannot_work_on_another_machine_are_refused[-e .-line 2: a relative path]"
+    the large variables of an argument's code are now sent, so the results are right without a warning: &sent
+      - tests/programs/test_joblib.py::test_a_change_in_a_large_variable_that_is_not_sent_gives_a_warning
 
 0.5.0:
   commit: "24623c79"
   moved: *references
   internal:
     it reads the source tree: *source-tree
+  corrected:
+    the large variables of an argument's code are now sent, so the results are right without a warning: *sent
 
 0.4.0:
   commit: 451e09fa

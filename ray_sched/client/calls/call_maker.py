@@ -25,9 +25,11 @@ from ray_sched.client.request_builders import (
 )
 from ray_sched.client.streams import Items
 from ray_sched.client.values.argument_files import ArgumentFiles, call_type
-from ray_sched.client.values.arguments import ArgumentDependencies, Bodies, Given
+from ray_sched.client.values.arguments import ArgumentDependencies, Bodies, Given, PackedArguments
+from ray_sched.code.definitions import Namer
 from ray_sched.core.calls.option_rules import may_share_block
 from ray_sched.core.calls.programs import detached
+from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.values.references import may_refer
 from ray_sched.runtime import nesting, spans
 from ray_sched.runtime.remote_errors import title
@@ -81,11 +83,12 @@ class CallMaker:
         function: bytes = b"",
         in_position: Sequence[str] = (),
         enqueues: bool = False,
+        packed: PackedArguments | None = None,
     ) -> Future[Any]:
         """Call a function, whose body may be in `function`. For `register` and `items` see `PendingCall`, for
         `in_position` see `build_arguments`, and for `enqueues` see `_enqueue`.
 
-        Raises BadMessageError, NotRunningError.
+        `packed` comes from `pack`, and replaces the arguments. Raises BadMessageError, NotRunningError.
         """
         future = self._future(_function_named(name), response_key, options)
         header = self._headers.of(name, False, options, consistency, function)
@@ -93,6 +96,9 @@ class CallMaker:
         if response_key:
             call.change_header(result_key=response_key)
             future.has_own_result = self._sends_own_result(consistency)
+        if packed is not None:
+            call.dependencies = packed.needs
+            return self._submitter.submit(call, packed.given, options, items)
         if keywords and len(in_position) < len(keywords):
             self._peer.require(Feature.KEYWORDS, future.what)
         # An idempotency key needs the hashes of the arguments, and so a message object.
@@ -106,6 +112,22 @@ class CallMaker:
         if enqueues:
             return self._enqueue(call, given, options)
         return self._submitter.submit(call, given, options, items)
+
+    def pack(
+        self, title: str, args: Sequence[Any], keywords: Mapping[str, Any] | None, namer: Namer, *,
+        options: Options, has_result_key: bool = False, in_position: Sequence[str] = (),
+    ) -> PackedArguments:  # fmt: skip
+        """Pickle the arguments of a private function before its variant is chosen. Raises BadMessageError."""
+        needs, shares = ArgumentDependencies(), self._files.may_use_files(options, has_result_key)
+        name = title + GENERATED_MARK
+        with namer.active():
+            given = build_arguments(_function_named(name), name, args, keywords, needs, shares, in_position)
+        for future in needs.futures.values():
+            # Another kind of executor may lack the packages of these classes, and need none of them.
+            for cls in future.classes.values() if future.kind == options.executor else ():
+                namer.carries(cls)
+        needs.definitions = namer.found
+        return PackedArguments(given, needs)
 
     def call_many(
         self, name: str, items: Sequence[Sequence[Any]], *, options: Options, consistency: str,
@@ -156,9 +178,12 @@ class CallMaker:
         def new_future(id: str) -> Future[Any]:
             return Future(what, id, None, *self._links)
 
-        def pack(item: Sequence[Any]) -> bytes | Callable[[], Future[Any]]:
-            needs = ArgumentDependencies()
-            given = build_arguments(what, name, item, None, needs, self._files.may_use_files(options, False))
+        def pack(item: Sequence[Any] | PackedArguments) -> bytes | Callable[[], Future[Any]]:
+            if isinstance(item, PackedArguments):
+                given, needs = item
+            else:
+                needs, shares = ArgumentDependencies(), self._files.may_use_files(options, False)
+                given = build_arguments(what, name, item, None, needs, shares)
             if not (needs.futures or needs.files) and given.ByteSize() <= MAX_ITEM_BYTES:
                 arguments = given.SerializeToString()
                 if not may_refer(arguments):

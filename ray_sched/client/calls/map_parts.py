@@ -113,9 +113,13 @@ class MapParts:
             self.flush()
             self._add_call(item, future)
 
+    def send_only_full_blocks(self) -> None:
+        """Start no timer for the open block, because further items follow at once. The caller flushes."""
+        self._has_timer = True
+
     def add_constants(self, items: list[Item]) -> Future[Any] | None:
         """Make the calls for items that cannot change, and return the last future."""
-        self._has_timer = True  # none is needed
+        self.send_only_full_blocks()
         self.in_flight = added = deque[Part](maxlen=1)
         small = []
         if self._blocks is not None:

@@ -29,6 +29,7 @@ from ray_sched.client.graphs.tasks import KeptPart, PickledTask, TaskPickler
 from ray_sched.client.options import DEFAULTS, Where, options_in
 from ray_sched.client.session import Session
 from ray_sched.client.uploads.registration import Registration
+from ray_sched.code.captured import Captured
 from ray_sched.errors import InvalidArgumentError, OtherPythonError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import add_note
@@ -245,7 +246,8 @@ class _GraphCalls:
                 name = "task"
         identity = name, task.appends, *map(id, task.code)
         if (function := self._functions.get(identity)) is None:
-            registration = Registration(self._client, task.runner(name), None, plain)
+            runner = task.runner(name)
+            registration = Registration(self._client, runner, None, plain, Captured(runner))
             options = self._options_to_append if task.appends else self._options
             function = RemoteFunction(self._client, registration, options=options)
             self._functions[identity] = function

@@ -16,6 +16,7 @@ from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, not_registered
 from ray_sched.client.uploads.registration import Registration, qualified_name
 from ray_sched.code.around import Around, with_around
+from ray_sched.code.captured import Captured
 from ray_sched.code.function_code import is_async
 from ray_sched.code.served import Served, with_settings
 from ray_sched.core.catalog.registry import is_private
@@ -230,7 +231,7 @@ class FunctionMaker(Session):
         return RemoteFunction(self, registration, consistency, options=of_calls)
 
     def _submit_with(self, options: Options, function: Callable[..., Any], *args: Any) -> Future[Any]:
-        registration = Registration(self, function, None, plain, kind=options.executor or "")
+        registration = Registration(self, function, None, plain, Captured(function), options.executor or "")
         remote: RemoteFunction[..., Any] = RemoteFunction(self, registration, options=options)
         return remote(*args)
 

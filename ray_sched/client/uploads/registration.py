@@ -4,6 +4,8 @@
 - after an hour, because functions without a public name expire,
 - if the group was started anew, and does not know it any more.
 
+A function has a *variant* for each set of definitions that its arguments name: see `code/definitions.py`.
+
 A small function without a public name is sent in its first calls instead: many are called only once.
 """
 
@@ -22,14 +24,18 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any, Final
 
+from ray_sched import pickling
 from ray_sched.client.peers.peer import Feature
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.client.uploads.fingerprints import fingerprint_of
 from ray_sched.code import sources
 from ray_sched.code.captured import Captured, is_code
+from ray_sched.code.contents import Contents
+from ray_sched.code.definitions import Definitions, carrier_of, key_of
 from ray_sched.code.function_code import build_function, check_callable
 from ray_sched.code.large_variables import Piece
 from ray_sched.code.served import Served
+from ray_sched.code.variables import LargeObjects
 from ray_sched.core.catalog.function_settings import NO_SETTINGS, private_name
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.runtime import nesting
@@ -44,6 +50,9 @@ CALLS_WITH_BODY: Final = 10
 MAX_LATEST: Final = 1000
 MAX_LATEST_BYTES: Final = 1 << 28
 """The limit for the data that the kept functions refer to. The latest function is always kept."""
+MAX_VARIANTS: Final = 64
+MAX_VARIANT_BYTES: Final = 1 << 26
+"""The limit for the variants of one function. The latest one is always kept."""
 
 
 class Snapshot:
@@ -55,11 +64,24 @@ class Snapshot:
         """`captured` is what the function refers to. A caller that passes it must check it for changes."""
         self._version = client.environment.version
         self._program = self._version()
-        self._is_checked = captured is not None
         self.captured = captured or Captured(function)
+        self._is_same: Callable[[], bool] | None = None
+        if captured is None:
+            self.watch()
+            for value in self.captured.not_small:
+                _hint_once(self.captured.describe(value))
+
+    def watch(self, large: list[Any] | None = None) -> None:
+        """Let `is_current` notice assignments, and changes inside small objects and the `large` ones."""
+        checks = [self.captured.is_same]
+        if self.captured.small:
+            checks.append(Contents(self.captured.small).is_same)
+        if large:
+            checks.append(LargeObjects(large, self.captured).is_same)
+        self._is_same = checks[0] if len(checks) == 1 else lambda: all(check() for check in checks)
 
     def is_current(self) -> bool:
-        return (self._is_checked or self.captured.is_same()) and self._program == self._version()
+        return (self._is_same is None or self._is_same()) and self._program == self._version()
 
     @functools.cached_property
     def fingerprint(self) -> str:
@@ -101,6 +123,7 @@ class Registration:
         self._kind = kind
         self._is_lasting = is_lasting
         self._captured = captured
+        self._is_for_submit = captured is not None
         self._name = ""
         self._recursive_name = ""
         """The name of a function that refers to itself. Its code contains the name, so that has no hash."""
@@ -116,6 +139,28 @@ class Registration:
         """`Renewals.number` when it was registered."""
         self._is_pickling = False
         self._lock = threading.RLock()
+        self.classes: Definitions = {}
+        """The program's classes that the function refers to."""
+        self.may_carry = public_name is None and not is_lasting and not isinstance(function, Served)
+        """Whether the function has variants. These would split batches, and repeat a `setup`."""
+        self._variants: dict[frozenset[str], _Variant] = {}
+
+    def carrying(self, definitions: Definitions) -> Registration:
+        """Return the variant of this function that carries these definitions."""
+        if not definitions:
+            return self
+        if (variant := self._variants.get(keys := frozenset(definitions))) is None:
+            variant = _Variant(self, definitions)
+            kept = [*self._variants.copy().items()][1 - MAX_VARIANTS :]
+            is_too_large = sum(each.size for _, each in kept) > MAX_VARIANT_BYTES
+            self._variants = {keys: variant} if is_too_large else dict([*kept, (keys, variant)])
+        return variant
+
+    @property
+    def size(self) -> int:
+        """The bytes of the latest version."""
+        message = self._message
+        return sum(len(piece.content) for piece in self._large) + (message.ByteSize() if message else 0)
 
     def for_call(self) -> tuple[str, bytes]:
         """Return the function's name, and its body unless it is registered. Raises as `register` does."""
@@ -184,8 +229,11 @@ class Registration:
     def _is_current(self) -> bool:
         return self._snapshot is not None and self._snapshot.is_current()
 
+    def _take_snapshot(self) -> Snapshot:
+        return Snapshot(self._client, self.function, self._captured)
+
     def _build(self, title: str) -> cb.Function:
-        snapshot = Snapshot(self._client, self.function, self._captured)
+        snapshot = self._take_snapshot()
         is_private = self._public_name is None
         is_brief = is_private and not self._is_lasting
         may_split = is_brief and self._client.peer.splits_code
@@ -216,6 +264,7 @@ class Registration:
         if is_private:
             message.name = self._recursive_name or self._generated(title, hashlib.sha256(body).hexdigest())
         self._snapshot, self._captured = snapshot, None
+        self.classes = {key_of(cls): cls for cls in snapshot.captured.classes}
         return message
 
     def _generated(self, title: str, digest: str) -> str:
@@ -223,6 +272,42 @@ class Registration:
         if self._settings == NO_SETTINGS:
             return name
         return private_name(name, self._settings._replace(program=self._client.calls.program))
+
+
+class _Variant(Registration):
+    """A function together with the definitions that the values of a call name."""
+
+    def __init__(self, base: Registration, definitions: Definitions) -> None:
+        carrier, wrap = carrier_of(definitions), base._wrap
+
+        def with_carrier(function: Callable[..., Any]) -> Callable[..., Any]:
+            wrapper = wrap(function)
+            setattr(wrapper, pickling.CARRIER, carrier)
+            return wrapper
+
+        super().__init__(base._client, base.function, None, with_carrier, kind=base._kind)
+        self._carrier = carrier
+        self._is_for_submit = base._is_for_submit
+        known = base._captured or (base._snapshot or base._take_snapshot()).captured
+        self._checked_by_base = {*map(id, known.not_small)}
+
+    def _take_snapshot(self) -> Snapshot:
+        captured = Captured(self.function, self._carrier)
+        snapshot = Snapshot(self._client, self.function, captured)
+        large = [each for each in captured.not_small if id(each) not in self._checked_by_base]
+        snapshot.watch(large)
+        for value in () if self._is_for_submit else large:
+            _hint_once(captured.describe(value))
+        return snapshot
+
+
+@functools.cache
+def _hint_once(what: str) -> None:
+    log.warning(
+        "A remote function refers to %s. Because of its size, it is not checked before each call. Assign a "
+        "new object instead of modifying this one, or calls may miss the change.",
+        what,
+    )
 
 
 @functools.cache

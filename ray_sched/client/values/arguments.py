@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Literal
+from types import MappingProxyType
+from typing import Any, Final, Literal, NamedTuple
 
 from ray_sched.blobs import own_files, shared_files
 from ray_sched.blobs.own_files import OwnFile, Sharing
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
 from ray_sched.client.values.aliases import aliases_in
+from ray_sched.code.definitions import Definitions, add_to_call
 from ray_sched.core.calls.call import Header, header_of
 from ray_sched.errors import InvalidArgumentError, OtherPythonError
 from ray_sched.reference import CloudburstReference
@@ -47,6 +49,8 @@ class ArgumentDependencies:
     """The calls whose results the scheduler adds to the arguments. `inputs.py` sets it before each send."""
     functions: Sequence[str] = ()
     """The functions of a DAG that get arguments, in their order."""
+    definitions: Definitions = MappingProxyType({})
+    """What the call's function has to carry: see `code/definitions.py`."""
 
     def __init__(self) -> None:
         self.futures: dict[str, Future[Any]] = {}
@@ -99,6 +103,13 @@ class ArgumentDependencies:
 NO_DEPENDENCIES: Final = ArgumentDependencies()
 
 
+class PackedArguments(NamedTuple):
+    """The pickled arguments of a function."""
+
+    given: cb.Arguments
+    needs: ArgumentDependencies
+
+
 def add_arguments(
     arguments: cb.Arguments,
     what: str,
@@ -136,6 +147,7 @@ def _add_arguments(
     if joined and shares and not all(place in small for place in joined):
         with contextlib.suppress(Exception):  # the loop finds out which argument it is
             file = needs.in_files(tuple(given[place] for place in joined), shares, by_name)
+        file = file if file is not None and file.shared else None  # see `keeps_small_pickles`
     for place, argument in enumerate(given):
         if file is not None and place in joined:
             arguments.values.add()
@@ -146,6 +158,7 @@ def _add_arguments(
         try:
             obj = argument.reference() if isinstance(argument, Future) else argument
             if type(obj) is Shared:
+                add_to_call(obj.classes)
                 obj = CloudburstReference(obj.key)
             value = None
             if shares and place not in small and place not in joined and may_be_large(obj):

@@ -46,6 +46,11 @@ def may_refer(serialized: bytes) -> bool:
     return serialized.find(_MARKER) >= 0  # `in` takes twice as long
 
 
+def names_stored_value(serialized: bytes) -> bool:
+    """Return False if serialized arguments certainly contain neither a reference nor a shared value."""
+    return may_refer(serialized) or serialized.find(_SHARED) >= 0
+
+
 def input_keys(header: Header, arguments: bytes) -> tuple[str, ...]:
     """Return the names of the cached values that a call, or a block, reads on a native executor.
 

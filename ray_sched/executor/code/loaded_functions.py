@@ -100,9 +100,8 @@ class _Loaded:
     """True if it `is_cloudburst`, and certainly keeps no state."""
     run: str = ""
     """The run of the program that has sent it; "" if it keeps no state."""
-    classes: unpickling.SentClasses = field(default_factory=list)
+    sent: unpickling.SentCode = field(default_factory=unpickling.SentCode)
     lines: Sequence[cb.SourceLines] = ()
-    of_script: Mapping[str, Any] = field(default_factory=dict)
     annotation_names: Mapping[str, bytes] = field(default_factory=dict)
     """The pickled variables that the function's annotations name, as in its `Value`."""
     types: dict[bool, FunctionTypes | None] = field(default_factory=dict)
@@ -189,8 +188,8 @@ class Functions:
                 loaded = self._others[name] = replace(self._load(name, loaded.body), code=loaded.code)
         if loaded.run and sources.given is not None and sources.given.run != loaded.run:
             sources.given = sources.given._replace(run=loaded.run)  # for the functions that this one sends
-        if loaded.classes:
-            unpickling.restore(loaded.classes)
+        if loaded.sent.classes:
+            unpickling.restore(loaded.sent.classes)
         self._used_s[loaded.run] = time.monotonic()
         assert loaded.call is not None
         return loaded.call
@@ -321,7 +320,12 @@ class Functions:
     def script_of(self, name: str) -> Mapping[str, Any]:
         """Return the objects of `__main__` that were pickled with a function. Any thread may call this."""
         loaded = self._pinned.get(name) or self._others.get(name)
-        return {} if loaded is None else loaded.of_script
+        return {} if loaded is None else loaded.sent.of_script
+
+    def code_of(self, name: str) -> unpickling.SentCode | None:
+        """Return the code that was pickled with a loaded private function. Any thread may call this."""
+        loaded = self._pinned.get(name) or self._others.get(name)
+        return loaded.sent if loaded is not None and is_private(name) else None
 
     def library_of(self, name: str) -> object:
         """Return what a loaded function gets as its first argument."""
@@ -476,9 +480,8 @@ class Functions:
             is_cloudburst=is_cloudburst,
             is_stateless=is_cloudburst and _keeps_no_state(made),
             run=run,
-            classes=sent_code.classes,
+            sent=sent_code,
             lines=[*map(copy.deepcopy, value.lines)],  # a part of a message keeps all of it in memory
-            of_script=sent_code.of_script,
             annotation_names={**value.annotation_names},
         )
 
@@ -530,7 +533,7 @@ def _annotation_names(loaded: _Loaded) -> dict[str, Any]:
     for name, pickled in loaded.annotation_names.items():
         with suppress(Exception), nesting.importing():  # its module may be missing here
             names[name] = unpickling.load(pickled)
-    unpickling.restore(loaded.classes)
+    unpickling.restore(loaded.sent.classes)
     return names
 
 

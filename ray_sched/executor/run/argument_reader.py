@@ -28,6 +28,7 @@ from ray_sched.kvs.client import KvsClient
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import shared_value_gone
+from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import as_error, from_content, from_value, loads
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
@@ -163,7 +164,8 @@ class ArgumentReader:
                 if id not in inputs and id not in request.inputs:  # the function must not get a `Placeholder`
                     raise ExecutionError(f"the result of call {id}, which this call needs, was not sent")
                 if id not in results:
-                    results[id] = (request.inputs.get(id) or self._input(request, id, inputs[id]))()
+                    with unpickling.earlier_value():
+                        results[id] = (request.inputs.get(id) or self._input(request, id, inputs[id]))()
             except BaseException as error:
                 errors.append(error)
                 raise

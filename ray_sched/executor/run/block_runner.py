@@ -8,25 +8,36 @@ a large result and a generator end as those of any call do. Only then does the n
 from __future__ import annotations
 
 import contextlib
+import re
 import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from ray_sched.core.calls.destination import LONG_CALL_S
+from ray_sched.code import variables
+from ray_sched.code.definitions import Namer
+from ray_sched.core.calls.destination import LONG_CALL_S, SHARED_VALUES
+from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.function_runner import STARTED, FunctionRunner
-from ray_sched.executor.run.invocation import UNFINISHED, Failed, call, is_plain
+from ray_sched.executor.run.invocation import UNFINISHED, Failed, call, is_plain, unwrapped
 from ray_sched.executor.run.previews import in_short
+from ray_sched.pickling import ItemPickler
 from ray_sched.runtime import nesting
+from ray_sched.serialization.cloudpickle_internals import MAKE_SKELETON
 from ray_sched.serialization.small_values import loads_arguments
 from ray_sched.serialization.values import dumps_small
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import delimited
 
 PLAIN_BYTES: Final = 100
 """Longer arguments may carry classes and variables that replace those of the function."""
+_may_set_state: Final = re.compile(f"{MAKE_SKELETON}|{variables.__name__}|{SHARED_VALUES}".encode()).search
+SMALL_BYTES: Final = 1 << 14
+"""An item with a larger result ends as any other call."""
 LOGGED_S: Final = 0.0001
 """Among items that succeed in less time, only the first of a series is listed in the recent runs."""
 
@@ -37,6 +48,8 @@ class BlockRunner:
     def __init__(self, parts: Components, runner: FunctionRunner) -> None:
         self._parts = parts
         self._runner = runner
+        self._prepared_at = 0.0
+        """When the latest item that needed unpickling or a preview was ready for its function."""
 
     def function_of(self, request: RunRequest) -> Callable[..., Any] | None:
         """Return the function of an item; None if the request has to run as other calls do."""
@@ -60,6 +73,8 @@ class BlockRunner:
         library, limit_s = parts.functions.library_of(header.name), header.time_limit_s
         parts.prints.set_level(header.prints)
         is_logged, unlogged = True, 0
+        is_by_name = is_private(header.name)
+        pickler: ItemPickler | None = None
         while True:
             result = self._call(request, function, library, is_logged)
             if type(result) in UNFINISHED and not running.is_abandoned:
@@ -71,20 +86,28 @@ class BlockRunner:
                 running.on_return()
             now = time.monotonic()
             run_s, count = now - running.began, count + 1
-            value = None if run_s >= LONG_CALL_S or parts.prints.open else dumps_small(result)
-            if value is None:
+            is_slow = run_s >= LOGGED_S and now - self._prepared_at >= LOGGED_S
+            value = None
+            if run_s < LONG_CALL_S and (value := dumps_small(result)) is None and is_by_name:
+                pickler = pickler or self._pickler_for(request)
+                value = self._pickled(result, pickler)
+                now = time.monotonic()
+            if value is None or parts.prints.open:
+                value = None
                 self._end(request, result, run_s)
-            elif is_logged or run_s >= LOGGED_S:
+            elif is_logged or is_slow:
                 parts.endings.log_run(request, run_s)
                 request.shown = ""
             else:
                 unlogged += 1
             is_changed = running.waits or (
-                len(request.raw_arguments) > PLAIN_BYTES and not self.function_of(request)
+                len(request.raw_arguments) > PLAIN_BYTES
+                and _may_set_state(request.raw_arguments)
+                and not self.function_of(request)
             )
             if (following := self._start_next(request, value, must_stop() or is_changed)) is None:
                 break
-            request, is_logged = following, run_s >= LOGGED_S
+            request, is_logged = following, is_slow
             running.began, running.has_returned = now, False
             running.requests = caller.requests = (request,)
             if limit_s:
@@ -99,15 +122,31 @@ class BlockRunner:
         parts = self._parts
         parts.lock.release()
         try:
-            arguments = loads_arguments(request.raw_arguments) or parts.argument_reader.of_item(request)
+            if not (arguments := loads_arguments(request.raw_arguments) or []):
+                arguments = parts.argument_reader.of_item(request)
+                self._prepared_at = time.monotonic()
             if is_logged and self._runner.shows_arguments:
                 request.shown = in_short(arguments, ())
+                self._prepared_at = time.monotonic()
             return call(function, library, arguments)
         except BaseException as error:
             return Failed(error)
         finally:
             arguments = []  # their destructors may run code of the user
             parts.lock.acquire()
+
+    def _pickler_for(self, request: RunRequest) -> ItemPickler:
+        code = self._parts.functions.code_of(request.function)
+        return ItemPickler(Namer({} if code is None else code.keys), SMALL_BYTES, keeps_files=False)
+
+    def _pickled(self, result: Any, pickler: ItemPickler) -> bytes | None:
+        """Return a result as a serialized `Value`; None unless it is small, and only names its classes."""
+        if type(result) is Failed or result is STARTED or isinstance(result, (str, bytes)):
+            return None
+        with self._parts.unlocked, contextlib.suppress(BaseException):  # `_end` reports the error
+            if (body := pickler.dumps(unwrapped(result))) is not None:
+                return delimited(cb.Value.BODY_FIELD_NUMBER, body)
+        return None
 
     def _start_next(self, request: RunRequest, value: bytes | None, is_last: object) -> RunRequest | None:
         """Report an item's small result if it has one. Start the next item, and return its request."""

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Final
 
 from ray_sched.blobs import shared_files
+from ray_sched.code.definitions import Namer
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.runs.requests import CloudburstRequest, RunRequest
@@ -65,6 +66,7 @@ from ray_sched.serialization.values import (
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import delimited
 
 logger = logging.getLogger(__name__)
 
@@ -194,10 +196,24 @@ class Endings:
             value = to_json_value(result).SerializeToString()
             return value, self._blob_of_parts(request, [memoryview(value)])
         by_name = header.is_for_caller and is_private(request.function)
+        if by_name and header.is_plain_item:
+            return self._serialized_item(request, result)
         if blob := self._blob_if_large(request, result, by_name):
             return b"", blob
         convert = partial(dumps, by_name=by_name) if header.is_for_caller else dumps_for_all
         return pickled(convert, result), None
+
+    def _serialized_item(self, request: RunRequest, result: Any) -> tuple[bytes, bytes | None]:
+        """Return what `_serialized` does for an item of a map. No other call can take it as an input."""
+        code = self._functions.code_of(request.function)
+        with Namer({} if code is None else code.keys).active():
+            if request.header.stay_bytes and may_be_large(result):
+                parts = pickled(partial(shared_files.parts_of, by_name=True), result)
+                if blob := self._blob_of_parts(request, parts):
+                    return b"", blob
+                if len(parts) == 1:
+                    return delimited(cb.Value.BODY_FIELD_NUMBER, bytes(parts[0])), None
+            return pickled(partial(dumps, by_name=True), result), None
 
     def _blob_if_large(self, request: RunRequest, result: Any, by_name: bool) -> bytes | None:
         if not request.header.stay_bytes or not may_be_large(result):

@@ -73,7 +73,8 @@ class LoadedObjects:
     def get(self, key: str, stored: Lattice | CachedValue, *, copy: bool) -> Any:
         """Return the object in a value from `ValueCache.get_many`. Raises what unpickling raises."""
         load = self._copy if copy else partial(self._reuse, key)
-        return self._cache.reveal(key, stored, deserialize=True, load=load)
+        with unpickling.earlier_value():
+            return self._cache.reveal(key, stored, deserialize=True, load=load)
 
     def expire(self, now: float) -> None:
         """Free idle objects, and those of unloaded programs. Executors call this periodically."""

@@ -29,6 +29,7 @@ ways = {
     "map": lambda: next(client.map(apply_and_read, [tables.first])),
     "function": lambda: client.function(apply_and_read)(tables.first).result(),
     "only the argument": lambda: client.submit(apply, tables.first).result(),
+    "the argument of a job": lambda: client.function(apply).enqueue(tables.first).result(),
 }
 for tables.weights[0], tables.counts[0] in (0, 0), (1, 0), (1, 2), (0, 0):
     print(*ways[sys.argv[1]]())
