@@ -274,13 +274,16 @@ class ValueCache:
 
     def _open(self, key: str) -> CachedValue | None:
         path = self._files.path_of(key)
-        try:
-            value = CachedValue(path) if path else None
-            if value is not None:
+        while os.path.exists(path):
+            try:
+                value = CachedValue(path)
                 mark_used(path, keeps_age=True)  # `_is_fresh` reads the age
+            except FileNotFoundError:  # another executor has just replaced or evicted the file
+                continue
+            except (OSError, ValueError):
+                break
             return value
-        except (OSError, ValueError):
-            return None
+        return None
 
     def _is_fresh(self, key: str, cached: CachedValue, count: Count | None) -> bool:
         """Return whether a copy may be used without asking the store. `count` is the key's present one."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -122,6 +124,24 @@ def test_executors_that_need_a_value_at_once_fetch_one_copy(
         assert sum(parts_sent) == len(stored)
         assert readers[0].read("key")[1]
     assert sum(each.log.counts["cache_misses"] for each in readers) == 2
+
+
+def test_a_file_that_is_replaced_while_it_is_opened_causes_no_second_fetch(
+    kvs: KvsClient, parts_sent: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kvs.put_bytes("key", dumps(LARGE))
+    reader = Reader(kvs)
+    reader.cache.get_many({"key": True})
+    path, flock, replacements = reader.files.path_of("key"), fcntl.flock, iter(range(2))
+
+    def replace_and_lock(file: Any, operation: int) -> None:
+        if operation == fcntl.LOCK_SH and next(replacements, None) is not None:
+            os.rename(shutil.copy(path, f"{path}.new"), path)
+        flock(file, operation)
+
+    monkeypatch.setattr(fcntl, "flock", replace_and_lock)
+    reader.read("key")
+    assert sum(parts_sent) == len(dumps(LARGE))
 
 
 def test_a_value_that_no_call_has_unpickled_is_cached_all_the_same(
