@@ -31,7 +31,7 @@ ROUNDS: Final = 5
 SETTLE_S: Final = 3.0
 """Time for the last executors to start."""
 MOST_TIMES_RAY: Final = 1.3
-MOST_TIMES_RAY_TASKS: Final = 1.0
+MOST_TIMES_RAY_TASKS: Final = 0.8
 MOST_MB: Final = 750
 
 _PROGRAM: Final = """
