@@ -40,6 +40,8 @@ MAX_KEYS: Final = 10_000
 """For how many store keys each process remembers change counters."""
 MAX_PREPARED: Final = 8
 """The most files that are mapped before a call needs them."""
+MAX_OPENS: Final = 8
+"""How often a file is opened while other executors replace it. After that, it counts as missing."""
 
 
 class CachedValue:
@@ -274,7 +276,9 @@ class ValueCache:
 
     def _open(self, key: str) -> CachedValue | None:
         path = self._files.path_of(key)
-        while os.path.exists(path):
+        for _ in range(MAX_OPENS):
+            if not os.path.exists(path):
+                break
             try:
                 value = CachedValue(path)
                 mark_used(path, keeps_age=True)  # `_is_fresh` reads the age
