@@ -6,7 +6,7 @@
 | `core/scheduling` | `Dispatcher` | takes calls from their queues to executors |
 | this one | `CallData` | where each call is, what it waits for, and who needs its values |
 
-Only these three classes see a whole layer. Each of their parts gets just the objects that it uses.
+The parts of a layer get the layers below as whole objects.
 """
 
 from __future__ import annotations

@@ -23,9 +23,9 @@ from ray_sched.core.calls.states import Delayed, Ended
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.cloudburst.cloudburst_messages import CloudburstCall, split
 from ray_sched.core.jobs.input_aliases import NamedInputs
+from ray_sched.core.lifecycle.admission import Refusals
 from ray_sched.core.lifecycle.options import check_options
 from ray_sched.core.lifecycle.owner import CallOwner
-from ray_sched.core.lifecycle.queue_entry import Refusals
 from ray_sched.core.slices import LongWork
 from ray_sched.core.stats.open_maps import OpenMaps
 from ray_sched.core.values.arguments import given_in

@@ -402,7 +402,7 @@ class CallHandler:
             self._clients_left_at = now + LEAVE_S
             self._callers.send_away()
         self.work.start(self.owner.drain(left_s, now, has_other_members=has_others), now)
-        running = self.owner.running()
+        running = self.owner.shutdown.running()
         return None if not running and now < self._clients_left_at else running
 
     def stop(self, now: float) -> None:
@@ -555,7 +555,7 @@ class CallHandler:
     def takes_calls(self) -> bool:
         """Whether load balancers should send requests here. A draining member leaves them to the others."""
         mode = self.owner.mode
-        is_replaced = mode.is_joined and mode.drain.state.has_other_members
+        is_replaced = mode.is_joined and mode.drain.has_other_members
         return self.startup.phase is SERVING and mode.is_serving and not is_replaced
 
     def when_restored(self, report: Callable[[float], Work[T]]) -> Work[T]:

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 import ray_sched
-from ray_sched.core.lifecycle.drain import SHORT_S
+from ray_sched.core.lifecycle.mode import SHORT_S
 from tests.addresses import module_address
 from tests.commands import PATIENCE_S, RAY_SCHED, Foreground, Up, assert_nothing_left, run
 from tests.waiting import eventually

@@ -14,7 +14,7 @@ from ray_sched.errors import RaySchedError
 
 
 class ToPlace(NamedTuple):
-    """A call has become `Queued`, and must be put into a queue. For the fields see `QueueEntry.place`."""
+    """A call has become `Queued`, and must be put into a queue. For the fields see `Admission.place`."""
 
     call: Call
     first: bool = False

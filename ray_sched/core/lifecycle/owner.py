@@ -21,23 +21,13 @@ from ray_sched.core.calls.states import NeedsArguments, Queued
 from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.acceptance import Acceptance
-from ray_sched.core.lifecycle.admission import Admission
-from ray_sched.core.lifecycle.amendments import Amendments
+from ray_sched.core.lifecycle.admission import Admission, Refusals
 from ray_sched.core.lifecycle.attempts import Attempts
-from ray_sched.core.lifecycle.cancellation import Cancellations
-from ray_sched.core.lifecycle.dependencies import CallDependencies
-from ray_sched.core.lifecycle.drain import DrainRules
 from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.options import with_release
-from ray_sched.core.lifecycle.pause_gate import PauseGate
-from ray_sched.core.lifecycle.queue_entry import QueueEntry, Refusals
-from ray_sched.core.lifecycle.queue_limits import QueueLimits
 from ray_sched.core.lifecycle.recovery import Recovery
 from ray_sched.core.lifecycle.reports import RunReports
 from ray_sched.core.lifecycle.shutdown import Shutdown
-from ray_sched.core.lifecycle.step_ends import StepEnds
-from ray_sched.core.lifecycle.store_failures import StoreFailures
-from ray_sched.core.lifecycle.validation import Validation
 from ray_sched.core.limits.limits import Start
 from ray_sched.core.scheduling.blocks import may_be_one_record
 from ray_sched.core.scheduling.dispatcher import Dispatcher
@@ -80,75 +70,15 @@ class CallOwner(CallData):
         self.known = dispatcher.functions.known
         self.sender = dispatcher.sender
         self.handover = dispatcher.handover
-        drain = DrainRules(executors, self.sessions, self.plans, self.known)
-        self.mode = GroupMode(is_durable=bool(config.kvs.path), is_joined=bool(config.join), drain=drain)
-        self._build_ways_out(executors)
-        self._build_ways_in(config)
+        self.mode = mode = GroupMode(config, self, executors, self.known)
+        self.attempts = Attempts(self, dispatcher, mode, rng)
+        self.shutdown = Shutdown(self, dispatcher.waiting, mode, self.attempts)
+        self._admission = Admission(config, self, dispatcher, mode, self.attempts)
+        self._acceptance = Acceptance(config, self, dispatcher, mode, self._admission)
+        self._reports = RunReports(self, dispatcher, executors, self.attempts)
+        self._with_capacity = executors.with_capacity
         self.pending: Final = *self._admission.pending, self.blobs.written, self.notices, executors.ahead
         """While all of these are empty and no call waits, there is nothing to decide."""
-
-    def _build_ways_out(self, executors: ExecutorTable) -> None:
-        """Build the parts that end attempts and calls."""
-        steps = self.dispatcher.steps
-        self.attempts = attempts = Attempts(
-            self.mode, self.table, self.results, self.given, self.inputs, self.delays, self.dag_runs,
-            self.plans, self.stats, self.notices, self._rng,
-        )  # fmt: skip
-        self._cancellations = cancellations = Cancellations(
-            self.table, steps.waiting, self.sessions, self.results.keys, self.delays, self.dag_runs, attempts,
-            steps.splitter,
-        )  # fmt: skip
-        self._step_ends = StepEnds(self.blobs, self.dag_runs, attempts, cancellations, self.results)
-        self._with_capacity = executors.with_capacity
-        self._reports = RunReports(
-            self.table, executors, self.sessions, self.results.callers, self.blobs, self.inputs, self.rules,
-            self.stats, self.dag_runs, attempts, steps.splitter, self.dispatcher.preferences, steps.meter,
-            self.dispatcher.selector.leave_to_cloudburst,
-        )  # fmt: skip
-        self._store_failures = StoreFailures(
-            self.mode, self.blobs, self.results, self.inputs, steps.waiting, self.delays, attempts
-        )
-        self._shutdown = Shutdown(
-            self.mode, self.table, steps.waiting, self.sessions, self.blobs, self.dag_runs, self.delays,
-            cancellations,
-        )  # fmt: skip
-
-    def _build_ways_in(self, config: Config) -> None:
-        """Build the parts that take new and restored calls to their queues."""
-        dispatcher = self.dispatcher
-        gate = PauseGate(self.rules, self.known, self.plans, self.sessions, self.dag_runs)
-        self._entry = entry = QueueEntry(
-            self.mode, self.table, self.delays, self.rules, self.dag_runs, dispatcher, self.attempts,
-            self._cancellations, gate,
-        )  # fmt: skip
-        dependencies = CallDependencies(
-            config.scheduler.max_message_bytes, self.inputs, self.depths, self.rules, self.dag_runs,
-            self.attempts, entry,
-        )  # fmt: skip
-        self._admission: Admission = Admission(
-            self.mode, self.table, self.delays, self.inputs, self.pacing, self.rules, self.attempts,
-            dependencies, entry,
-        )  # fmt: skip
-        self._queue_limits = QueueLimits(
-            config, self.mode, dispatcher.waiting, dispatcher.selector, self.inputs, self.rules, self.delays,
-            gate,
-        )  # fmt: skip
-        self._amendments = Amendments(
-            self.table, dispatcher.waiting, self.results, self.given, self.depths, self.handed_over,
-            self.plans, self.dag_runs, self._admission, entry,
-        )  # fmt: skip
-        validation = Validation(
-            dispatcher.targets, dispatcher.selector.cloudburst, self.rules, gate, self.results.keys,
-            self.dag_runs, self.inputs,
-        )  # fmt: skip
-        self._acceptance = Acceptance(
-            self.mode, self.table, self.results.keys, self.given, validation, self._queue_limits,
-            self._amendments, self._admission,
-        )  # fmt: skip
-        self._recovery = Recovery(
-            self.table, self.sessions, self.handed_over, self.results, self.blobs, self.given, self.inputs,
-            self.delays, self.dag_runs, self._admission,
-        )  # fmt: skip
 
     def _pass_on(self, now: float, *, may_send: bool = False) -> None:
         """Deliver each notice (`core/calls/notices.py`). Every method that may cause one ends with this.
@@ -156,13 +86,13 @@ class CallOwner(CallData):
         With `may_send`, the steps of a DAG may skip the queue, as a single new call does.
         """
         if self.blobs.written:
-            self._store_failures.end_writes(now)
+            self.attempts.end_writes(now)
         while self.notices:
             match self.notices.popleft():
                 case StepEnded(step):
-                    self._step_ends.on_ended(step, now)
+                    self.attempts.on_step_ended(step, now)
                 case ToPlace(call, first, has_begun) if isinstance(call.state, Queued):
-                    self._entry.place(call, now, first=first, has_begun=has_begun)
+                    self._admission.place(call, now, first=first, has_begun=has_begun)
                 case ToAdmit(step) if isinstance(step.state, Queued):
                     self._admission.admit(step, now, may_send=may_send and self._has_no_rival(step))
                 case ToDelay(call, until) if isinstance(call.state, Queued):
@@ -237,8 +167,9 @@ class CallOwner(CallData):
             return [(root, BadMessageError(f"a block needs 2 to {blocks.MAX_ITEMS} items, and no nesting"))]
         if root in self.table.blocks:
             return []
-        if (fitting := self._queue_limits.fitting(header, items, now, is_held=True)) < len(items):
-            return [(root, self._queue_limits.error(header, fitting))]
+        validation = self._acceptance.validation
+        if (fitting := validation.fitting(header, items, now, is_held=True)) < len(items):
+            return [(root, validation.full_error(header, fitting))]
         first = blocks.item_id(root, 0)
         if may_be_one_record(header):
             refusals = self._submit(header, [first], [block], now, turn, ())
@@ -269,7 +200,7 @@ class CallOwner(CallData):
 
         If the call does not need the arguments, they are parsed with this `header`, and freed.
         """
-        self._amendments.replace_arguments(header, id, arguments, now)
+        self._acceptance.replace_arguments(header, id, arguments, now)
         self._pass_on(now)
 
     def on_moved(self, call: Call, arguments: bytes | None, now: float) -> None:
@@ -302,7 +233,7 @@ class CallOwner(CallData):
 
     def cancel_record(self, call: Call, scope: pb.Cancellation.Scope, now: float) -> bool:
         """Cancel a call, or all items of a block. Returns whether it was waiting."""
-        was_waiting = self._cancellations.cancel(call, scope, now)
+        was_waiting = self.attempts.cancel(call, scope, now)
         self._pass_on(now)
         return was_waiting
 
@@ -322,9 +253,9 @@ class CallOwner(CallData):
         for session in self.sessions.by_address.values():
             single = {run: call for run, call in session.calls.items() if not call.header.is_of_map}
             self.sessions.recall(
-                session, [run for run, call in single.items() if self._entry.gate.holding(call)]
+                session, [run for run, call in single.items() if self._admission.gate.holding(call)]
             )
-        return self._passing_on(self._entry.pause_waiting(now), now)
+        return self._passing_on(self._admission.pause_waiting(now), now)
 
     # --- from executors ---
 
@@ -349,7 +280,7 @@ class CallOwner(CallData):
 
         Raises BadMessageError.
         """
-        self._amendments.continue_dag(continuation, self.new_id, now)
+        self._acceptance.continue_dag(continuation, self.new_id, now)
         self._pass_on(now)
 
     def on_stored(self, keys: Iterable[str], now: float) -> None:
@@ -372,13 +303,13 @@ class CallOwner(CallData):
         self._pass_on(now)
 
     def interrupt(self, call: Call, kind: int, error: str, answer: bytes, now: float) -> None:
-        """End a pending call's attempt with an error. See `Cancellations.interrupt`."""
-        self._cancellations.interrupt(call, kind, error, answer, now)
+        """End a pending call's attempt with an error. See `Attempts.interrupt`."""
+        self.attempts.interrupt(call, kind, error, answer, now)
         self._pass_on(now)
 
     def take_back(self, call: Call, until: float, now: float) -> None:
-        """Delay a call whose run was never sent. See `Cancellations.take_back`."""
-        self._cancellations.take_back(call, until, now)
+        """Delay a call whose run was never sent. See `Attempts.take_back`."""
+        self.attempts.take_back(call, until, now)
         self._pass_on(now)
 
     # --- time ---
@@ -414,7 +345,7 @@ class CallOwner(CallData):
     def tick(self, now: float) -> None:
         """Do what is due at each heartbeat."""
         self.stats.update()
-        self.mode.drain.note_slow_calls(now)
+        self.mode.note_slow_calls(now)
         self._reports.tick(now)
         self._pass_on(now)
         self.dispatcher.tick(now)
@@ -424,7 +355,7 @@ class CallOwner(CallData):
         self.delays.drop_outdated()
         self.results.expire(now)
         self.pacing.tick(now)
-        self._store_failures.tick(now)
+        self._admission.watch_store(now)
         self._pass_on(now)
 
     # --- the start and the end ---
@@ -434,7 +365,7 @@ class CallOwner(CallData):
 
         No event of calls may happen before the end of this work.
         """
-        return self._passing_on(self._recovery.restore(now), now)
+        return self._passing_on(Recovery(self, self._admission).restore(now), now)
 
     def restore_rules(self, starts: Iterable[Start], now: float) -> None:
         """Restore the locks and limits.
@@ -452,13 +383,9 @@ class CallOwner(CallData):
 
     def drain(self, left_s: float, now: float, *, has_other_members: bool = False) -> Work[None]:
         """Begin or continue the drain. `left_s` is the rest of the grace period."""
-        return self._passing_on(self._shutdown.drain(left_s, now, has_other_members=has_other_members), now)
-
-    def running(self) -> int:
-        """Return how many calls the drain waits for."""
-        return self._shutdown.running()
+        return self._passing_on(self.shutdown.drain(left_s, now, has_other_members=has_other_members), now)
 
     def stop(self, now: float, *, has_other_members: bool = False) -> None:
         """Drain, and then end the remaining calls. See `Shutdown.end_calls`."""
         finish(self.drain(0.0, now, has_other_members=has_other_members))
-        finish(self._passing_on(self._shutdown.end_calls(now), now))
+        finish(self._passing_on(self.shutdown.end_calls(now), now))

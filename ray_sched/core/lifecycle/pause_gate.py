@@ -12,27 +12,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call, Header
-from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.catalog.known_functions import KnownFunctions
-from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.catalog.registry import GENERATED_MARK
-from ray_sched.core.dag_runs import DagRuns
 from ray_sched.core.limits.limits import ALL_JOBS
-from ray_sched.core.limits.rules import Rules
 from ray_sched.errors import NoResourcesError
 from ray_sched.wire import kinds
 
 
 class PauseGate:
-    def __init__(
-        self, rules: Rules, known: KnownFunctions, plans: Plans, sessions: Sessions, dag_runs: DagRuns
-    ) -> None:
-        self._paused = rules.paused
+    def __init__(self, data: CallData, known: KnownFunctions) -> None:
+        self._paused = data.rules.paused
         self._known = known
-        self._plans = plans
-        self._sessions = sessions
-        self._dag_runs = dag_runs
+        self._plans = data.plans
+        self._sessions = data.sessions
+        self._dag_runs = data.dag_runs
 
     def covering(self, header: Header) -> list[str]:
         """Return the pauses that cover the calls with this header."""

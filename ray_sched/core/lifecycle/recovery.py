@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call
-from ray_sched.core.calls.delays import Delays
-from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.states import (
     CANCEL,
     END,
@@ -20,42 +19,17 @@ from ray_sched.core.calls.states import (
     RunsSteps,
     Sent,
 )
-from ray_sched.core.calls.table import CallTable
-from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
-from ray_sched.core.dag_runs import DagRuns, has_blob_for_next, position_of
+from ray_sched.core.dag_runs import has_blob_for_next, position_of
 from ray_sched.core.lifecycle.admission import Admission
 from ray_sched.core.slices import Work, in_slices
-from ray_sched.core.values.arguments import GivenValues
-from ray_sched.core.values.blobs import Blobs
-from ray_sched.core.values.inputs import Inputs
-from ray_sched.core.values.results import Results
 from ray_sched.wire import answer_forms
 from ray_sched.wire.calls_pb2 import Outcome
 
 
 class Recovery:
-    def __init__(
-        self,
-        table: CallTable,
-        sessions: Sessions,
-        handed_over: HandedOverCalls,
-        results: Results,
-        blobs: Blobs,
-        given: GivenValues,
-        inputs: Inputs,
-        delays: Delays,
-        dag_runs: DagRuns,
-        admission: Admission,
-    ) -> None:
-        self._table = table
-        self._sessions = sessions
-        self._handed_over = handed_over
-        self._results = results
-        self._blobs = blobs
-        self._given = given
-        self._inputs = inputs
-        self._delays = delays
-        self._dag_runs = dag_runs
+    def __init__(self, data: CallData, admission: Admission) -> None:
+        self._data = data
+        self._table = data.table
         self._admission = admission
 
     def restore(self, now: float) -> Work[None]:
@@ -71,15 +45,15 @@ class Recovery:
         for call in calls:
             call.came_at = min(call.came_at, now)  # the machine may have restarted, and its clock with it
             if isinstance(call.state, RunsSteps):
-                self._dag_runs.restore(call, call.state)
+                self._data.dag_runs.restore(call, call.state)
             if call.header.key and not call.header.is_step and CANCEL not in call.marks:
-                self._results.keys.restore(call)
+                self._data.results.keys.restore(call)
             yield 1
 
     def _steps(self, calls: list[Call], now: float) -> Work[None]:
         """Attach the restored steps (calls of single functions) to their DAG calls, ordered by end time."""
         steps = [call for call in calls if call.header.is_step]
-        current = {**self._dag_runs.by_name}
+        current = {**self._data.dag_runs.by_name}
         for step in sorted(steps, key=lambda step: step.changed_at if step.has_ended else now):
             options = step.header.options
             if (run := current.get(position_of(step).run)) is not None:
@@ -87,9 +61,9 @@ class Recovery:
                 if step.has_ended:
                     run.on_ended(step)
                 elif not step.inputs:  # earlier versions gave steps none
-                    self._dag_runs.set_inputs(run, step, now)
+                    self._data.dag_runs.set_inputs(run, step, now)
             elif isinstance(step.state, Sent) and (options.lock or options.limit):
-                self._dag_runs.restore_ended(step).add(step)
+                self._data.dag_runs.restore_ended(step).add(step)
             else:
                 self._forget_step(step, now)
             yield 1
@@ -101,27 +75,29 @@ class Recovery:
         self._table.transition([step], FORGET, now, GONE)
 
     def _executors(self, calls: list[Call], now: float) -> Work[None]:
-        self._sessions.restore([call for call in calls if isinstance(call.state, Sent)], now)
-        self._handed_over.restore([call for call in calls if isinstance(call.state, HandedOver)], now)
+        self._data.sessions.restore([call for call in calls if isinstance(call.state, Sent)], now)
+        self._data.handed_over.restore([call for call in calls if isinstance(call.state, HandedOver)], now)
         yield len(calls)
 
     def _inputs_and_blobs(self, calls: list[Call], now: float) -> Work[None]:
         known = self._table.calls
         for call in calls:
-            self._given.follow(call, now)
+            self._data.given.follow(call, now)
             if not call.has_ended:
                 if call.inputs and call.id in known:
-                    self._inputs.take(call)
+                    self._data.inputs.take(call)
             elif has_blob_for_next(call):
-                self._blobs.add(call, (), now)
+                self._data.blobs.add(call, (), now)
             elif not call.header.is_step and answer_forms.is_blob(call.answer):
-                self._blobs.add(call, [known[id] for id in call.inputs if id in known], now)
+                self._data.blobs.add(call, [known[id] for id in call.inputs if id in known], now)
             yield 1
 
     def _answers(self, calls: list[Call], now: float) -> Work[None]:
-        self._results.repeat_items(now)
+        self._data.results.repeat_items(now)
         for some in in_slices(calls):
-            self._results.restore([call for call in some if call.has_ended and not call.header.is_step], now)
+            self._data.results.restore(
+                [call for call in some if call.has_ended and not call.header.is_step], now
+            )
             yield len(some)
 
     def _wait_again(self, call: Call, now: float) -> None:
@@ -129,10 +105,10 @@ class Recovery:
             case Queued() | NeedsRules() if call.queue is None:
                 self._admission.admit(call, now)
             case NeedsInputs():
-                self._inputs.due.append(call)
+                self._data.inputs.due.append(call)
             case NeedsArguments():  # after its next run, the client is asked again
-                self._delays.delay(call, now, now)
+                self._data.delays.delay(call, now, now)
             case Delayed(until) if call.header.is_job:
-                self._delays.delay(call, until, now)
+                self._data.delays.delay(call, until, now)
             case Delayed(until):  # the clock may have begun anew with the machine
-                self._delays.delay(call, until - max(0.0, call.changed_at - now), now)
+                self._data.delays.delay(call, until - max(0.0, call.changed_at - now), now)

@@ -6,25 +6,17 @@ A *run* is one delivery of a call to an executor. Its *outcome* is its result or
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
+from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import AttemptNotes, Call, Header, Result
-from ray_sched.core.calls.sessions import ENDED, ExecutorSession, Sessions
+from ray_sched.core.calls.sessions import ENDED, ExecutorSession
 from ray_sched.core.calls.states import STREAM, Ended
-from ray_sched.core.calls.table import CallTable
-from ray_sched.core.dag_runs import DagRuns
 from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.attempts import Attempts
-from ray_sched.core.limits.rules import Rules
 from ray_sched.core.runs.retry_rule import outcome_after, requested_backoff_s
-from ray_sched.core.scheduling.blocks import BlockSplitter
-from ray_sched.core.scheduling.meter import Meter
-from ray_sched.core.scheduling.preferences import Preferences
-from ray_sched.core.stats.call_stats import CallStats
-from ray_sched.core.values.blobs import Blobs
-from ray_sched.core.values.callers import Callers
-from ray_sched.core.values.inputs import Inputs
+from ray_sched.core.scheduling.dispatcher import Dispatcher
 from ray_sched.errors import BadMessageError, TimeLimitError
 from ray_sched.serialization.values import failure
 from ray_sched.wire import calls_pb2 as pb
@@ -35,36 +27,22 @@ from ray_sched.wire.codec import parse
 
 class RunReports:
     def __init__(
-        self,
-        table: CallTable,
-        executors: ExecutorTable,
-        sessions: Sessions,
-        callers: Callers,
-        blobs: Blobs,
-        inputs: Inputs,
-        rules: Rules,
-        stats: CallStats,
-        dag_runs: DagRuns,
-        attempts: Attempts,
-        splitter: BlockSplitter,
-        preferences: Preferences,
-        meter: Meter,
-        leave_to_cloudburst: Callable[[Call], bool],
+        self, data: CallData, dispatcher: Dispatcher, executors: ExecutorTable, attempts: Attempts
     ) -> None:
-        self._leave_to_cloudburst = leave_to_cloudburst
-        self._table = table
+        self._table = data.table
+        self._sessions = data.sessions
+        self._callers = data.results.callers
+        self._blobs = data.blobs
+        self._inputs = data.inputs
+        self._rules = data.rules
+        self._stats = data.stats
+        self._dag_runs = data.dag_runs
+        self._splitter = dispatcher.splitter
+        self._preferences = dispatcher.preferences
+        self._meter = dispatcher.steps.meter
+        self._leave_to_cloudburst = dispatcher.selector.leave_to_cloudburst
         self._executors = executors
-        self._sessions = sessions
-        self._callers = callers
-        self._blobs = blobs
-        self._inputs = inputs
-        self._rules = rules
-        self._stats = stats
-        self._dag_runs = dag_runs
         self._attempts = attempts
-        self._splitter = splitter
-        self._preferences = preferences
-        self._meter = meter
 
     # --- executors ---
 

@@ -1,26 +1,32 @@
-"""Refuses new calls that cannot run as they ask, whatever the load. The checks change no call."""
+"""Decides which new calls are refused: those that cannot run as they ask, and those that may not wait.
+
+For back-pressure, calls count while they wait for executors, inputs, locks or limits. The bounds are the
+settings `scheduler.max_waiting_calls` and `scheduler.max_waiting_bytes`, and a function's option
+`max_waiting`. The checks change no call.
+"""
 
 from __future__ import annotations
 
+import itertools
 from typing import Final
 
+from ray_sched.config import Config
+from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.states import (
     DONE,
     SENT,
     HandedOver,
 )
-from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
-from ray_sched.core.dag_runs import DagRuns
+from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.lifecycle.mode import GroupMode
 from ray_sched.core.lifecycle.options import limits_in
 from ray_sched.core.lifecycle.pause_gate import PauseGate, paused_error
-from ray_sched.core.limits.rules import Rules
-from ray_sched.core.scheduling.targets import ResolvedTargets
-from ray_sched.core.values.idempotency_keys import CallKeys
-from ray_sched.core.values.inputs import Inputs
+from ray_sched.core.scheduling.dispatcher import Dispatcher
 from ray_sched.errors import (
     BadMessageError,
     InvalidArgumentError,
+    QueueFullError,
     UnknownInputError,
 )
 from ray_sched.wire import calls_pb2 as pb
@@ -32,23 +38,21 @@ NEEDS_VALUES: Final = pb.Advice(needs_values=True).SerializeToString()
 
 class Validation:
     def __init__(
-        self,
-        targets: ResolvedTargets,
-        cloudburst: CloudburstExecutors,
-        rules: Rules,
-        gate: PauseGate,
-        keys: CallKeys,
-        dag_runs: DagRuns,
-        inputs: Inputs,
+        self, config: Config, data: CallData, dispatcher: Dispatcher, mode: GroupMode, gate: PauseGate
     ) -> None:
-        self._targets = targets
-        self._plans = targets.plans
-        self._cloudburst = cloudburst
-        self._rules = rules
+        self._limits = config.scheduler
+        self._plans = data.plans
+        self._rules = data.rules
+        self._keys = data.results.keys
+        self._dag_runs = data.dag_runs
+        self._inputs = data.inputs
+        self._delays = data.delays
+        self._targets = dispatcher.targets
+        self._queued = dispatcher.waiting
+        self._selector = dispatcher.selector
+        self._cloudburst = dispatcher.selector.cloudburst
+        self._mode = mode
         self._gate = gate
-        self._keys = keys
-        self._dag_runs = dag_runs
-        self._inputs = inputs
 
     def check(self, header: Header, now: float) -> None:
         """Raise RaySchedError if calls with this header must be refused."""
@@ -114,3 +118,60 @@ class Validation:
                 raise UnknownInputError(
                     f"Cloudburst executors do not report the completion of the call {name!r}"
                 )
+
+    # --- back-pressure ---
+
+    def fitting(self, header: Header, arguments: list[bytes], now: float, *, is_held: bool) -> int:
+        """Return how many of these new calls fit. `is_held` says that they cannot be sent at once."""
+        if (
+            header.is_delayed
+            and self._delays.first_attempt_at(header, now) - now > self._delays.longest_timer_s
+        ):
+            return len(arguments)  # such jobs are shelved, and need no memory yet
+        if self._mode.waits_for_store(header):
+            return 0
+        if header.depth:  # its caller blocks an executor, so a refusal would not reduce the load
+            return len(arguments)
+        if header.max_waiting and not (arguments := arguments[: self._capacity_of_function(header)]):
+            return 0
+        free_calls = self._limits.max_waiting_calls
+        free_bytes = self._limits.max_waiting_bytes
+        if self._queued.count or self._inputs.waiting or self._rules.waiting:
+            free_calls -= self._waiting_calls()
+            free_bytes -= self._waiting_bytes()
+        if len(arguments) <= free_calls and sum(map(len, arguments)) <= free_bytes:
+            return len(arguments)
+        sizes = itertools.accumulate(map(len, arguments[: max(0, free_calls)]))
+        fitting = sum(total <= free_bytes for total in sizes)
+        if fitting or is_held or self._gate.covering(header):
+            return fitting
+        return int(self._selector.has_capacity(header, now))  # a call that need not wait always fits
+
+    def _capacity_of_function(self, header: Header) -> int:
+        """Return how many further calls `max_waiting` allows. Those that wait for inputs do not count."""
+        own = header.is_dag, header.name
+        queued = sum(number for key, number in self._queued.number.items() if key[:2] == own)
+        return max(0, header.max_waiting - queued - self._rules.number.get(own, 0))
+
+    def full_error(self, header: Header, accepted: int) -> QueueFullError:
+        """Return why a call does not fit. `accepted` is how many calls of its batch did fit."""
+        if self._mode.waits_for_store(header):
+            return QueueFullError(
+                "the store is not responding, and too many results are waiting to be written: try again later"
+            )
+        if header.max_waiting and self._capacity_of_function(header) <= accepted:
+            name = header.name.partition(GENERATED_MARK)[0]
+            return QueueFullError(
+                f"{header.max_waiting} calls of {name!r} are already queued (max_waiting): try again later"
+            )
+        return QueueFullError(
+            f"the queue is full: {self._waiting_calls()} calls of {self._waiting_bytes()} bytes are waiting "
+            "for executors; try again later, or raise scheduler.max_waiting_calls or "
+            "scheduler.max_waiting_bytes"
+        )
+
+    def _waiting_calls(self) -> int:
+        return self._queued.count + len(self._inputs.waiting) + len(self._rules.waiting)
+
+    def _waiting_bytes(self) -> int:
+        return self._queued.bytes + self._inputs.bytes + self._rules.bytes

@@ -2,7 +2,7 @@
 
 A program's call has depth 0, and a call that a function makes is one deeper than that function's. An executor
 whose function waits takes only deeper calls. So without inheritance, an awaited call might never find an
-executor. `CallDependencies` changes the depth, and passes it on to the call's own dependencies.
+executor. `Admission` changes the depth, and passes it on to the call's own dependencies.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from ray_sched.config import Config
-from ray_sched.core.lifecycle.drain import LAST_PHASE_S, SHORT_S
+from ray_sched.core.lifecycle.mode import LAST_PHASE_S, SHORT_S
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.handler import LEAVE_S
 from ray_sched.wire import cloudburst_pb2 as cb
