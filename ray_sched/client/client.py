@@ -319,7 +319,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         """
         name, timeout_s = check_name("a call", id_or_key), self.timeout_or_default(timeout_s)
         self._wait_for_own_jobs(timeout_s)
-        return self.router.holder_of(name, timeout_s).finder.find(name, timeout_s)
+        return self.router.holder_of(name, timeout_s).futures.find(name, timeout_s)
 
     def register(
         self, function: Any, name: str, *, consistency: str = "normal", timeout_s: float | None = None

@@ -414,7 +414,7 @@ class Jobs(StoredValues):
         return any(reply.success for reply in replies)
 
     def _future_of_job(self, id: str) -> Future[Any]:
-        return self.router.primary().finder.future_of_job(f"job {id!r}", id, self._timeout_s)
+        return self.router.primary().futures.future_of_job(f"job {id!r}", id, self._timeout_s)
 
     def job_with_note(self, id: str) -> tuple[Job | None, bytes]:
         """Internal: return a listed job and its `CallHeader.note`."""

@@ -13,9 +13,11 @@ from functools import partial
 from typing import Any, Final, cast
 
 from ray_sched.blobs import shared_files
+from ray_sched.client.calls.job_calls import JobNeeds
 from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.calls.routing import Router
+from ray_sched.client.calls.submitter import ClientSide
 from ray_sched.client.future import Future
 from ray_sched.client.options import Options
 from ray_sched.client.peers.contact import Contact
@@ -120,11 +122,15 @@ class Session:
         """Make the attributes that belong to this process."""
         self._contact, self.peer = contact, contact.peer
         self._kvs = contact.kvs
-        self.router = Router(
-            contact, shows_prints=self._shows_prints, renewals=renewals, keys_in_use=self._keys_in_use,
-            before_exit=self._before_exit, submit=self._submit_with,
-        )  # fmt: skip
-        self._renewals = self.router.renewals
+        client = ClientSide(
+            shows_prints=self._shows_prints,
+            renewals=Renewals(renewals),
+            needs=JobNeeds(self._keys_in_use),
+            before_exit=self._before_exit,
+            submit=self._submit_with,
+        )
+        self.router = Router(contact, client)
+        self._renewals = client.renewals
 
     @property
     def calls(self) -> Calls:

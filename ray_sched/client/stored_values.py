@@ -84,7 +84,7 @@ class StoredValues(Session):
             # A job's result may still be on its way to the store.
             is_job = program_of(key).endswith(DETACHED)
             calls = self.router.primary() if is_job else self.calls
-            future = calls.finder.find(key, self._timeout_s, ended_only=True)
+            future = calls.futures.find(key, self._timeout_s, ended_only=True)
         except KeyMissingError:
             raise KeyMissingError(f"the key-value store has no key {key!r}") from None
         return future.result()

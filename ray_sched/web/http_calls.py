@@ -20,6 +20,7 @@ from starlette.types import Receive
 
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.routing import Router
+from ray_sched.client.calls.submitter import ClientSide
 from ray_sched.client.connecting import contact_of_actor
 from ray_sched.client.future import Future
 from ray_sched.client.jobs import JobRequests
@@ -130,7 +131,7 @@ class HttpCalls:
         peer.takes_stored_arguments = config.kvs.host == "embedded"
         contact = contact_of_actor(config, self.kvs, peer, serves_files=True)
         self._connection = contact.connection
-        self._router = Router(contact, is_for_server=True)
+        self._router = Router(contact, ClientSide(is_for_server=True))
         self._declared = WatchedValues(self.kvs, config.kvs_host, Options.of_function)
         self._signatures = WatchedValues(self.kvs, config.kvs_host, signature_in)
         self.apps = AppHealth(lambda: JobRequests(self.to_primary, _HEALTH_S).apps(AppRequest()).releases)
@@ -235,7 +236,7 @@ class HttpCalls:
 
         def find() -> Future[Any] | None:
             with suppress(KeyMissingError):
-                return self._router.holder_of(name, _REQUEST_S).finder.find(name, _REQUEST_S)
+                return self._router.holder_of(name, _REQUEST_S).futures.find(name, _REQUEST_S)
             return None
 
         return await _in_thread(find)

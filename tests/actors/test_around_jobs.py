@@ -117,4 +117,4 @@ def test_a_rate_for_a_day(client: Any) -> None:
     limited = client.function(abs).options(limit="daily")
     assert limited.enqueue(-1).result(WAIT_S) == 1
     assert client.cancel(limited.enqueue(-2).id)
-    assert SetLimit.FromString(client.calls.renewals.limits["daily"]).window_s == 86_400
+    assert SetLimit.FromString(client.router.renewals.limits["daily"]).window_s == 86_400

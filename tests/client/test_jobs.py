@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from ray_sched.client.calls import finder
+from ray_sched.client.calls import futures
 from ray_sched.client.client import Client
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.core.calls.destination import ONCE
@@ -47,12 +47,12 @@ def test_the_client_keeps_nothing_of_a_job(ingress: FakeIngress, mail: Any) -> N
 def test_the_future_of_a_job_asks_for_its_result_when_it_is_used(
     ingress: FakeIngress, mail: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(finder, "FRESH_S", 0.0)
+    monkeypatch.setattr(futures, "FRESH_S", 0.0)
     job, call = mail.enqueue(17), ingress.next_call()
     assert not ingress.lookups
     assert not concurrent.futures.wait([job], 0).done
     eventually(lambda: ingress.lookups)
-    twin = ingress.client.calls.finder.future_of_job("mail", job.id, WAIT_S)
+    twin = ingress.client.calls.futures.future_of_job("mail", job.id, WAIT_S)
     assert not twin.done()
     ingress.send_result(call, dumps("sent"))
     assert job.result(WAIT_S) == twin.result(WAIT_S) == "sent"
@@ -61,7 +61,7 @@ def test_the_future_of_a_job_asks_for_its_result_when_it_is_used(
 def test_a_new_job_needs_no_request_for_its_result(
     ingress: FakeIngress, mail: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(finder, "FRESH_S", math.inf)
+    monkeypatch.setattr(futures, "FRESH_S", math.inf)
     ingress.client.calls.channel.answers.confirm(WAIT_S)
     job, call = mail.enqueue(17), ingress.next_call()
     assert not concurrent.futures.wait([job], 0).done
@@ -75,7 +75,7 @@ def test_a_new_job_needs_no_request_for_its_result(
 def test_a_new_job_asks_for_a_result_that_it_may_have_missed(
     ingress: FakeIngress, mail: Any, monkeypatch: pytest.MonkeyPatch, restarts: bool
 ) -> None:
-    monkeypatch.setattr(finder, "FRESH_S", math.inf)
+    monkeypatch.setattr(futures, "FRESH_S", math.inf)
     channel = ingress.client.calls.channel
     channel.answers.confirm(WAIT_S)
     job, call, changes = mail.enqueue(17), ingress.next_call(), channel.answers.changes
@@ -92,7 +92,7 @@ def test_a_new_job_asks_for_a_result_that_it_may_have_missed(
 def test_a_job_that_ended_long_ago_is_done_at_once(
     ingress: FakeIngress, mail: Any, kvs: KvsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(finder, "FRESH_S", 0.0)
+    monkeypatch.setattr(futures, "FRESH_S", 0.0)
     job = mail.enqueue(17)
     ingress.states.clear()
     kvs.put_bytes(ONCE + job.id, dumps("sent"))

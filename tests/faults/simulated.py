@@ -24,9 +24,8 @@ from typing import Final
 from unittest import mock
 
 from ray_sched.client import streams
-from ray_sched.client.calls import answer_stream, sender
+from ray_sched.client.calls import answer_reader, answer_stream, sender
 from ray_sched.client.options import Options
-from ray_sched.client.peers import in_program
 from ray_sched.client.values import stored_results
 from ray_sched.config import Config
 from ray_sched.core import backoff, clock
@@ -172,7 +171,7 @@ class Simulation:
         with contextlib.ExitStack() as patches:
             for module, name, stand_in in (
                 *((each, "time", self.world) for each in (handler, sender, answer_stream, stored_results)),
-                *((each, "random", self.rng) for each in (sender, in_program)),
+                *((each, "random", self.rng) for each in (sender, answer_reader)),
                 *simulated_arguments.STAND_INS,
                 *(STAND_INS if self.pipelines else ()),
                 *SMALL_BACKLOG,

@@ -12,6 +12,7 @@ from typing import Any, Final
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.pending_call import Mode, PendingCall
+from ray_sched.client.calls.submitter import ClientSide
 from ray_sched.client.future import LargeResult
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.peer import Peer
@@ -255,7 +256,9 @@ class Program(Process):
         self._requests: dict[bytes, OnReply] = {}
         itself: Any = self
         store: Any = world.store
-        self.calls = Calls(Contact(itself, store, Peer(is_durable=bool(world.jobs))), program=self.id)
+        self.calls = Calls(
+            Contact(itself, store, Peer(is_durable=bool(world.jobs))), ClientSide(program=self.id)
+        )
         self.calls.large_arguments._files.in_files = world.rng.random() < 0.7
         self.calls._files.access = "linked" if world.features.has_links and not world.jobs else "local"
         self.calls.channel.answers._presence = itself
@@ -391,7 +394,7 @@ class Program(Process):
         future = Future(self, work, name, False)
         call = self.calls.table.sent[name] = self._open(future, b"", b"")
         call.apply("watch")
-        self.calls.finder._resume([name])
+        self.calls.futures._resume([name])
         self.calls.channel.answers.on_sent(self.world.now)
         return future
 

@@ -2,34 +2,36 @@
 
 from __future__ import annotations
 
+import random
 from collections import deque
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.pending_block import Answer, block_with, call_of
-from ray_sched.client.calls.pending_call import PendingCall, PendingCalls, SentArguments
+from ray_sched.client.calls.pending_call import PendingCall, Resend, SentArguments
 from ray_sched.client.calls.printed_lines import PrintedLines, show_notice
 from ray_sched.client.calls.sender import Sender, may_have_run
 from ray_sched.client.future import LargeResult
-from ray_sched.client.transport.connection import Connection
+from ray_sched.client.peers.contact import Contact
 from ray_sched.client.transport.replies import response_in
-from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.client.values.large_results import LargeResults
 from ray_sched.client.values.stored_results import StoredResults
+from ray_sched.core.backoff import retry_delay_s
 from ray_sched.core.calls.destination import ONCE
 from ray_sched.core.values.idempotency_keys import names_input
 from ray_sched.errors import (
     BadMessageError,
+    ExecutionError,
     FunctionNotFoundError,
     RaySchedError,
     RefusedError,
+    Retry,
     StoppingError,
     TimedOutError,
 )
 from ray_sched.kvs.lattices import Lattice
 from ray_sched.kvs.objects import payload_of
+from ray_sched.runtime.remote_errors import error_of
 from ray_sched.serialization.values import error_in, may_be_error
 from ray_sched.wire import answer_forms, blocks
 from ray_sched.wire import calls_pb2 as pb
@@ -42,31 +44,15 @@ _ORDERS: Final = answer_forms.KEEP, answer_forms.RESEND, answer_forms.FREE
 
 
 class AnswerReader:
-    """Handles the answers for a client's calls. Thread-safe.
+    """Handles the answers for a client's calls. Thread-safe."""
 
-    `retry` gets a call and an error that went to the store without passing a scheduler. It returns whether it
-    makes the call again.
-    """
-
-    def __init__(
-        self,
-        connection: Connection,
-        table: PendingCalls,
-        channel: Channel,
-        sender: Sender,
-        stored: StoredResults,
-        large_arguments: LargeArguments,
-        large_results: LargeResults,
-        retry: Callable[[PendingCall, cb.Value, RefusedError], bool],
-    ) -> None:
-        self._connection = connection
-        self._table = table
-        self._channel = channel
-        self._sender = sender
-        self._stored = stored
-        self._large_arguments = large_arguments
-        self._large_results = large_results
-        self._retry = retry
+    def __init__(self, contact: Contact, sender: Sender) -> None:
+        self.sender = sender
+        self.stored = StoredResults(contact.connection, contact.kvs)
+        self.large_results = LargeResults(contact, sender.channel)
+        self._connection = contact.connection
+        self._table = sender.channel.table
+        self._channel = sender.channel
 
     def on_message(self, kind: str, body: bytes) -> None:
         if kind != _ANSWERS:
@@ -133,7 +119,7 @@ class AnswerReader:
             if block.outcomes[position] is None or blocks.is_block(answer):
                 return block.take(position, answer)
         if answer_forms.is_blob(answer):
-            self._large_results.release(id)
+            self.large_results.release(id)
         elif answer in _ORDERS:
             self._on_order(id, None, answer)
         return []
@@ -144,17 +130,17 @@ class AnswerReader:
             self.deliver(call, answer)
         elif answer_forms.is_blob(answer):
             id = call.future.id
-            self._large_arguments.hold(call)
+            self.sender.large_arguments.hold(call)
             is_kept = call.options.detached or call.options.key is not None
             kept_at = (is_kept and call.future.key) or ONCE + id
-            results = self._large_results
+            results = self.large_results
             self.deliver(call, results.held.get(id) or results.add(id, answer, kept_at))
         elif answer in _ORDERS:
             self._on_order(call.future.id, call, answer)
         elif (place := answer_forms.at_key(answer)).is_there:
             if place.key.startswith(ONCE):
                 call.future.source_id = place.key.removeprefix(ONCE)
-            self._table.finish(call, partial(self._stored.read, place.key))
+            self._table.finish(call, partial(self.stored.read, place.key))
         else:
             self.wait_for_key(call, place.key)
 
@@ -163,7 +149,7 @@ class AnswerReader:
 
         `call` is None if the call is no longer pending in this client.
         """
-        arguments = self._large_arguments
+        arguments = self.sender.large_arguments
         if order == answer_forms.FREE:
             arguments.free(id, call)
         elif (large := arguments.held.get(id) or (call.large if call else None)) is not None:
@@ -202,7 +188,7 @@ class AnswerReader:
             except Exception as error:
                 self._table.fail(call, error)
 
-        self._stored.wait_for(key, is_wanted, on_read)
+        self.stored.wait_for(key, is_wanted, on_read)
 
     def deliver(self, call: PendingCall, result: bytes | Lattice | LargeResult) -> None:
         """End a call with a result, unless the result is an error after which the call is made again."""
@@ -212,7 +198,7 @@ class AnswerReader:
             if not self._try_retry(call, result):
                 self._table.finish(call, result)
         elif call.future.has_callbacks:
-            self._large_results.run_callbacks(partial(self._table.finish, call, result))
+            self.large_results.run_callbacks(partial(self._table.finish, call, result))
         else:
             self._table.finish(call, result)
 
@@ -225,19 +211,19 @@ class AnswerReader:
             if refused is None:
                 return False
             if value.error.cause == cb.RemoteError.NOT_STARTED and not value.error.input_id:
-                return call.is_own and self._sender.pass_on(call, StoppingError(str(refused)))
+                return call.is_own and self.sender.pass_on(call, StoppingError(str(refused)))
             if value.error.missing_code:
-                return call.is_own and not call.future.key and self._sender.resend_code(call, value.error)
-            if isinstance(refused, FunctionNotFoundError) and self._sender.renew(
+                return call.is_own and not call.future.key and self.sender.resend_code(call, value.error)
+            if isinstance(refused, FunctionNotFoundError) and self.sender.renew(
                 call,
                 partial(self._table.finish, call, result)  # the registration is for later calls
                 if may_have_run(call, value.error) and not value.error.input_id
-                else partial(self._sender.send_later, call, 0.0, is_new=True),
+                else partial(self.sender.send_later, call, 0.0, is_new=True),
             ):
                 return True
-            if names_input(value.error, call.future.id) and self._sender.repeat_with_own_inputs(call):
+            if names_input(value.error, call.future.id) and self.sender.repeat_with_own_inputs(call):
                 return True
-            return not isinstance(result, bytes) and self._retry(call, value, refused)
+            return not isinstance(result, bytes) and _retry_in_client(self.sender, call, value, refused)
         except BadMessageError:  # the future reports it
             return False
 
@@ -252,3 +238,32 @@ def _on_progress(call: PendingCall, progress: cb.Progress) -> None:
     elif call.context is not None:
         call.printed = call.printed or {}
         call.printed.setdefault(progress.source, PrintedLines(call.context)).add(progress)
+
+
+def _retry_in_client(sender: Sender, call: PendingCall, value: cb.Value, refused: RefusedError) -> bool:
+    """Retry a call after an error that no scheduler has seen, if allowed. Return whether it is retried.
+
+    Cloudburst executors store a result without sending an answer.
+    """
+    has_own_key = call.future.key not in (None, call.future.id)  # it would keep this error
+    if has_own_key or not may_retry(call, value, refused):
+        return False
+    call.resends += (Resend.FAILED,)
+    usual_s = retry_delay_s(call.resends.count(Resend.FAILED), random.random())
+    after_s = value.error.retry_after_s if value.error.HasField("retry_after_s") else usual_s
+    sender.send_later(call, after_s, is_new=True)
+    return True
+
+
+def may_retry(call: PendingCall, value: cb.Value, refused: RefusedError) -> bool:
+    """Return whether a call's options allow another attempt after an error that no scheduler has seen."""
+    cause = value.error.cause
+    if (
+        value.error.is_final
+        or call.resends.count(Resend.FAILED) >= call.options.retries
+        or not isinstance(refused, ExecutionError)
+    ):
+        return False
+    if cause in (cb.RemoteError.EXECUTOR_DIED, cb.RemoteError.OUT_OF_MEMORY, cb.RemoteError.CANCELLED):
+        return cause == cb.RemoteError.EXECUTOR_DIED
+    return isinstance(error_of(value, refused, call.future.what, ""), (*call.options.retry_on, Retry))

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from ray_sched.client.calls.finder import Finder
 from ray_sched.client.calls.headers import Headers
 from ray_sched.client.calls.pending_block import BlockMaker, PendingBlock
 from ray_sched.client.calls.pending_call import Mode, PendingCall
 from ray_sched.client.calls.renewal import Register
-from ray_sched.client.calls.submitter import Submitter
-from ray_sched.client.future import Future, Operations
+from ray_sched.client.calls.submitter import ClientSide, Submitter
+from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.peers.peer import FAR_STAY_BYTES, Feature, Peer
 from ray_sched.client.request_builders import (
@@ -24,7 +23,7 @@ from ray_sched.client.request_builders import (
     small_dag_arguments,
 )
 from ray_sched.client.streams import Items
-from ray_sched.client.values.argument_files import ArgumentFiles, call_type
+from ray_sched.client.values.argument_files import call_type
 from ray_sched.client.values.arguments import ArgumentDependencies, Bodies, Given
 from ray_sched.core.calls.option_rules import may_share_block
 from ray_sched.core.calls.programs import detached
@@ -41,30 +40,16 @@ _ENQUEUE: Final = Mode(wants_result=False, blocks_caller=True)
 
 
 class CallMaker:
-    """Builds the calls of one client. Thread-safe.
+    """Builds the calls of one client. Thread-safe."""
 
-    For `program` and `numbers`, the two parts of an id, see `Calls`. `links` is `Futures.links`.
-    """
-
-    def __init__(
-        self,
-        program: str,
-        numbers: Iterator[int],
-        links: tuple[str, Operations],
-        peer: Peer,
-        headers: Headers,
-        files: ArgumentFiles,
-        submitter: Submitter,
-        finder: Finder,
-    ) -> None:
-        self._program = program
-        self._numbers = numbers
-        self._links = links
+    def __init__(self, client: ClientSide, peer: Peer, headers: Headers, submitter: Submitter) -> None:
+        self._program = client.program
+        self._numbers = client.numbers
         self._peer = peer
         self._headers = headers
-        self._files = files
         self._submitter = submitter
-        self._finder = finder
+        self._links = submitter.futures.links
+        self._files = submitter.files
 
     def call_function(
         self,
@@ -174,11 +159,11 @@ class CallMaker:
             if len(items) == 1:
                 call = PendingCall(future, header, items[0], timeout_s, register)
             else:
-                call = PendingBlock(future, header, items, timeout_s, register, self._submitter.table)
+                call = PendingBlock(future, header, items, timeout_s, register, self._submitter.channel.table)
             self._submitter.submit_many([call], options, context)
             return call
 
-        return BlockMaker(pack, send, self._submitter.connection.call_later)
+        return BlockMaker(pack, send, self._submitter.channel.connection.call_later)
 
     def call_dag(
         self,
@@ -291,12 +276,12 @@ class CallMaker:
     def _enqueue(self, call: PendingCall, given: bytes | Given, options: Options) -> Future[Any]:
         """Submit a job, and wait until it is persisted. Raises the reason for a refusal."""
         call.mode = _ENQUEUE
-        made = self._finder.now()  # before the send, because the job's answer may come at once
+        made = self._submitter.futures.now()  # before the send, because the job's answer may come at once
         # With futures, the job may have to wait in this program for their calls, which need executors.
         # An async function must not wait like that, and gets its error before there is a job.
         with nesting.waiting() if call.dependencies.futures else nesting.keeping_executor():
             self._submitter.submit(call, given, options)
-            return self._finder.wait_for_job(call, made)
+            return self._submitter.futures.wait_for_job(call, made)
 
 
 @lru_cache(maxsize=1024)

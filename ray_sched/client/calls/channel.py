@@ -70,18 +70,18 @@ class Channel:
             self._presence,
             events.on_no_stream,
         )
-        self._connection = connection
-        self._sent = table.sent
+        self.connection = connection
+        self.table = table
         self._events = events
 
     @property
     def reply_to(self) -> str:
         """The address to which the scheduler sends results."""
-        return self._connection.reply_to
+        return self.connection.reply_to
 
     def send(self, call: PendingCall) -> None:
         """Send a call now or soon. Raises NotRunningError."""
-        self.batches.add(call, len(self._sent))
+        self.batches.add(call, len(self.table.sent))
         self.answers.on_sent(call.sent_at)
 
     def send_many(self, calls: list[PendingCall], now: float) -> None:
@@ -98,10 +98,10 @@ class Channel:
         self.batches.send()
         parts = [pb.Cancellation(ids=ids, scope=scope).SerializeToString(), CANCELLATION]
         what = f"cancel call {ids[0]}"
-        if self._connection.is_in_callback() or running_loop() is not None:
-            self._connection.send_request(ports.FUNCTION_CALL, parts, what, timeout_s, lambda reply: None)
+        if self.connection.is_in_callback() or running_loop() is not None:
+            self.connection.send_request(ports.FUNCTION_CALL, parts, what, timeout_s, lambda reply: None)
             return True
-        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
+        reply = self.connection.request(ports.FUNCTION_CALL, parts, what, timeout_s)
         return parse(cb.GenericResponse, body_in(reply, what)).success
 
     def state_of(self, name: str, timeout_s: float, *, watch: bool = False) -> str:
@@ -121,7 +121,7 @@ class Channel:
         if watch:
             lookup.caller, lookup.reply_to = self.caller, self.reply_to
         parts, what = [lookup.SerializeToString(), LOOKUP], f"find call {name!r}"
-        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, timeout_s, attempts=READ_ATTEMPTS)
+        reply = self.connection.request(ports.FUNCTION_CALL, parts, what, timeout_s, attempts=READ_ATTEMPTS)
         return parse(pb.CallStates, body_in(reply, what))
 
     def resume(self, names: Sequence[str], on_reply: OnReply) -> None:
@@ -143,7 +143,7 @@ class Channel:
 
         def on_reply(reply: list[bytes] | RaySchedError) -> None:
             if isinstance(reply, RaySchedError) or any(reply[1:]):
-                self._connection.call_later(REPLY_S, lambda: self.deepen(name, depth))
+                self.connection.call_later(REPLY_S, lambda: self.deepen(name, depth))
 
         with contextlib.suppress(NotRunningError):
             self._ask(pb.Lookup(names=[name], depth=depth), on_reply)
@@ -160,13 +160,13 @@ class Channel:
 
     def _ask(self, lookup: pb.Lookup, on_reply: OnReply) -> None:
         parts = [lookup.SerializeToString(), LOOKUP]
-        self._connection.send_request(ports.FUNCTION_CALL, parts, "find calls", REPLY_S, on_reply)
+        self.connection.send_request(ports.FUNCTION_CALL, parts, "find calls", REPLY_S, on_reply)
 
     def set_limit(self, message: bytes) -> None:
         """Send a serialized `SetLimit` without waiting. The next call shows whether it has failed."""
         with contextlib.suppress(NotRunningError):
             parts = [message, SET_LIMIT]
-            self._connection.send_request(ports.FUNCTION_CALL, parts, "set a limit", REPLY_S, lambda _: None)
+            self.connection.send_request(ports.FUNCTION_CALL, parts, "set a limit", REPLY_S, lambda _: None)
 
     def keep_in_touch(self) -> None:
         """Send this program's heartbeat if one is due, even if it has no pending calls."""

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
 from ray_sched.client.options import DEFAULTS, Options
+from ray_sched.client.peers.contact import Contact
 from ray_sched.client.request_builders import check_consistency
-from ray_sched.client.transport.connection import Connection
 from ray_sched.client.values.argument_files import ArgumentFiles
 from ray_sched.runtime import mocked_clocks, nesting
 from ray_sched.wire import calls_pb2 as pb
@@ -18,26 +17,20 @@ MAX_CACHED: Final = 1024
 
 
 class Headers:
-    """Builds and caches the headers of calls. Thread-safe.
-
-    Args:
-        sender: The fields that all calls of this client have.
-        check: Gets a name and options, and raises an error if the scheduler does not know one of them.
-    """
+    """Builds and caches the headers of calls. Thread-safe. `sender` has the fields that all calls have."""
 
     def __init__(
         self,
-        connection: Connection,
+        contact: Contact,
         files: ArgumentFiles,
         sender: pb.CallHeader,
-        check: Callable[[str, Options], None],
         shows_prints: bool,
     ) -> None:
-        self.shows_prints = shows_prints
-        self._connection = connection
+        self._shows_prints = shows_prints
+        self._connection = contact.connection
         self._files = files
         self._sender = sender
-        self._check = check
+        self._check = contact.peer.check_options
         self._cached = lru_cache(maxsize=MAX_CACHED)(self._build)
 
     def of(self, name: str, is_dag: bool, options: Options, consistency: str, function: bytes) -> bytes:
@@ -52,7 +45,7 @@ class Headers:
             function,
             self._connection.reply_to,
             self._files.origin,
-            (logging.root.level or 1) if self.shows_prints else 0,
+            (logging.root.level or 1) if self._shows_prints else 0,
             nesting.depth_of_calls(),
         )
 

@@ -22,13 +22,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
-from ray_sched.client.calls.finder import Finder
+from ray_sched.client.calls.futures import Futures
 from ray_sched.client.calls.pending_call import (
     Check,
     KeyComparison,
     Outcome,
     PendingCall,
-    PendingCalls,
     Resend,
 )
 from ray_sched.client.calls.sender import Sender
@@ -118,13 +117,11 @@ def shared_result(result: Any, comparison: Comparison, results: Mapping[str, Any
 class KeyedCalls:
     """Compares the arguments of calls that share an idempotency key. Thread-safe."""
 
-    def __init__(
-        self, kvs: KvsClient, table: PendingCalls, sender: Sender, finder: Finder, submit: Submit
-    ) -> None:
+    def __init__(self, kvs: KvsClient, sender: Sender, futures: Futures, submit: Submit) -> None:
         self._kvs = kvs
-        self._table = table
+        self._table = sender.channel.table
         self._sender = sender
-        self._finder = finder
+        self._futures = futures
         self._submit = submit
 
     def prepare(self, call: PendingCall, given: Given) -> None:
@@ -176,7 +173,7 @@ class KeyedCalls:
                 arguments = without_files(header_of(joined.header), arguments)
             what = joined.future.what
             comparison = Comparison(what, _for_comparison(joined, holder.hashes), arguments)
-            result = self._finder.future_of_job(what, holder.id, joined.timeout_s)
+            result = self._futures.future_of_job(what, holder.id, joined.timeout_s)
             options = Options(
                 detached=is_job, retries=2, retry_on=(KvsError, TimedOutError), executor=of_reader.executor
             )

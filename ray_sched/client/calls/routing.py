@@ -25,6 +25,7 @@ from typing import Any, Final
 from ray_sched.client.calls.call_maker import CallMaker
 from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.pending_call import PendingCall
+from ray_sched.client.calls.submitter import ClientSide
 from ray_sched.client.future import Future
 from ray_sched.client.options import Options
 from ray_sched.client.peers.contact import Contact
@@ -50,13 +51,10 @@ PRIMARY: Final = ""
 
 
 class Router:
-    """Owns the sessions of one client, and finds the one for a call or a request. Thread-safe.
+    """Owns the sessions of one client, and finds the one for a call or a request. Thread-safe."""
 
-    For `settings` see `Calls`.
-    """
-
-    def __init__(self, contact: Contact, **settings: Any) -> None:
-        self._settings = settings
+    def __init__(self, contact: Contact, client: ClientSide) -> None:
+        self._client = client
         self._of_apps: set[str] = set()
         """The functions and DAGs whose calls a member has refused."""
         self._lock = threading.RLock()
@@ -70,8 +68,8 @@ class Router:
         self._searched_at = -math.inf
         self._worker = ThreadPoolExecutor(1, "router")
         """Does what blocks, in order. The threads that receive must not."""
-        self.member = member = Calls(contact, routing=self, **settings)
-        self.renewals = member.renewals
+        self.member = member = Calls(contact, client, routing=self)
+        self.renewals = client.renewals
         self._sessions = {contact.member_address: member}
         self._follow(member)
         if contact.follower is not None and contact.follower.greeting.is_stopping:
@@ -155,7 +153,7 @@ class Router:
                 name = contact.member_address
             with self._lock:
                 if name not in self._sessions and not self._is_closed:
-                    self._sessions[name] = Calls(contact, routing=self, beside=member, **self._settings)
+                    self._sessions[name] = Calls(contact, self._client, routing=self, beside=member)
                     self._follow(self._sessions[name])
                     member.needs.repeat()  # this scheduler has not heard which store keys the jobs need
                 session = self._sessions.get(name)
@@ -328,7 +326,7 @@ class Router:
         member, *others = self.sessions()
         if (others or not member.takes_all) and not program_of(name).endswith(DETACHED):
             for each in member, *others:
-                if each.finder.own(name):
+                if each.futures.own(name):
                     return each
             if member.channel.state_of(name, timeout_s):
                 return member

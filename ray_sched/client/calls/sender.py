@@ -19,10 +19,10 @@ from typing import Any, Final
 from ray_sched.client.calls.answer_stream import CONFIRM_S
 from ray_sched.client.calls.channel import Channel
 from ray_sched.client.calls.pending_block import PendingBlock
-from ray_sched.client.calls.pending_call import ACCEPTED, SENT, PendingCall, PendingCalls, Resend
+from ray_sched.client.calls.pending_call import ACCEPTED, SENT, PendingCall, Resend
 from ray_sched.client.calls.renewal import Renewals
 from ray_sched.client.future import Future
-from ray_sched.client.transport.connection import Connection, MovedError
+from ray_sched.client.transport.connection import MovedError
 from ray_sched.client.transport.replies import response_in
 from ray_sched.client.values import inputs
 from ray_sched.client.values.arguments import NO_DEPENDENCIES
@@ -69,8 +69,6 @@ class Sender:
 
     def __init__(
         self,
-        connection: Connection,
-        table: PendingCalls,
         channel: Channel,
         renewals: Renewals,
         large_arguments: LargeArguments,
@@ -81,11 +79,11 @@ class Sender:
         """True if the client has left this session for another one."""
         self.pass_on = pass_on
         self._on_advice = on_advice
-        self._connection = connection
-        self._table = table
-        self._channel = channel
+        self._connection = channel.connection
+        self._table = channel.table
+        self.channel = channel
         self._renewals = renewals
-        self._large_arguments = large_arguments
+        self.large_arguments = large_arguments
         self._offers: dict[PendingCall, int] = {}
         """The calls of `_hand_over` that have no reply, each with the `sends` of its latest request."""
         self._is_watching = threading.Lock()
@@ -102,7 +100,7 @@ class Sender:
         if self.is_left and call.state not in (SENT, ACCEPTED) and self.pass_on(call, None):
             return
         if call.dependencies is NO_DEPENDENCIES:
-            self._large_arguments.prepare(call)
+            self.large_arguments.prepare(call)
         elif not self._prepare_with_inputs(call):
             self._defer(call)
             return
@@ -112,7 +110,7 @@ class Sender:
             return
         table.sent[future.id] = call  # before the send, because the answer may come at once
         try:
-            self._channel.send(call)
+            self.channel.send(call)
         except BaseException:
             table.sent.pop(future.id, None)
             raise
@@ -130,7 +128,7 @@ class Sender:
             call.on_send(now)
             table.unfinished[call.future] = table.sent[call.future.id] = call
         try:
-            self._channel.send_many(calls, now)
+            self.channel.send_many(calls, now)
         except BaseException:
             for call in calls:
                 table.remove(call)
@@ -141,7 +139,7 @@ class Sender:
         if call.dependencies.futures and not inputs.split(call, self._table, self._connection.host):
             return False
         named = call.dependencies.inputs
-        self._large_arguments.prepare(call)
+        self.large_arguments.prepare(call)
         call.sent_inputs = named
         return True
 
@@ -174,17 +172,17 @@ class Sender:
             try:
                 id = response_in(reply, f"call {call.future.what}").response_id or call.future.id
             except RaySchedError as error:
-                self._large_arguments.on_refused(call, reply)
+                self.large_arguments.on_refused(call, reply)
                 if not self._mend(call, error):
                     self._table.fail(call, error)
             else:
                 self._table.end(call, id.encode())
 
         if call.dependencies.inputs:  # they may still be in a batch, which this call must not overtake
-            self._channel.batches.send()
+            self.channel.batches.send()
         self._offers[call] = sends
         try:
-            self._channel.batches.send_alone(call, on_reply)
+            self.channel.batches.send_alone(call, on_reply)
         except BaseException:
             self._offers.pop(call, None)
             raise
@@ -196,7 +194,7 @@ class Sender:
         def on_timer() -> None:
             self._is_watching.release()
             if self._offers:
-                self._channel.answers.confirm()
+                self.channel.answers.confirm()
                 self._watch_offers()
 
         if self._is_watching.acquire(blocking=False):
@@ -224,7 +222,7 @@ class Sender:
         try:
             response_in(reply, f"call {call.future.what}")
         except RaySchedError as error:
-            self._large_arguments.on_refused(call, reply)
+            self.large_arguments.on_refused(call, reply)
             if isinstance(error, QueueFullError) and call.mode.retries_if_full:
                 self.send_later(call, with_jitter(RETRY_AFTER_MS / 1000, random.random()))
                 return
@@ -241,8 +239,8 @@ class Sender:
         if may_run and not is_deduplicated:
             self.fail_as_lost(call)
             return
-        if self._channel.reply_to:
-            call.change_header(reply_to=self._channel.reply_to)  # another relay has another address
+        if self.channel.reply_to:
+            call.change_header(reply_to=self.channel.reply_to)  # another relay has another address
         if may_run:
             call.resends += (Resend.MOVED,)
         if may_run or not (self.is_left and self.pass_on(call, None)):
@@ -319,7 +317,7 @@ class Sender:
         try:
             self.send(call)
             if not may_batch:
-                self._channel.batches.send()  # before any confirmation, after which it would forget the id
+                self.channel.batches.send()  # before any confirmation, after which it would forget the id
         except RaySchedError as error:
             self._table.fail(call, error)
 
@@ -415,6 +413,6 @@ class Sender:
         if message is None or Resend.LIMIT_CREATED in call.resends:
             return False
         call.resends += (Resend.LIMIT_CREATED,)
-        self._channel.set_limit(message)
+        self.channel.set_limit(message)
         self.send_again(call)
         return True

@@ -19,10 +19,8 @@ from ray_sched.client.calls.pending_call import (
     SENT,
     WAITING,
     PendingCall,
-    PendingCalls,
     SentArguments,
 )
-from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.presence import at_exit, cancel_at_exit, ends_normally
 from ray_sched.client.values.large_arguments import LargeArguments
 from ray_sched.core.calls.call import header_of
@@ -42,18 +40,13 @@ class ClientShutdown:
     """Hands calls over to the scheduler. `before_exit` runs at a normal exit, and may still make calls."""
 
     def __init__(
-        self,
-        connection: Connection,
-        table: PendingCalls,
-        channel: Channel,
-        large_arguments: LargeArguments,
-        before_exit: Callable[[], None],
+        self, channel: Channel, large_arguments: LargeArguments, before_exit: Callable[[], None]
     ) -> None:
         self.is_planned = False
         self.has_left = False
         """Whether the program is exiting. Nothing would then wait for a further call to be accepted."""
-        self._connection = connection
-        self._table = table
+        self._connection = channel.connection
+        self._table = channel.table
         self._channel = channel
         self._large_arguments = large_arguments
         self._before_exit = before_exit

@@ -1,28 +1,63 @@
-"""Makes a new call pending: adds it to the table, and binds it to its caller's stream, span and locks.
+"""Makes a new call pending, and serializes its arguments. `sender.py` comes next.
 
-This happens once for each call, in the caller's thread. `encoder.py` comes next.
+A call is added to the table, and bound to its caller's stream, span and locks, once and in the caller's
+thread. It may be serialized later and more than once: it may wait for its inputs first, and the scheduler may
+ask for another form.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import itertools
+import os
+from collections.abc import Callable, Iterator
 from contextvars import Context, copy_context
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from ray_sched.client.calls.channel import Channel
-from ray_sched.client.calls.encoder import Encoder
 from ray_sched.client.calls.futures import Futures
-from ray_sched.client.calls.pending_call import PendingCall, PendingCalls
+from ray_sched.client.calls.idempotency_keys import KeyedCalls, Submit
+from ray_sched.client.calls.job_calls import JobNeeds
+from ray_sched.client.calls.pending_call import PendingCall
+from ray_sched.client.calls.renewal import Renewals
+from ray_sched.client.calls.sender import Sender
 from ray_sched.client.calls.shutdown import ClientShutdown
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Options
-from ray_sched.client.peers.peer import Feature, Peer
+from ray_sched.client.peers import in_program
+from ray_sched.client.peers.contact import Contact
+from ray_sched.client.peers.peer import Feature
 from ray_sched.client.streams import Items
-from ray_sched.client.transport.connection import Connection
-from ray_sched.client.values.arguments import Given
+from ray_sched.client.values.arguments import Given, arguments_in
+from ray_sched.core.calls.call import header_of
+from ray_sched.core.calls.programs import ID_LENGTH
 from ray_sched.errors import CallCancelledError, InvalidArgumentError
 from ray_sched.runtime import nesting, spans
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+
+
+def _without_functions(*given: Any) -> Future[Any]:
+    raise InvalidArgumentError("this client cannot register functions: pass the result instead of the future")
+
+
+@dataclass(frozen=True)
+class ClientSide:
+    """What all sessions of one client share."""
+
+    shows_prints: bool = False
+    is_for_server: bool = False
+    """Whether calls come from an event loop that never blocks, and are sent at its next turn."""
+    program: str = field(default_factory=lambda: os.urandom(ID_LENGTH // 2).hex())
+    """The program's id, unless a function makes the call: see `core/calls/programs.py`."""
+    numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+    """The numbers in the ids of calls. Ids are store keys, too, so all members' calls share them."""
+    renewals: Renewals = field(default_factory=Renewals)
+    needs: JobNeeds = field(default_factory=lambda: JobNeeds(tuple))
+    before_exit: Callable[[], None] = lambda: None
+    """Runs at the program's normal end, and may still make calls."""
+    submit: Submit = _without_functions
+    """Calls a Python function. Only calls that have futures among their arguments need it."""
 
 
 class Submitter:
@@ -30,26 +65,23 @@ class Submitter:
 
     def __init__(
         self,
-        connection: Connection,
-        peer: Peer,
-        table: PendingCalls,
-        channel: Channel,
+        contact: Contact,
+        client: ClientSide,
+        sender: Sender,
         futures: Futures,
         shutdown: ClientShutdown,
-        encoder: Encoder,
         await_inputs: Callable[[PendingCall], None],
-        *,
-        shows_prints: bool,
     ) -> None:
-        self.connection = connection
-        self.table = table
-        self.channel = channel
-        self._peer = peer
-        self._futures = futures
+        self.channel = sender.channel
+        self.futures = futures
+        self.files = sender.large_arguments.files
+        self._table = sender.channel.table
+        self._peer = contact.peer
+        self._client = client
+        self._sender = sender
         self._shutdown = shutdown
-        self._encoder = encoder
         self._await_inputs = await_inputs
-        self._shows_prints = shows_prints
+        self._keyed = KeyedCalls(contact.kvs, sender, futures, client.submit)
 
     def submit(
         self, call: PendingCall, given: bytes | Given, options: Options, items: Items | None = None, *,
@@ -64,21 +96,21 @@ class Submitter:
             self._add_stream(call, items)
         if spans.are_on() and not has_span:
             call.change_header(traceparent=spans.of_call(future.what, future))
-        if self._shows_prints:
+        if self._client.shows_prints:
             call.context = copy_context()
         if nesting.home is not None or nesting.local_hosts:
             self._add_outer_locks(call)
-        self.table.unfinished[future] = call  # before the send, because the result may come at once
+        self._table.unfinished[future] = call  # before the send, because the result may come at once
         if not self._shutdown.is_planned:
             self._shutdown.plan()
         try:
             if call.dependencies.futures and not isinstance(given, bytes):
                 self._await_inputs(call)
-                self._peer.send_with_futures(call, given, self.table, self._encoder.send)
+                self._peer.send_with_futures(call, given, self._table, self._send)
             else:
-                self._encoder.send(call, given)
+                self._send(call, given)
         except BaseException:
-            self.table.unfinished.pop(future, None)
+            self._table.unfinished.pop(future, None)
             raise
         return future
 
@@ -89,11 +121,13 @@ class Submitter:
             call.context = context
         if not self._shutdown.is_planned:
             self._shutdown.plan()
-        self._encoder.send_many(calls)
+        if calls and options.detached:
+            self._before_job(calls[0])
+        self._sender.send_many(calls)
 
     def context(self) -> Context | None:
         """Return `PendingCall.context` for a call from this thread."""
-        return copy_context() if self._shows_prints else None
+        return copy_context() if self._client.shows_prints else None
 
     def _add_stream(self, call: PendingCall, items: Items) -> None:
         what = call.future.what
@@ -109,7 +143,10 @@ class Submitter:
     def _begin_stream(self, call: PendingCall, items: Items) -> None:
         closed = CallCancelledError(f"{call.future.what} was cancelled, because its client was closed")
         items.begin(
-            call.future, self.connection, partial(self.table.fail, call, closed), self.channel.batches.send
+            call.future,
+            self.channel.connection,
+            partial(self._table.fail, call, closed),
+            self.channel.batches.send,
         )
 
     def _add_outer_locks(self, call: PendingCall) -> None:
@@ -118,18 +155,63 @@ class Submitter:
             return
         needed = [each.locks for each in call.dependencies.futures.values()]
         call.future.locks = frozenset([call.options.lock or ""]).union(*needed).intersection(held)
-        call.future.stays_open = partial(self._futures.stays_open, call.timeout_s)
+        call.future.stays_open = partial(self.futures.stays_open, call.timeout_s)
         if not call.options.detached:
             call.change_header(outer_locks={lock: id for lock, (id, _) in held.items()})
 
     def adopt(self, call: PendingCall) -> None:
         """Send a call that another session has passed on. It is in the table. Raises NotRunningError."""
-        call.on_adopted(self.table)
+        call.on_adopted(self._table)
         if call.dependencies.has_files:
-            self._encoder.serve_files(call)
+            self._serve_files(call)
         call.change_header(caller=self.channel.caller, reply_to=self.channel.reply_to)
         if call.items is not None:
             self._begin_stream(call, call.items)
         if not self._shutdown.is_planned:
             self._shutdown.plan()
-        self._encoder.send(call, call.arguments)
+        self._send(call, call.arguments)
+
+    # --- serializing, in any thread ---
+
+    def _send(self, call: PendingCall, given: bytes | Given) -> None:
+        """Send a call with these arguments. Raises NotRunningError."""
+        call.arguments = given if isinstance(given, bytes) else self._serialized(call, given)
+        if call.options.detached:
+            self._before_job(call)
+        self._sender.send(call)
+
+    def _before_job(self, call: PendingCall) -> None:
+        """Send the store keys that a job may need. They go first, so no persisted job lacks them."""
+        if self._peer.has(Feature.JOBS):
+            self._client.needs.send(
+                self.channel.connection, call.future.id[:ID_LENGTH], header_of(call.header).name
+            )
+
+    def follow(self, call: PendingCall, advice: pb.Advice) -> None:
+        """Follow the scheduler's advice: send a refused call in the form that it asks for."""
+        if advice.needs_values:
+            in_program.send_values_instead(call, self._table, self._send)
+        elif advice.to_compare:
+            self._keyed.compare_inputs(call, advice.to_compare)
+        else:
+            self._keyed.offer_to_compare(call, advice.holder)
+
+    def _serve_files(self, call: PendingCall) -> None:
+        """Let executors find the files of a call's large arguments."""
+        self.files.serve()
+        call.dependencies.has_files = True
+        call.change_header(has_files=True, origin=self.files.origin)
+
+    def _serialized(self, call: PendingCall, given: Given) -> bytes:
+        """Return a call's arguments, and add to its header what the scheduler has to know of them."""
+        by_function = arguments_in(given)
+        if isinstance(given, cb.DagCall) and given.HasField("continuation"):
+            call.change_header(continuation=given.continuation)
+            given.ClearField("continuation")
+        if call.options.key is not None:
+            self._keyed.prepare(call, given)
+        if any(value.shared for arguments in by_function.values() for value in arguments.values):
+            self._serve_files(call)
+        serialized = given.SerializeToString()
+        call.future.argument_bytes = len(serialized) + call.dependencies.weight
+        return serialized

@@ -153,7 +153,7 @@ class CloudburstChannel(Channel):
             port, body = ports.DAG_CALL, cloudburst_messages.dag_call(header, key, call.arguments)
         else:
             port, body = ports.FUNCTION_CALL, cloudburst_messages.function_call(header, key, call.arguments)
-        self._connection.send_request(port, [body], what, call.timeout_s, on_reply)
+        self.connection.send_request(port, [body], what, call.timeout_s, on_reply)
         self.answers.on_sent(call.sent_at)
 
     def send_many(self, calls: list[PendingCall], now: float) -> None:

@@ -23,9 +23,9 @@ from ray_sched.blobs.own_files import IN_PARTS, STORED_BYTES, OwnFile
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.channel import MAX_NAMES, Channel
 from ray_sched.client.calls.pending_call import PendingCall, SentArguments
-from ray_sched.client.peers.peer import Peer
+from ray_sched.client.peers.contact import Contact
 from ray_sched.client.shared_values import SharedValues
-from ray_sched.client.transport.connection import Connection, OnReply
+from ray_sched.client.transport.connection import OnReply
 from ray_sched.client.values.argument_files import ArgumentFiles, call_type
 from ray_sched.client.values.argument_routes import (
     FILES,
@@ -50,7 +50,6 @@ from ray_sched.core.calls.call import header_of
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.values.blob_names import STORED_S
 from ray_sched.errors import BadMessageError, KvsError, RaySchedError
-from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime.asyncio_internals import running_loop
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import parse
@@ -67,16 +66,14 @@ STORE_LATER_S: Final = 0.05
 class LargeArguments:
     """The large arguments of one client's calls. Thread-safe."""
 
-    def __init__(
-        self, connection: Connection, kvs: KvsClient, peer: Peer, channel: Channel, files: ArgumentFiles
-    ) -> None:
+    def __init__(self, contact: Contact, channel: Channel, files: ArgumentFiles) -> None:
         self.held: dict[str, SentArguments] = {}
         """By id, the arguments of ended calls that run again if their large results are lost."""
-        self._connection = connection
-        self._kvs = kvs
-        self._peer = peer
+        self._connection = contact.connection
+        self._kvs = contact.kvs
+        self._peer = contact.peer
         self._channel = channel
-        self._files = files
+        self.files = files
         self._is_leaving = self._avoids_store = False
         self.numbers = itertools.count()
         """For store keys. Sessions share them: a scheduler removes the keys of a call that it returns."""
@@ -90,7 +87,7 @@ class LargeArguments:
     def reuse_with(self, shared: SharedValues) -> None:
         """Let calls share equal parts of their large arguments. In the store, `shared` manages them."""
         self.shared = shared
-        self._files.reuses = True
+        self.files.reuses = True
 
     # --- moving ---
 
@@ -105,7 +102,7 @@ class LargeArguments:
         # If it is sent again, the scheduler may have the earlier message, and ignore this one.
         may_be_in_use = call.large is not None and call.large.needs_program and not self._is_leaving
         call.large = large = SentArguments(call, stored_bytes)
-        if large.files and (self._files.may_travel or any(file.is_reused for file in large.files)):
+        if large.files and (self.files.may_travel or any(file.is_reused for file in large.files)):
             self._keep_latest(large.files)
         kind = call_type(call.options, has_result_key=bool(call.future.key))
         files = self._files_for(large, may_be_in_use=may_be_in_use)
@@ -128,8 +125,8 @@ class LargeArguments:
     def _files_for(self, large: SentArguments, *, may_be_in_use: bool) -> Files:
         are_readable = large.has_files and not any(file.is_for_store for file in large.files)
         # After a fallback, the client avoids its files, unless this call has no alternative.
-        are_wanted = self._files.in_files or may_be_in_use or not self._fits_in_message(large)
-        return self._files.access if are_readable and are_wanted else "none"
+        are_wanted = self.files.in_files or may_be_in_use or not self._fits_in_message(large)
+        return self.files.access if are_readable and are_wanted else "none"
 
     def _store_for(self, call: PendingCall) -> Store:
         # Without `kvs.path`, a job's row outlives a process of the store, and the store's values do not.
@@ -181,7 +178,7 @@ class LargeArguments:
         move too, because calls that have ended may have to run again.
         """
         self._is_leaving = True
-        self._files.stop_using()
+        self.files.stop_using()
         needed = [call.large for call in calls if call.large is not None]
         if any(call.dependencies.inputs for call in calls):
             needed += self.held.copy().values()
@@ -192,7 +189,7 @@ class LargeArguments:
 
         Raises BadMessageError if neither the store nor a message takes them; other RaySchedErrors; OSError.
         """
-        self._files.stop_using()  # later calls would need the same fallback
+        self.files.stop_using()  # later calls would need the same fallback
         if not to_store and self.shared is not None:
             self.shared.forget_files()
         with self._moving:
@@ -345,7 +342,7 @@ class LargeArguments:
 
     def close(self) -> None:
         self._thread.shutdown(wait=False)
-        self._files.close()
+        self.files.close()
         self.held.clear()
         self._latest = []
 

@@ -22,7 +22,9 @@ from ray_sched.blobs.reader import NowhereError, Reader, Ref, Store, no_store
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_files import Content
 from ray_sched.blobs.transfers import Fetcher
+from ray_sched.client.calls.channel import Channel
 from ray_sched.client.future import LargeResult
+from ray_sched.client.peers.contact import Contact
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.presence import at_exit
 from ray_sched.client.transport.replies import body_in
@@ -50,38 +52,24 @@ UNREACHABLE_S: Final = 600.0
 CHECK_S: Final = 30.0
 """Period in which a client with large results finds out whether the scheduler has restarted."""
 
-Reconnect = Callable[[float], contextlib.AbstractContextManager[tuple[Connection, KvsClient]]]
-"""Opens another connection to the same group, within a time."""
-
 
 class LargeResults:
-    """Reads and releases the large results of one client. Thread-safe.
+    """Reads and releases the large results of one client. Thread-safe."""
 
-    `confirm` is `AnswerStream.confirm`. `may_connect` is True if executors admit this client.
-    """
-
-    def __init__(
-        self,
-        connection: Connection,
-        kvs: KvsClient,
-        caller: str,
-        confirm: Callable[[], None],
-        reconnect: Reconnect,
-        may_connect: bool,
-        *,
-        is_joined: bool = False,
-    ) -> None:
-        self._is_joined = is_joined
+    def __init__(self, contact: Contact, channel: Channel) -> None:
+        self._is_joined = bool(contact.joined)
         self._keys: dict[str, str] = {}
         """For the results of a joined member, by id: the store keys that they get when it stops."""
         self._removes_keys = False
-        self._reconnect: Reconnect | None = reconnect
-        self._may_connect = may_connect
+        self._may_reconnect = True
+        self._contact = contact
+        self._may_connect = bool(contact.open_ip)
+        """Whether executors admit this client."""
         self.held = weakref.WeakValueDictionary[str, LargeResult]()
-        self._connection = connection
-        self._kvs = kvs
-        self._caller = caller
-        self._confirm = confirm
+        self._connection = contact.connection
+        self._kvs = contact.kvs
+        self._caller = channel.caller
+        self._confirm = channel.answers.confirm
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._fetcher = Fetcher(None)
@@ -210,10 +198,10 @@ class LargeResults:
     def _connected(self, timeout_s: float) -> Iterator[tuple[Connection, KvsClient]]:
         if not self._connection.is_closed:
             yield self._connection, self._kvs
-        elif self._reconnect is None:
+        elif not self._may_reconnect:
             raise NotRunningError("this large result was not read before its group was stopped")
         else:
-            with self._reconnect(min(timeout_s, 5 * LAST_REQUEST_S)) as connected:
+            with self._contact.reopened(min(timeout_s, 5 * LAST_REQUEST_S)) as connected:
                 yield connected
 
     # --- releasing ---
@@ -253,7 +241,7 @@ class LargeResults:
     def close(self, ends_group: bool) -> None:
         """Let the scheduler keep only the unread results. Call this before the connection closes."""
         if ends_group:
-            self._reconnect = None
+            self._may_reconnect = False
         if self._unread is not None:
             return
         held = [*self.held.items()]  # keeps them alive, so that none is released before `_unread` is set
@@ -282,7 +270,7 @@ class LargeResults:
 
         The timeout is short, because the group may have stopped. In case it is only busy, a thread retries.
         """
-        if not self._keep_only(set(), LAST_REQUEST_S) and self._reconnect is not None:
+        if not self._keep_only(set(), LAST_REQUEST_S) and self._may_reconnect:
             again = partial(self._keep_only, set(), REQUEST_S)
             with contextlib.suppress(RuntimeError):  # the program ends
                 threading.Thread(target=again, name="release", daemon=True).start()

@@ -110,10 +110,8 @@ class Acceptance:
         may_send: bool,
     ) -> Refusals:
         """Accept new calls without inputs. For `may_send` see `Dispatcher.place`."""
-        if self._mode.is_draining:
-            if (refusal := self._refusal_of_drain(header)) is not None:
-                return [(id, refusal) for id in ids]
-            may_send = False
+        if self._mode.is_draining and (refusal := self._refusal_of_drain(header)) is not None:
+            return [(id, refusal) for id in ids]
         if (fitting := self.validation.fitting(header, arguments, now, is_held=False)) < len(ids):
             refusals: Refusals = [
                 *zip(ids[fitting:], itertools.repeat(self.validation.full_error(header, fitting)))

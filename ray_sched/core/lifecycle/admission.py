@@ -89,7 +89,7 @@ class Admission:
         elif header.is_dag and len(calls) > 1:
             return [refusal for call in calls for refusal in self._place_new([call], now, may_send=False)]
         else:
-            return self._place_new(calls, now, may_send=may_send)
+            return self._place_new(calls, now, may_send=may_send and not self._mode.is_draining)
         return []
 
     def admit(self, call: Call, now: float, *, first: bool = False, may_send: bool = False) -> None:

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from ray_sched.client.calls import answer_stream
-from ray_sched.client.calls.finder import Finder
+from ray_sched.client.calls.futures import Futures
 from ray_sched.client.calls.pending_call import PendingCall
 from ray_sched.client.future import Future
 from ray_sched.core.calls.destination import ONCE, RESULTS
@@ -88,7 +88,8 @@ def test_a_lost_stream_is_not_sent_again_after_an_item_has_come(ingress: FakeIng
 
 
 def test_a_call_that_is_accepted_and_lost_during_a_look_up_is_not_sent_again() -> None:
-    table, channel, sender, other = mock.Mock(), mock.Mock(), mock.Mock(), mock.Mock(held={})
+    table, sender = mock.Mock(), mock.Mock()
+    channel = mock.Mock(table=table)
     call = PendingCall(mock.Mock(), b"header", b"", WAIT_S, None)
     call.on_send(1.0)
     table.sent = {"1": call}
@@ -98,7 +99,7 @@ def test_a_call_that_is_accepted_and_lost_during_a_look_up_is_not_sent_again() -
         on_reply([b""])
 
     channel.resume = reply
-    Finder(other, table, channel, sender, other, other, other, other).resume_all()
+    Futures(channel, mock.Mock(sender=sender, large_results=mock.Mock(held={}))).resume_all()
     assert table.finish.called and not sender.send_again.called
 
 

@@ -21,7 +21,7 @@ def sent_before_its_input_ended():
     source, call = (PendingCall(Future(id, id, None, "host"), b"header", b"", 1.0, None) for id in "ab")
     call.dependencies = ArgumentDependencies()
     call.dependencies.name_of(source.future)
-    sender = Sender(other, table, other, other, other, other, other)
+    sender = Sender(mock.Mock(table=table, connection=other), other, other, other, other)
     for each in (source, call):
         table.unfinished[each.future] = each
         sender.send(each)

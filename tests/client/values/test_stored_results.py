@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from ray_sched.client.calls.answer_reader import may_retry
 from ray_sched.client.calls.pending_call import PendingCall, Resend
 from ray_sched.client.options import Options
-from ray_sched.client.peers.in_program import may_retry
 from ray_sched.runtime.remote_errors import pickled
 from ray_sched.serialization.values import error_in, failure
 from ray_sched.wire import cloudburst_pb2 as cb
