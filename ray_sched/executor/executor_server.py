@@ -2,7 +2,7 @@
 
 | module | content |
 | --- | --- |
-| `parts` | creates what the threads share |
+| `base`, `parts` | create what the threads share |
 | `run_thread` | receives calls, runs functions, and reports their outcomes |
 | `io_thread` | does what must not wait for functions |
 | `occupancy` | which calls may run in the process at the same time |
@@ -112,7 +112,7 @@ class ExecutorServer:
         parts.reports.is_extra = self.is_extra
         parts.reports.labels = self._labels
         self._run_thread = RunThread(parts, self._on_departed)
-        io_thread = IoThread(parts, self.ip, self._run_thread, self._on_stuck)
+        io_thread = IoThread(parts, self._run_thread, self._on_stuck)
         for name, target in (("io", io_thread.run), ("run", self._run_thread.run)):
             thread = threading.Thread(target=target, name=f"executor-{self.tid}-{name}", daemon=True)
             self._threads.append(thread)

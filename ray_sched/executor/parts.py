@@ -6,17 +6,15 @@ import contextlib
 import math
 import threading
 import time
-from collections import deque
-from dataclasses import dataclass
 from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.catalog.registry import FUNCTIONS
-from ray_sched.core.runs.events import Event, PinArrived
-from ray_sched.core.runs.load import CacheLog, ExecutorLoad
+from ray_sched.core.runs.events import Event
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.errors import FunctionNotFoundError
+from ray_sched.executor.base import ExecutorBase, FunctionsChanged, FunctionsUnchecked
 from ray_sched.executor.cloudburst.cloudburst_answers import CloudburstAnswers
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
@@ -24,7 +22,6 @@ from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.executor.code.release import LoadedRelease
 from ray_sched.executor.code.script_module import ScriptModule
 from ray_sched.executor.code.stored_code import StoredCode
-from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.program_notices import ProgramNotices
 from ray_sched.executor.io.receiver import Receiver
@@ -37,7 +34,6 @@ from ray_sched.executor.run.argument_reader import ArgumentReader
 from ray_sched.executor.run.async_calls import AsyncCalls
 from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.call_stack import CallStack
-from ray_sched.executor.run.call_threads import CallThreads
 from ray_sched.executor.run.endings import Endings
 from ray_sched.executor.run.event_loop import EventLoop, loop_of_local_groups
 from ray_sched.executor.run.missing_keys import MissingKeys
@@ -50,21 +46,14 @@ from ray_sched.journal.journal_file import Journal
 from ray_sched.journal.record_file import PendingRecords
 from ray_sched.journal.runtime_folder import make_again, runtime_file, runtime_folder
 from ray_sched.kvs.change_counters import ChangeCounters
-from ray_sched.kvs.circuit_breaker import CircuitBreaker
-from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime import nesting
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.codec import parse
-from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import STATUS, tcp
-from ray_sched.wire.sockets import new_context, raise_socket_limit
 
 MAX_WAITING: Final = 100_000
 """How many schedules and triggers may wait for each other."""
-MAX_USER_MESSAGES: Final = 10_000
-"""User messages that may wait to be received. Further ones replace the oldest."""
 LINGER_MS: Final = 500
 """How long a closed socket may still send its messages."""
 LOCAL_LINGER_MS: Final = 10
@@ -72,48 +61,7 @@ LOCAL_LINGER_MS: Final = 10
 DIED: Final = previous_process.ProcessEnd().outcome()
 
 
-class Unlocked:
-    """A context in which a lock is released."""
-
-    def __init__(self, lock: threading.Lock) -> None:
-        self._lock = lock
-
-    def __enter__(self) -> None:
-        self._lock.release()
-
-    def __exit__(self, *error: object) -> None:
-        self._lock.acquire()
-
-
-@dataclass(frozen=True)
-class FunctionsChanged:
-    """Functions with these names were registered again."""
-
-    names: tuple[str, ...]
-
-
-@dataclass(frozen=True)
-class FunctionsUnchecked:
-    """These functions may have been registered again, because the periodic check was skipped."""
-
-    names: tuple[str, ...]
-
-
-class EventQueue:
-    """Events that have arrived and are not handled yet. Any thread may add some."""
-
-    def __init__(self) -> None:
-        self.queued: deque[Event | FunctionsChanged | FunctionsUnchecked] = deque()
-        self.has_pins = False
-        """Whether pins have arrived since this was reset."""
-
-    def add(self, event: Event | FunctionsChanged | FunctionsUnchecked) -> None:
-        self.queued.append(event)
-        if isinstance(event, PinArrived):
-            self.has_pins = True
-
-
-class Components:
+class Components(ExecutorBase):
     """The parts of an executor. Raises PortTakenError or ConfigError if a port cannot be bound.
 
     Only the thread that holds `lock` may use `queue`, `stack`, `functions` and `endings`. It
@@ -132,51 +80,20 @@ class Components:
         *,
         is_local: bool = False,
     ) -> None:
+        super().__init__(config, ip, tid, kind, history)
         executor, constants = config.executor, config.constants
         journal_path = runtime_file(config, f"{ip}-{tid}.journal")
         self.runs_path = journal_path.with_suffix(".runs")
         self._guarded_path = journal_path.with_suffix(memory_guard.SUFFIX)
-        keys = Keys.of_executor(config.security.curve)
-        self.config = config
         self._linger_ms = LOCAL_LINGER_MS if is_local and not config.shares_executors else LINGER_MS
-        self.place = f"{ip}:{tid}"
-        self.history = history
         self.release = release
-        self.lock = threading.Lock()
-        self.unlocked = Unlocked(self.lock)
-        self.stopping = threading.Event()
         self._closing = threading.Lock()
-        self.load = ExecutorLoad(CacheLog(threading.Lock()))
-        self.inbox: deque[bytes] = deque(maxlen=MAX_USER_MESSAGES)
-        self._context = new_context()
-        self.outbox = Outbox(self._context, raise_socket_limit(self._context), keys)
-        self.events = EventQueue()
-        self.kvs = KvsClient(
-            config.kvs_host,
-            ip,
-            timeout_s=config.kvs.timeout_s,
-            retries=constants.kvs_retries,
-            routing_ports=config.kvs.routing_ports,
-            keys=keys,
-            users=config.security.user_ids,
-            breaker=CircuitBreaker.of_group(config),
-        )
-        self._authenticator = Authenticator(self._context, keys, config.security.user_ids)
         try:
             self.receiver = Receiver(
-                self._context,
-                ip,
-                tid,
-                config.ports,
+                self,
                 self._begin,
                 lambda body, kind: self.reports.on_message(body, kind, self.events.queued.extend),
                 lambda channel: self.reports.on_broken(channel),  # noqa: PLW0108 (it does not exist yet)
-                self.inbox,
-                self.events.add,
-                max_message_bytes=2 * config.scheduler.max_message_bytes,
-                max_control_bytes=constants.max_control_bytes,
-                max_name_bytes=constants.max_name_bytes,
-                authenticator=self._authenticator,
             )
             # Only now: the process that has the ports owns the files.
             self.unfinished = PendingRecords(journal_path, Destination)
@@ -184,16 +101,15 @@ class Components:
             journal = Journal(journal_path.with_suffix(".outcomes"))
         except BaseException:
             self.kvs.close()
-            self._authenticator.close()
-            self._context.destroy(0)
+            self.authenticator.close()
+            self.context.destroy(0)
             raise
         has_ended = self.unfinished.was_there
         self._next_entry = max(self.unfinished.all(), default=0) + 1
         self.reports = Reports(
-            config, ip, tid, kind, time.monotonic(), self.load, journal, keys,
-            on_channel=self.receiver.add_channel, replaces_process=has_ended,
-        )  # fmt: skip
-        self.blobs = MachineBlobs(config, ip, tid, keys, self.kvs, self.reports.kept, self.load.cache)
+            self, journal, on_channel=self.receiver.add_channel, replaces_process=has_ended
+        )
+        self.blobs = MachineBlobs(self, self.reports.kept)
         self.reports.origin, self.reports.on_blob_orders = self.blobs.origin, self.blobs.carry_out
         self.prints = Prints(self.reports, self.place)
         self.previous_end = DIED
@@ -206,29 +122,18 @@ class Components:
             self.prints.capture()
         self.recovered = self.reports.begin(self.previous_end, has_ended=has_ended)
         self.reports.running = release is None  # it gets no calls until the release is loaded
-        self.cloudburst_answers = CloudburstAnswers(
-            config, self.kvs, self.outbox, self.reports, self.unfinished, history, self.place, self.events.add
-        )
+        self.cloudburst_answers = CloudburstAnswers(self, self.reports, self.unfinished)
         max_age_s = 0.0 if config.kvs.host == "embedded" else config.kvs.cache_age_s
         self._changes = ChangeCounters(config.kvs_host)
         self.cache = ValueCache(self.kvs, self.blobs.cache, max_age_s, self._changes, self.load.cache)
         self.objects = LoadedObjects(
             self.cache, executor.object_cache_bytes, lambda: self.programs and self.programs.current
         )
-        self.library = UserLibrary(
-            ip,
-            tid,
-            config.ports,
-            self.kvs,
-            self.cache,
-            self.outbox.send,
-            self.inbox,
-            self.receiver.take_messages,
-        )
+        self.library = UserLibrary(self, self.cache, self.receiver.take_messages)
         self._code = code = StoredCode(config, self.cache.function, self.blobs.open)
         others = {tcp(host, STATUS): host for host in config.scheduler_ips if host != config.address}
         self._home = nesting.Home(
-            config.address, ip, config.kvs.routing_ports, keys, self.objects.read, code.open, others
+            config.address, ip, config.kvs.routing_ports, self.keys, self.objects.read, code.open, others
         )
         if not is_local:
             nesting.home = self._home
@@ -250,19 +155,11 @@ class Components:
         self.thread_settings = ThreadSettings(self._home if is_local else None)
         self.stack = CallStack(self.load, self._set_alarm)
         self.loop = loop_of_local_groups() if is_local else EventLoop(self.thread_settings.apply)
-        self.call_threads = CallThreads(self.thread_settings.apply)
         self.endings = Endings(
-            self.functions, self.reports, self.cloudburst_answers, self.blobs, self.prints, history,
-            self.unlocked, constants.remembered,
-        )  # fmt: skip
+            self, self.functions, self.reports, self.cloudburst_answers, self.blobs, self.prints
+        )
         self.async_calls = AsyncCalls(
-            self.lock,
-            self.load,
-            self.loop,
-            self.call_threads,
-            self.endings,
-            executor.max_async_calls,
-            self._on_async_change,
+            self, self.loop, self.endings, self.thread_settings.apply, self._on_async_change
         )
         self.occupancy = Occupancy(
             self.stack,
@@ -277,16 +174,9 @@ class Components:
             self.programs.check_variables = self.occupancy.check_variables
             self.notices.install()
             ScriptModule(self.functions.script_of).install()
-        self.missing_keys = MissingKeys(self.kvs, self.post, self.stopping, executor.reference_timeout_s)
+        self.missing_keys = MissingKeys(self, self.post)
         self.argument_reader = ArgumentReader(
-            self.cache,
-            self.blobs,
-            self.functions,
-            self.missing_keys,
-            self.unlocked,
-            self.kvs,
-            self.objects,
-            copies_for_cloudburst=executor.copy_references,
+            self, self.objects, self.cache, self.blobs, self.functions, self.missing_keys
         )
 
     def post(self, event: Event | FunctionsChanged | FunctionsUnchecked) -> None:
@@ -298,7 +188,7 @@ class Components:
         """Give the other threads the settings that a `setup` has just made in this one."""
         self.thread_settings.capture()
         self.loop.prepare_again()
-        self.call_threads.clear()
+        self.async_calls.threads.clear()
 
     def renew_files(self) -> None:
         """Make the runtime folder again if it was removed, with the files that the next process needs."""
@@ -355,5 +245,5 @@ class Components:
     def close_sockets(self) -> None:
         """Send the messages that wait, and close the sockets. The receiver must be closed, or be closing."""
         self.outbox.close(self._linger_ms)
-        self._authenticator.close()
-        self._context.term()
+        self.authenticator.close()
+        self.context.term()

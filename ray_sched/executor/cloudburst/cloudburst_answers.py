@@ -14,20 +14,16 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import Any, Final
 
-from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.runs.events import Fail, TriggerArrived
 from ray_sched.core.runs.requests import CloudburstRequest, DagRequest, RunRequest, Sink
 from ray_sched.errors import BadMessageError, KvsError, NoResourcesError, RaySchedError, TimedOutError
-from ray_sched.executor.io.outbox import Outbox
+from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.io.reports import Reports
-from ray_sched.executor.run.call_history import History
 from ray_sched.journal.record_file import PendingRecords
-from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.fallback_error import fallback_errors, is_fallback_error
 from ray_sched.kvs.lattices import Lattice, MultiCausal, parse_lattice
 from ray_sched.observe.logs import fields
@@ -48,32 +44,19 @@ MAX_WRITES: Final = 1000
 
 
 class CloudburstAnswers:
-    """Delivers results. Only the thread that holds the executor's lock may use it.
+    """Delivers results. Only the thread that holds the executor's lock may use it."""
 
-    `place` is this executor, as `ip:tid`. `arrive` takes the triggers that are addressed to this executor.
-    """
-
-    def __init__(
-        self,
-        config: Config,
-        kvs: KvsClient,
-        outbox: Outbox,
-        reports: Reports,
-        unfinished: PendingRecords[Destination],
-        history: History,
-        place: str,
-        arrive: Callable[[TriggerArrived], None],
-    ) -> None:
+    def __init__(self, base: ExecutorBase, reports: Reports, unfinished: PendingRecords[Destination]) -> None:
         self.lost = 0
         """Results that could be neither sent nor stored."""
-        self._config = config
-        self._kvs = kvs
-        self._outbox = outbox
+        self._config = config = base.config
+        self._kvs = base.kvs
+        self._outbox = base.outbox
         self._reports = reports
         self._journal = unfinished
-        self._history = history
-        self._place = place
-        self._arrive = arrive
+        self._history = base.history
+        self._place = base.place
+        self._arrive = base.events.add
         self._write_timeout_s = config.kvs.timeout_s * (config.constants.kvs_retries + 1)
         self._writes: set[Future[Any]] = set()
         self._retries: deque[tuple[Destination, str, Lattice, int, bool]] = deque()

@@ -17,7 +17,8 @@ from ray_sched.blobs.shared_files import remove_spare
 from ray_sched.core.catalog.registry import FUNCTIONS, is_named_by_content
 from ray_sched.core.executors.availability import BLOCK_US
 from ray_sched.core.executors.cached_keys import CACHED_KEYS
-from ray_sched.executor.parts import LINGER_MS, Components, FunctionsChanged, FunctionsUnchecked
+from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked
+from ray_sched.executor.parts import LINGER_MS, Components
 from ray_sched.executor.run.run_thread import RunThread
 from ray_sched.executor.run.time_limits import TimeLimits
 from ray_sched.kvs.identity import IDENTITY, identity_in
@@ -40,11 +41,8 @@ LATE_BLOCK_S: Final = 3 * BLOCK_US / 1e6
 class IoThread:
     """The I/O thread, with the main function `run`. `exit_process` ends the process of a stuck function."""
 
-    def __init__(
-        self, parts: Components, ip: str, run_thread: RunThread, exit_process: Callable[[], None]
-    ) -> None:
+    def __init__(self, parts: Components, run_thread: RunThread, exit_process: Callable[[], None]) -> None:
         self._parts = parts
-        self._ip = ip
         self._run_thread = run_thread
         self._exit_process = exit_process
         self._time_limits = TimeLimits(parts, run_thread.return_calls, exit_process)
@@ -134,7 +132,7 @@ class IoThread:
         if keys != self._cached_keys:
             self._cached_keys = keys
             names = shared_pb2.StringSet(keys=keys).SerializeToString()
-            self._parts.kvs.put_bytes_future(CACHED_KEYS + self._ip, names)
+            self._parts.kvs.put_bytes_future(CACHED_KEYS + self._parts.ip, names)
 
     def _read_store_identity(self) -> None:
         def on_read(read: Future[Any]) -> None:

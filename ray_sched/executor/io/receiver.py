@@ -17,7 +17,6 @@ from google.protobuf.message import DecodeError
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.runs.events import (
     DepartArrived,
-    Event,
     PinArrived,
     ScheduleArrived,
     TriggerArrived,
@@ -25,13 +24,13 @@ from ray_sched.core.runs.events import (
 )
 from ray_sched.core.runs.requests import CloudburstRequest
 from ray_sched.errors import BadMessageError
+from ray_sched.executor.base import ExecutorBase
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
-from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.codec import check_names, parse, parse_text
 from ray_sched.wire.local_channels import LocalChannel
-from ray_sched.wire.ports import EXECUTOR, Layout
+from ray_sched.wire.ports import EXECUTOR
 from ray_sched.wire.readiness import Readiness, Socket, Waker, has_message
 from ray_sched.wire.sockets import bind_pull, take_message
 
@@ -58,37 +57,25 @@ class Receiver:
         begin: Adds a call of the Cloudburst protocol to the file of unfinished calls, and returns its number.
         on_typed: Gets native messages, and their types.
         on_broken: Gets a local channel that has ended, and has to close it.
-        inbox: Gets the user messages, as bytes.
-        emit: Gets all other events.
-        max_message_bytes: The connection of a sender is closed if its message is larger.
-        max_control_bytes: The same for pins, unpins and departures.
 
     Raises PortTakenError or ConfigError if a port cannot be bound.
     """
 
     def __init__(
         self,
-        context: zmq.Context[zmq.Socket[bytes]],
-        ip: str,
-        tid: int,
-        layout: Layout,
+        base: ExecutorBase,
         begin: Callable[[Destination], int],
         on_typed: Callable[[bytes, bytes], None],
         on_broken: Callable[[LocalChannel], None],
-        inbox: deque[bytes],
-        emit: Callable[[Event], None],
-        *,
-        max_message_bytes: int,
-        max_control_bytes: int,
-        max_name_bytes: int,
-        authenticator: Authenticator | None = None,
     ) -> None:
+        layout, constants = base.config.ports, base.config.constants
+        max_message_bytes = 2 * base.config.scheduler.max_message_bytes
         self.bad_messages = 0
-        self._max_name_bytes = max_name_bytes
+        self._max_name_bytes = constants.max_name_bytes
         self._begin = begin
         self._on_typed = on_typed
         self._on_broken = on_broken
-        self._emit = emit
+        self._emit = base.events.add
         self._warnings = RateLimitedWarnings(logger)
         self._receiving = threading.Lock()
         """The thread that receives holds it."""
@@ -123,20 +110,22 @@ class Receiver:
             layout.unpin: self._on_unpin,
             layout.pin: self._on_pin,
             layout.depart: self._on_depart,
-            layout.user_message: inbox.append,
+            layout.user_message: base.inbox.append,
         }
         ports = {getattr(layout, port.purpose): port for port in EXECUTOR}
         bound: dict[int, zmq.Socket[bytes]] = {}
         try:
-            for base, take in {**work, **control}.items():
-                socket = bound[base] = bind_pull(
-                    context,
-                    ip,
-                    layout.port(base, tid),
+            for first, take in {**work, **control}.items():
+                socket = bound[first] = bind_pull(
+                    base.context,
+                    base.ip,
+                    layout.port(first, base.tid),
                     HOLDERS,
-                    max_message_bytes=max_control_bytes if ports[base].is_small else max_message_bytes,
-                    authenticator=authenticator,
-                    admits=ports[base].admits,
+                    max_message_bytes=constants.max_control_bytes
+                    if ports[first].is_small
+                    else max_message_bytes,
+                    authenticator=base.authenticator,
+                    admits=ports[first].admits,
                 )
                 self._takers[socket] = take
                 self._readiness.add(socket)
@@ -146,7 +135,7 @@ class Receiver:
         except BaseException:
             self.close()
             raise
-        self._calls = [bound[base] for base in work]
+        self._calls = [bound[first] for first in work]
         self._work = [socket for socket in self._takers if socket is not self._messages]
         """All sockets except that of user messages, which is always read."""
         self._order = {socket: position for position, socket in enumerate(self._takers)}

@@ -18,17 +18,17 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Final
 
-from ray_sched.config import Config
 from ray_sched.core.calls.sessions import NUMBERS_PER_S
 from ray_sched.core.cloudburst.management import ManagementReports
 from ray_sched.core.pins.events import answer_name
-from ray_sched.core.runs.load import ExecutorLoad, Utilization
+from ray_sched.core.runs.load import Utilization
 from ray_sched.core.runs.outcomes import MAX_SAVED_BYTES, Outcomes
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_block import RunBlock
 from ray_sched.core.runs.sharing import SchedulerTurns
 from ray_sched.core.values.blob_names import blob_prefix
 from ray_sched.errors import BadMessageError
+from ray_sched.executor.base import ExecutorBase
 from ray_sched.journal.journal_file import Journal
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.wire import calls_pb2 as pb
@@ -36,7 +36,6 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import kinds, message_types
 from ray_sched.wire.codec import parse
-from ray_sched.wire.curve import Keys
 from ray_sched.wire.local_channels import LocalChannel, connect
 from ray_sched.wire.ports import MGMT_DEPART, MGMT_STATISTICS, MGMT_STATUS, PIN_ACCEPT, STATUS, tcp
 from ray_sched.wire.sockets import Channels, new_context
@@ -73,20 +72,15 @@ class Reports:
 
     def __init__(
         self,
-        config: Config,
-        ip: str,
-        tid: int,
-        kind: str,
-        now: float,
-        load: ExecutorLoad,
+        base: ExecutorBase,
         journal: Journal,
-        keys: Keys | None = None,
         *,
         on_channel: Callable[[LocalChannel], None],
-        replaces_process: bool = False,
+        replaces_process: bool,
     ) -> None:
+        config, now = base.config, time.monotonic()
         self.utilization = Utilization(now)
-        self._load = load
+        self._load = base.load
         self.open_runs: Callable[[], int] = lambda: 0
         """Returns how many calls run here or are ready to run."""
         self.sharing: SchedulerTurns | None = None
@@ -106,16 +100,16 @@ class Reports:
         self.was_told_to_depart = False
         """Whether a message came to the depart port. Only then does the management node expect an answer."""
         self._is_stopped = False
-        self._has_cloudburst_ports = tid < config.ports.threads
+        self._has_cloudburst_ports = base.tid < config.ports.threads
         """Whether Cloudburst programs can reach this executor's ports.
 
         If not, it reports to them as stopped.
         """
         self.has_mgmt = bool(config.mgmt) and self._has_cloudburst_ports
-        self._ip = ip
-        self._tid = tid
-        self._type = internal.GPU if kind == kinds.GPU else internal.CPU
-        self._kind = "" if kind in kinds.BUILT_IN else kind
+        self._ip = base.ip
+        self._tid = base.tid
+        self._type = internal.GPU if base.kind == kinds.GPU else internal.CPU
+        self._kind = "" if base.kind in kinds.BUILT_IN else base.kind
         self._journal = journal
         journal.on_error = lambda error: self._warnings.add(AT_RISK, error)
         self.outcomes = Outcomes(
@@ -139,15 +133,15 @@ class Reports:
         self._state_number = random.SystemRandom().getrandbits(62) + 1
         self._lock = threading.RLock()  # a destructor may print while this thread reports
         self._context = new_context()
-        self._sockets = Channels(self._context, SOCKETS, host_names=False, keys=keys)
+        self._sockets = Channels(self._context, SOCKETS, host_names=False, keys=base.keys)
         # The management node does not use CURVE.
         self._mgmt = Channels(self._context, SOCKETS, host_names=False)
         self._channels: dict[str, LocalChannel] = {}
         """The local channels, by the addresses of their schedulers."""
         self._on_channel = on_channel
-        self._may_be_local = keys is None
+        self._may_be_local = base.keys is None
         self._warnings = RateLimitedWarnings(logger)
-        self._for_mgmt = ManagementReports(ip, tid, self._type)
+        self._for_mgmt = ManagementReports(base.ip, base.tid, self._type)
         self._closed = False
 
     def status(self) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
 from functools import partial
 from itertools import chain, repeat
 from typing import Any, Final
@@ -16,6 +15,7 @@ from ray_sched.core.calls.destination import SHARED_VALUES, is_shared_without_co
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_log import CANCELLED
 from ray_sched.errors import ExecutionError, KvsError, RaySchedError, TimedOutError
+from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.cloudburst.causal_dependencies import Dependencies
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import CannotShareError
@@ -56,24 +56,21 @@ class ArgumentReader:
 
     def __init__(
         self,
+        base: ExecutorBase,
+        loaded: LoadedObjects,
         cache: ValueCache,
         blobs: MachineBlobs,
         functions: Functions,
         missing_keys: MissingKeys,
-        unlocked: AbstractContextManager[object],
-        kvs: KvsClient,
-        loaded: LoadedObjects,
-        *,
-        copies_for_cloudburst: bool,
     ) -> None:
         self._loaded = loaded
-        self._copies_for_cloudburst = copies_for_cloudburst
-        self._kvs = kvs
+        self._copies_for_cloudburst = base.config.executor.copy_references
+        self._kvs = base.kvs
         self._cache = cache
         self._blobs = blobs
         self._functions = functions
         self._missing_keys = missing_keys
-        self._unlocked = unlocked
+        self._unlocked = base.unlocked
         self._cached: dict[str, CachedValue] = {}
         self._files: list[shared_files.Content] = []
 

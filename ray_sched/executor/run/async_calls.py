@@ -26,9 +26,9 @@ from functools import partial
 from typing import Any, Final, cast
 
 from ray_sched.core.executors.executor import NO_CALLS
-from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import RaySchedError
+from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.process.asgiref_internals import adopt_locals
 from ray_sched.executor.process.thread_settings import separate_context
 from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
@@ -75,18 +75,16 @@ class AsyncCall(RunningFunction):
 class AsyncCalls:
     """The running tasks and threaded calls.
 
-    Only the thread that holds `lock` may call its methods, unless they say otherwise. `on_change` is called
-    with the lock when the load has changed.
+    Only the thread that holds the executor's lock may call its methods, unless they say otherwise.
+    `on_change` is called with the lock when the load has changed.
     """
 
     def __init__(
         self,
-        lock: threading.Lock,
-        load: ExecutorLoad,
+        base: ExecutorBase,
         loop: EventLoop,
-        threads: CallThreads,
         endings: Endings,
-        limit: int,
+        prepare_thread: Callable[[], None],
         on_change: Callable[[], None],
     ) -> None:
         self.all: dict[AsyncCall, None] = {}
@@ -96,12 +94,12 @@ class AsyncCalls:
         self.awaited: dict[int, nesting.Caller] = {}
         """The callers of the tasks of `wait_for`, by the threads that wait."""
         self._awaited_futures: set[Future[Any]] = set()
-        self._lock = lock
-        self._load = load
+        self._lock = base.lock
+        self._load = base.load
         self._loop = loop
-        self._threads = threads
+        self.threads = CallThreads(prepare_thread)
         self._endings = endings
-        self._limit = limit
+        self._limit = base.config.executor.max_async_calls
         self._on_change = on_change
         self._shares = defaultdict[int, int](int)
         """The sum of the running calls' shares (rule 2), by nesting depth.
@@ -149,7 +147,7 @@ class AsyncCalls:
         self, request: RunRequest, work: Callable[[], Any], at_once: int, context: contextvars.Context
     ) -> None:
         """Like `start`, for a synchronous function. Raises RuntimeError if no thread can start."""
-        thread = self._threads.acquire()
+        thread = self.threads.acquire()
         call = self._add(request, _copy_of_caller(), at_once, cast(int, thread.ident))
         call.caller.lend_capacity = partial(self._waiting, call)
         thread.submit(partial(context.run, self._run_in_thread, call, work, thread))
@@ -222,7 +220,7 @@ class AsyncCalls:
         for call in self.all.copy():
             call.has_outcome = True
             call.answer = None
-        self._threads.clear()
+        self.threads.clear()
         if self._loop.is_shared:
             self._leave_loop()
         else:
@@ -328,9 +326,9 @@ class AsyncCalls:
         with self._lock:
             if call in self.all:
                 self._end(call, result)
-                self._threads.release(thread)
+                self.threads.release(thread)
             else:  # `Abandoned` may have left its thread-local objects in any state
-                self._threads.discard(thread)
+                self.threads.discard(thread)
 
     @contextmanager
     def _waiting(self, call: AsyncCall, for_reader: bool = False) -> Iterator[None]:

@@ -1,6 +1,6 @@
 """The synchronous functions that run on an executor.
 
-Only one of them works at a time. The others wait for calls that they have made (see `nested_waits.py`).
+Only one of them works at a time. The others wait for calls that they have made (see `run_thread.py`).
 """
 
 from __future__ import annotations

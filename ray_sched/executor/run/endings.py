@@ -12,7 +12,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
 
@@ -24,13 +23,13 @@ from ray_sched.core.runs.retry_rule import encode_backoff, outcome_after
 from ray_sched.core.runs.run_log import RunLog
 from ray_sched.core.values.blob_names import COPY, blob_name
 from ray_sched.errors import HttpError, RaySchedError, Retry, TimeLimitError
+from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.cloudburst.cloudburst_answers import CloudburstAnswers
 from ray_sched.executor.code.loaded_functions import Functions, LoadError
 from ray_sched.executor.code.stored_code import MissingCodeError
 from ray_sched.executor.io.prints import Prints
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.run.argument_reader import NoInputError, NotSharedError
-from ray_sched.executor.run.call_history import History
 from ray_sched.executor.run.failure_log import FailureLog, is_last_failure_of_job
 from ray_sched.executor.run.invocation import (
     BadArgumentsError,
@@ -77,31 +76,26 @@ NO_ERROR: Final = "", ""
 
 
 class Endings:
-    """Ends runs. Only the thread that holds the executor's lock may use it.
-
-    `remembered` is the size of `runs`.
-    """
+    """Ends runs. Only the thread that holds the executor's lock may use it."""
 
     def __init__(
         self,
+        base: ExecutorBase,
         functions: Functions,
         reports: Reports,
         cloudburst_answers: CloudburstAnswers,
         blobs: MachineBlobs,
         prints: Prints,
-        history: History,
-        unlocked: AbstractContextManager[object],
-        remembered: int,
     ) -> None:
-        self.runs = RunLog(remembered)
-        self.failure_log = FailureLog(unlocked)
+        self.runs = RunLog(base.config.constants.remembered)
+        self.failure_log = FailureLog(base.unlocked)
         self.counts = {"calls": 0, "dag_runs": 0, "errors": 0}
         self._functions = functions
         self._reports = reports
         self._cloudburst_answers = cloudburst_answers
         self._prints = prints
-        self._history = history
-        self._unlocked = unlocked
+        self._history = base.history
+        self._unlocked = base.unlocked
         self._blobs = blobs
         self._warn_at = 0.0
 

@@ -13,7 +13,7 @@ from typing import Final
 from ray_sched.core.runs.events import KeysExist, TriggerArrived
 from ray_sched.core.runs.requests import DagRequest, RunRequest
 from ray_sched.errors import NoResourcesError, TimedOutError
-from ray_sched.kvs.client import KvsClient
+from ray_sched.executor.base import ExecutorBase
 from ray_sched.kvs.key_watch import BACKOFF, existing_now
 
 MAX_WAITING: Final = 100_000
@@ -29,23 +29,14 @@ class KeysMissingError(Exception):
 class MissingKeys:
     """Lets requests wait for store keys. Thread-safe.
 
-    Args:
-        resume: Takes the events with which requests go on.
-        stopping: Set when the executor stops.
-        timeout_s: How long a request waits at most; 0: as long as it takes.
+    `resume` takes the events with which requests go on.
     """
 
-    def __init__(
-        self,
-        kvs: KvsClient,
-        resume: Callable[[KeysExist | TriggerArrived], None],
-        stopping: threading.Event,
-        timeout_s: float,
-    ) -> None:
-        self._timeout_s = timeout_s
-        self._kvs = kvs
+    def __init__(self, base: ExecutorBase, resume: Callable[[KeysExist | TriggerArrived], None]) -> None:
+        self._timeout_s = base.config.executor.reference_timeout_s
+        self._kvs = base.kvs
         self._resume = resume
-        self._stopping = stopping
+        self._stopping = base.stopping
         self._lock = threading.Lock()
         self._requests: list[tuple[RunRequest, frozenset[str]]] = []
         """The waiting requests, each with its missing store keys. A thread runs while there are any."""

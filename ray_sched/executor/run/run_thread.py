@@ -2,7 +2,8 @@
 
 One thread does all this, because handing a call over to another thread takes longer than most functions.
 While a function runs, the I/O thread receives instead. While a function waits for another call, a further
-thread does the same work as this one (see `nested_waits.py`).
+thread does the same work as this one. It runs only calls that are deeper than all calls that wait here. So
+the deepest call never waits for a shallower one (see `runtime/nesting.py`).
 """
 
 from __future__ import annotations
@@ -10,8 +11,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import signal
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, TypeVar
 
@@ -37,20 +39,22 @@ from ray_sched.core.runs.requests import RunRequest, names_of
 from ray_sched.core.runs.sharing import SchedulerTurns
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import FunctionNotFoundError, RaySchedError
+from ray_sched.executor.base import FunctionsChanged, FunctionsUnchecked
 from ray_sched.executor.code.loaded_functions import LoadError
 from ray_sched.executor.code.nameless_release import LoadedNamelessRelease
 from ray_sched.executor.code.program_modules import CannotShareError, Obstacle
 from ray_sched.executor.code.release import LoadedRelease
-from ray_sched.executor.parts import DIED, Components, FunctionsChanged, FunctionsUnchecked
+from ray_sched.executor.parts import DIED, Components
 from ray_sched.executor.process import previous_process
 from ray_sched.executor.process.allocator import IDLE_S, Allocator
 from ray_sched.executor.run.block_runner import BlockRunner
+from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
 from ray_sched.executor.run.function_runner import FunctionRunner
-from ray_sched.executor.run.nested_waits import NestedWaits
 from ray_sched.executor.run.occupancy import is_bound
 from ray_sched.observe.logs import fields
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import kind_of
+from ray_sched.sleeping import sleep
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
@@ -73,6 +77,7 @@ STORE_S: Final = 0.1
 """A long function waits up to this time until earlier results of Cloudburst's protocol are stored."""
 RECEIPT_S: Final = 5.0
 """Time that a leaving executor waits until its outcomes are confirmed. An Ingress may be restarting."""
+POLL_S: Final = 0.001
 
 
 class RunThread:
@@ -105,7 +110,6 @@ class RunThread:
         if parts.config.shares_executors:
             store = internal.StoreName(address=parts.config.kvs_host)
             self._reports.sharing = SchedulerTurns(store, self._foreign_runs)
-        self._waits = NestedWaits(parts, self._work_while, self._report)
         self._runner = FunctionRunner(parts)
         parts.library.completed = self._runner.completed
         parts.library.await_setup = self._runner.await_setup
@@ -171,7 +175,7 @@ class RunThread:
     def _as_setup(self, kind: str, load: Callable[[], T]) -> T:
         """Load a release in this thread, because a `setup` may open connections that belong to it."""
         setup = self.running.begin_setup(kind)
-        caller = nesting.Caller(setup.depth, partial(self._waits.waiting, setup), library=self._parts.library)
+        caller = nesting.Caller(setup.depth, partial(self._waiting, setup), library=self._parts.library)
         try:
             return nesting.run(caller, load)
         finally:
@@ -229,7 +233,7 @@ class RunThread:
         if self._released_at < last_work + IDLE_S <= now:
             self._released_at = now
             allocator.release()
-            parts.call_threads.run_in_idle(allocator.shorten_heap)
+            parts.async_calls.threads.run_in_idle(allocator.shorten_heap)
             parts.loop.run_soon(allocator.shorten_heap)
 
     # --- messages and events ---
@@ -419,7 +423,7 @@ class RunThread:
             function = running.begin(run)
             if is_long and self._outcomes.has_news:
                 self._reports.status()
-            caller.depth, caller.lend_capacity = function.depth, partial(self._waits.waiting, function)
+            caller.depth, caller.lend_capacity = function.depth, partial(self._waiting, function)
             caller.requests = run.requests
             if parts.notices.read_by_setup:
                 parts.notices.report_setup()
@@ -524,3 +528,54 @@ class RunThread:
         self._reports.departed()
         self._on_departed()
         self._has_left = True
+
+    # --- while a function waits for a call ---
+
+    @contextlib.contextmanager
+    def _waiting(self, function: RunningFunction, for_reader: bool = False) -> Iterator[None]:
+        """Run other calls while a thread of this function waits for a call, or for its reader."""
+        parts, programs = self._parts, self._parts.programs
+        with parts.lock:
+            needs = None if programs is None else programs.state
+            if parts.stack.begin_wait(function, needs, for_reader=for_reader):
+                given = function, function.waits
+                threading.Thread(
+                    target=self._work_during_wait, args=given, name="executor-nested", daemon=True
+                ).start()
+                self._report()
+        try:
+            yield
+        finally:
+            with parts.lock:
+                if parts.stack.end_wait(function):
+                    self._report()
+                    parts.receiver.wake()  # the thread that took over
+                    self._restore_variables(function)
+                    function.needs = function.needs if function.waiting_threads else None
+            if function.is_frozen and function.thread == threading.get_ident():
+                nesting.freeze()
+        if function.is_abandoned and function.thread == threading.get_ident():
+            raise Abandoned
+
+    def _work_during_wait(self, function: RunningFunction, wait: int) -> None:
+        parts = self._parts
+
+        def is_waiting() -> bool:
+            return function.waiting_threads > 0 and function.waits == wait and function in parts.stack.all
+
+        parts.thread_settings.apply()
+        with parts.lock:
+            self._work_while(is_waiting)
+        parts.receiver.wake()  # events that this thread has received may be for another one now
+
+    def _restore_variables(self, function: RunningFunction) -> None:
+        """Restore the module variables that a function had before its wait, once no other one executes."""
+        parts = self._parts
+        if parts.programs is None or function.needs is None or parts.programs.is_in(*function.needs):
+            return
+        # This is rare, so the functions do not pay for a notification at their ends.
+        while parts.occupancy.has_working_call(besides=function) and not function.is_abandoned:
+            with parts.unlocked:
+                sleep(POLL_S)
+        if not function.is_abandoned:
+            parts.programs.resume(*function.needs)

@@ -21,18 +21,15 @@ from ray_sched.blobs.machine_cache import MachineCache
 from ray_sched.blobs.reader import Kind, NowhereError, Opened, Reader, Ref
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.transfers import BlobServer, Fetcher
-from ray_sched.config import Config
 from ray_sched.core.calls.destination import SHARED_VALUES
-from ray_sched.core.runs.load import CacheLog
 from ray_sched.core.values.blob_names import BLOBS, REVOKED, STORED_S
 from ray_sched.errors import KvsError, RaySchedError, TimedOutError
+from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.process.memory_guard import usable_memory
 from ray_sched.journal.runtime_folder import make_again, runtime_folder
-from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import parse_lattice
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
-from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import blob_port
 from ray_sched.wire.sizes import MAX_VALUE_BYTES
 
@@ -49,22 +46,14 @@ class MachineBlobs:
     `on_kept` gets the answers to `BlobOrders`. The constructor raises ConfigError.
     """
 
-    def __init__(
-        self,
-        config: Config,
-        ip: str,
-        tid: int,
-        keys: Keys | None,
-        kvs: KvsClient,
-        on_kept: Callable[[pb.KeptBlob], None],
-        log: CacheLog | None = None,
-    ) -> None:
-        self.log = log or CacheLog()
+    def __init__(self, base: ExecutorBase, on_kept: Callable[[pb.KeptBlob], None]) -> None:
+        config, ip = base.config, base.ip
+        self.log = base.load.cache
         self.cache = MachineCache(ip, config.executor.cache_bytes, self.log.evicted)
-        self._fetcher = Fetcher(keys)
+        self._fetcher = Fetcher(base.keys)
         self._reader = Reader(self._fetcher, self._folders, self._make_copy)
         self._ip = ip
-        self._kvs = kvs
+        self._kvs = base.kvs
         self._on_kept = on_kept
         self._config = config.executor
         self._disk = runtime_folder(self._config.result_dir or self._config.runtime_dir)
@@ -84,9 +73,9 @@ class MachineBlobs:
             self._folder()
             self._server = BlobServer(
                 ip,
-                keys,
+                base.keys,
                 lambda name: self._folder().content_of(name),
-                port=blob_port(tid),
+                port=blob_port(base.tid),
                 users=config.security.user_ids,
             )
         except OSError as error:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -12,14 +11,14 @@ from ray_sched.client.state import Counter, SharedDict, SharedSet, State
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.core.catalog.releases import DEPLOYED
 from ray_sched.errors import BadMessageError, InvalidArgumentError, KeyMissingError
+from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.state.value_cache import ValueCache
-from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime.anna_client import AnnaClient, keys_in, put_as_cloudburst
 from ray_sched.serialization.numpy_pickles import for_numpy_1
 from ray_sched.serialization.values import PROTOCOL, dumps_for_all, loads_stored
 from ray_sched.wire.codec import check_name
-from ray_sched.wire.ports import Layout, tcp
+from ray_sched.wire.ports import tcp
 
 Address = tuple[str, int]
 """An executor thread: its IP and thread id."""
@@ -29,34 +28,21 @@ _NOT_GIVEN: Final[Any] = object()
 class UserLibrary:
     """Gives functions access to the key-value store, and lets them send messages to each other. Thread-safe.
 
-    Args:
-        send: Sends bytes to an address without waiting.
-        inbox: The messages that have arrived.
-        receive: Moves the messages from the socket to the inbox.
+    `receive` moves the messages from the socket to the inbox.
     """
 
     _is_cloudburst = False
 
-    def __init__(
-        self,
-        ip: str,
-        tid: int,
-        layout: Layout,
-        kvs: KvsClient,
-        cache: ValueCache,
-        send: Callable[[str, bytes], None],
-        inbox: deque[bytes],
-        receive: Callable[[], None] = lambda: None,
-    ) -> None:
-        self.executor_ip = ip
-        self.executor_tid = tid
-        self.anna_client = AnnaClient(kvs)
-        self._layout = layout
-        self._kvs = kvs
+    def __init__(self, base: ExecutorBase, cache: ValueCache, receive: Callable[[], None]) -> None:
+        self.executor_ip = base.ip
+        self.executor_tid = base.tid
+        self.anna_client = AnnaClient(base.kvs)
+        self._layout = base.config.ports
+        self._kvs = base.kvs
         self._cache = cache
-        self._state = State(kvs, lambda: reconnect("", CONNECT_S))
-        self._send = send
-        self._inbox = inbox
+        self._state = State(base.kvs, lambda: reconnect("", CONNECT_S))
+        self._send = base.outbox.send
+        self._inbox = base.inbox
         self._receive = receive
         self.completed: Callable[[Any], Any] = lambda result: result
         """Returns the items of a generator, or the result of a coroutine. Steps of DAGs use it."""

@@ -38,9 +38,8 @@ class Sender:
         self.journal = PendingRecords(folder / "journal", Destination)
         self.answered = 0
         self.outbox = Outbox(zmq.Context.instance(), 8)
-        self.answers = CloudburstAnswers(
-            Config(), kvs, self.outbox, Mock(), self.journal, History(10), f"{IP}:0", Mock()
-        )
+        base = Mock(config=Config(), kvs=kvs, outbox=self.outbox, history=History(10), place=f"{IP}:0")
+        self.answers = CloudburstAnswers(base, Mock(), self.journal)
 
     def answer(self, key: str, result: object, address: str = "") -> Destination:
         to = Destination(key, address, key, False, "base", False)

@@ -7,10 +7,12 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import zmq
 
+from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.runs.events import (
     DepartArrived,
@@ -44,19 +46,12 @@ class Fixture:
         self.inbox: deque[bytes] = deque()
         self.faulty_key = ""
         self.on_arrival: Callable[[], object] = lambda: None
+        limits = {"scheduler.max_message_bytes": 50_000, "constants.max_control_bytes": 1_000}
+        config = Config().replace(layout="wide", **limits, **{"constants.max_name_bytes": 100})
+        base = Mock(config=config, context=self.context, ip=IP, tid=TID, inbox=self.inbox, authenticator=None)
+        base.events.add = self.emit
         self.receiver = Receiver(
-            self.context,
-            IP,
-            TID,
-            WIDE,
-            self.note,
-            lambda *parts: self.typed.append(parts),
-            lambda channel: channel.close(),
-            self.inbox,
-            self.emit,
-            max_message_bytes=100_000,
-            max_control_bytes=1_000,
-            max_name_bytes=100,
+            base, self.note, lambda *parts: self.typed.append(parts), lambda channel: channel.close()
         )
 
     def emit(self, event: Event) -> None:

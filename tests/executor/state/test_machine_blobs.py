@@ -6,12 +6,14 @@ import os
 import queue
 from contextlib import closing, nullcontext
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.reader import Kind, NowhereError, Ref
 from ray_sched.blobs.transfers import BlobServer
+from ray_sched.core.runs.load import ExecutorLoad
 from ray_sched.core.values.blob_names import REVOKED
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.kvs.lattices import SetLattice
@@ -22,6 +24,10 @@ from tests.executor.bench import Bench
 from tests.waiting import WAIT_S
 
 LARGE = 100_000
+
+
+def base_of(config, bench):
+    return Mock(config=config, ip=bench.ip, tid=0, keys=None, kvs=bench.kvs, load=ExecutorLoad())
 
 
 @pytest.mark.parametrize("is_understood", [False, True])
@@ -50,7 +56,7 @@ def test_a_revoked_write_undoes_no_later_one(bench: Bench, size: int) -> None:
     answers: queue.Queue[pb.KeptBlob] = queue.Queue()
     bench.kvs.put_bytes(REVOKED + "copy", b"1")
     bench.kvs.put_bytes("out", b"later")
-    with closing(MachineBlobs(bench.config, bench.ip, 0, None, bench.kvs, answers.put)) as blobs:
+    with closing(MachineBlobs(base_of(bench.config, bench), answers.put)) as blobs:
         order = pb.BlobWrite(blob=blobs.add("copy", [memoryview(bytes(size))]), key="out")
         blobs.carry_out(pb.BlobOrders(writes=[order]))
         assert answers.get(timeout=WAIT_S) == pb.KeptBlob(name="copy")
@@ -65,7 +71,7 @@ def test_a_repeated_write_undoes_no_later_one(bench: Bench) -> None:
         blobs.wait_until_kept()
         return answers.get(timeout=WAIT_S)
 
-    with closing(MachineBlobs(bench.config, bench.ip, 0, None, bench.kvs, answers.put)) as blobs:
+    with closing(MachineBlobs(base_of(bench.config, bench), answers.put)) as blobs:
         order = pb.BlobWrite(blob=blobs.add("copy", [memoryview(dumps(1))]), key="out")
         assert write(order) == pb.KeptBlob(name="copy") and bench.kvs.get_bytes("out") == dumps(1)
         bench.kvs.put_bytes("out", dumps(2))
@@ -96,7 +102,7 @@ def test_a_machine_fetches_equal_arguments_and_variables_once_if_it_has_a_cache(
     verbs = {"sample": lambda name: "a", "whole": lambda name: "b"}
     with (
         closing(BlobServer(bench.ip, None, content_of, verbs)) as program,
-        closing(MachineBlobs(config, bench.ip, 0, None, bench.kvs, print)) as blobs,
+        closing(MachineBlobs(base_of(config, bench), print)) as blobs,
     ):
         for name in "first", "second":
             assert blobs.open_input(Ref(Kind.ARGUMENT, name, [program.origin])).load() == content

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 from collections import deque
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,15 +21,9 @@ NO_STORE = cast(KvsClient, None)
 class Library(UserLibrary):
     def __init__(self, *arrived: bytes) -> None:
         self.sent: list[tuple[str, bytes]] = []
-        super().__init__(
-            "10.0.0.1",
-            2,
-            CLASSIC,
-            NO_STORE,
-            cast(ValueCache, None),
-            lambda *sent: self.sent.append(sent),
-            deque(arrived),
-        )
+        base = Mock(ip="10.0.0.1", tid=2, config=Mock(ports=CLASSIC), kvs=NO_STORE, inbox=deque(arrived))
+        base.outbox.send = lambda *sent: self.sent.append(sent)
+        super().__init__(base, cast(ValueCache, None), lambda: None)
 
 
 def message(content: bytes, protocol: int = 4) -> bytes:

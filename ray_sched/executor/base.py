@@ -1,0 +1,96 @@
+"""What most parts of an executor need: its address, its lock, its load, and its connections."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from dataclasses import dataclass
+from typing import Final
+
+from ray_sched.config import Config
+from ray_sched.core.runs.events import Event, PinArrived
+from ray_sched.core.runs.load import CacheLog, ExecutorLoad
+from ray_sched.executor.io.outbox import Outbox
+from ray_sched.executor.run.call_history import History
+from ray_sched.kvs.circuit_breaker import CircuitBreaker
+from ray_sched.kvs.client import KvsClient
+from ray_sched.wire.authentication import Authenticator
+from ray_sched.wire.curve import Keys
+from ray_sched.wire.sockets import new_context, raise_socket_limit
+
+MAX_USER_MESSAGES: Final = 10_000
+"""User messages that may wait to be received. Further ones replace the oldest."""
+
+
+class Unlocked:
+    """A context in which a lock is released."""
+
+    def __init__(self, lock: threading.Lock) -> None:
+        self._lock = lock
+
+    def __enter__(self) -> None:
+        self._lock.release()
+
+    def __exit__(self, *error: object) -> None:
+        self._lock.acquire()
+
+
+@dataclass(frozen=True)
+class FunctionsChanged:
+    """Functions with these names were registered again."""
+
+    names: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class FunctionsUnchecked:
+    """These functions may have been registered again, because the periodic check was skipped."""
+
+    names: tuple[str, ...]
+
+
+class EventQueue:
+    """Events that have arrived and are not handled yet. Any thread may add some."""
+
+    def __init__(self) -> None:
+        self.queued: deque[Event | FunctionsChanged | FunctionsUnchecked] = deque()
+        self.has_pins = False
+        """Whether pins have arrived since this was reset."""
+
+    def add(self, event: Event | FunctionsChanged | FunctionsUnchecked) -> None:
+        self.queued.append(event)
+        if isinstance(event, PinArrived):
+            self.has_pins = True
+
+
+class ExecutorBase:
+    """Executor thread `tid` on `ip`. `Components` adds the parts, and each of them gets this object."""
+
+    def __init__(self, config: Config, ip: str, tid: int, kind: str, history: History) -> None:
+        self.config = config
+        self.ip = ip
+        self.tid = tid
+        self.kind = kind
+        self.place = f"{ip}:{tid}"
+        self.history = history
+        self.keys = Keys.of_executor(config.security.curve)
+        self.lock = threading.Lock()
+        self.unlocked = Unlocked(self.lock)
+        self.stopping = threading.Event()
+        self.load = ExecutorLoad(CacheLog(threading.Lock()))
+        self.events = EventQueue()
+        self.inbox: deque[bytes] = deque(maxlen=MAX_USER_MESSAGES)
+        """The user messages that have arrived."""
+        self.context = new_context()
+        self.outbox = Outbox(self.context, raise_socket_limit(self.context), self.keys)
+        self.kvs = KvsClient(
+            config.kvs_host,
+            ip,
+            timeout_s=config.kvs.timeout_s,
+            retries=config.constants.kvs_retries,
+            routing_ports=config.kvs.routing_ports,
+            keys=self.keys,
+            users=config.security.user_ids,
+            breaker=CircuitBreaker.of_group(config),
+        )
+        self.authenticator = Authenticator(self.context, self.keys, config.security.user_ids)
