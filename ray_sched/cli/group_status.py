@@ -68,7 +68,7 @@ def of_group(group: Group | RemoteGroup) -> dict[str, Any]:
             "held": ingress.get("held_calls", 0),
         },
         "retries": ingress.get("retries", []),
-        **{name: ingress.get(name, []) for name in ("results", "pauses", "limits", "locks")},
+        **{name: ingress.get(name, []) for name in ("results", "pauses", "limits", "locks", "outliers")},
         "caches": node_caches(answers.values()),
         "programs": _programs(ingress),
         "dags": [{"name": name, **dag} for name, dag in scheduler.get("dags", {}).items()],
@@ -161,6 +161,9 @@ def as_tables(state: dict[str, Any]) -> str:
     ]
     limits = [(limit["name"], limit["use"], str(limit["waiting"])) for limit in state["limits"]]
     locks = [(lock["name"], lock["first"], str(lock["calls"])) for lock in state["locks"]]
+    outliers = [
+        (f"{each['scope']} {each['name']}", each["function"], each["reason"]) for each in state["outliers"]
+    ]
     members = [
         (
             member["address"],
@@ -176,6 +179,7 @@ def as_tables(state: dict[str, Any]) -> str:
     ]
     tables: list[tuple[Sequence[str], Sequence[Sequence[str]]]] = [
         (("PAUSED", "HELD CALLS"), pauses),
+        (("OUTLIER", "FUNCTION", "REASON"), outliers),
         (("ACTOR", "POLICY ERRORS", "LAST ERROR"), policy_errors),
         (("DAG", "NOT PINNED (NO CAPACITY)"), missing),
         (("EXECUTORS", "WANTED", "CURRENT", "STARTING", "WHY"), supply),

@@ -129,6 +129,7 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
             {"name": name, "first": lock.first.id, "calls": len(lock.calls)}
             for name, lock in owner.rules.locks.longest(MAX_LOCKS_SHOWN).items()
         ],
+        "outliers": [each._asdict() for each in owner.dispatcher.health.outliers()],
         "calls_by_function": owner.stats.counts.by_function(waiting),
         "waiting_by_program": dict(Counter(waiting.by_program) + Counter(held.by_program)),
         "running_by_program": dict(running),

@@ -43,6 +43,7 @@ from ray_sched.core.jobs.ledger import SHELVED_S
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.limits.limits import ALL_JOBS
 from ray_sched.core.scheduling import release_switch
+from ray_sched.core.scheduling.health import Outlier
 from ray_sched.core.scheduling.policies import load_policy
 from ray_sched.core.scheduling.scaling import Needed, needed_by_calls
 from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
@@ -172,6 +173,9 @@ class CallHandler:
         self.work = LongWork()
         self.startup = Startup(self, self.work, counts, self.answer, config.constants.table_timeout_s)
         self.programs = Programs(files.programs, now)
+        self._outliers: set[Outlier] = set()
+        self.outlier_gauges = {("", ""): 0}
+        """The metric `outliers`, by its labels. The dictionary is replaced, so any thread may read it."""
         choices = random.Random(config.policy.seed or rng.getrandbits(64))
         self._clock = clock = SteadyClock(time.time() - now)
         self.owner = owner = CallOwner(
@@ -352,6 +356,7 @@ class CallHandler:
         self.jobs.tick(now)
         self._report_needed(now)
         self._note_unserved(now)
+        self._note_outliers()
         self._request_releases()
         if missing := self.programs.missing(now):
             self._outside.check_programs(missing)
@@ -365,6 +370,17 @@ class CallHandler:
         for call in self.owner.given.take_abandoned(self.programs.is_running, now):
             self.owner.stop_awaiting_arguments(call, now)
         self._journal.tick(now)
+
+    def _note_outliers(self) -> None:
+        """Log new outliers, and update their metric. A gauge keeps its value until it is set to 0."""
+        outliers = {*self.owner.dispatcher.health.outliers()}
+        if outliers == self._outliers:
+            return
+        for each in sorted(outliers - self._outliers):
+            log.warning("%s %s is an outlier: the function %s is %s there, but not elsewhere", *each)
+        present = {(each.name, each.reason): 1 for each in outliers}
+        self.outlier_gauges = dict.fromkeys(self.outlier_gauges, 0) | present
+        self._outliers = outliers
 
     def _end_program(self, program: str) -> Work[None]:
         yield from self.requests.cancelling.of_program(program, pb.Cancellation.RUNNING)

@@ -247,6 +247,8 @@ class IngressLoop:
         yield from self._forwarding.took.samples()
         yield Sample("waiting_requests", len(self._forwarding))
         yield Sample("waiting_calls", self.calls.waiting_calls)
+        for labels, value in self.calls.outlier_gauges.items():
+            yield Sample("outliers", value, labels)
         yield from self.calls.jobs.samples(time.monotonic())
 
     # --- who handles which message ---

@@ -74,6 +74,14 @@ METRICS: Final = (
         "Queue latency: the time since the oldest waiting job became due.",
     ),
     Metric("waiting_requests", GAUGE, "ingress", "Requests waiting for the Scheduler."),
+    Metric(
+        "outliers",
+        GAUGE,
+        "ingress",
+        "1 for each executor or node on which a function is `failing` or `slow`, unlike on others; 0 after "
+        "it has recovered.",
+        ("address", "reason"),
+    ),
     Metric("functions", GAUGE, "scheduler", "Registered functions."),
     Metric("dags", GAUGE, "scheduler", "DAGs."),
     Metric("pins", GAUGE, "policy", "Functions pinned for DAGs."),

@@ -2,7 +2,16 @@
 
 from ray_sched.policy.baselines import RandomPolicy, RoundRobinPolicy
 from ray_sched.policy.default import Policy
-from ray_sched.policy.views import CallView, Candidates, Choice, ExecutorView, Input, PinView, Prefer
+from ray_sched.policy.views import (
+    CallView,
+    Candidates,
+    Choice,
+    ExecutorView,
+    Input,
+    PinView,
+    Prefer,
+    Suspicion,
+)
 
 __all__ = [
     "CallView",
@@ -15,4 +24,5 @@ __all__ = [
     "Prefer",
     "RandomPolicy",
     "RoundRobinPolicy",
+    "Suspicion",
 ]

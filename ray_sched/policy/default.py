@@ -1,4 +1,4 @@
-"""The default policy, `locality`. Its rules, in order: earlier failures, data, affinity, loaded code, load.
+"""The default policy, `locality`. Its rules, in order: health, earlier failures, data, affinity, code, load.
 
 Under a backlog only one executor is free at a time, so a choice among free executors would be no choice. A
 call therefore waits for a better executor for as long as a worse one would cost (delay scheduling).
@@ -25,10 +25,15 @@ RETRY_WAIT_S: Final = 2.0
 RETRY_WAIT_FACTOR: Final = 4
 """Each further failure on one executor makes a retry wait this many times longer for another."""
 MAX_RETRY_WAIT_S: Final = 60.0
+RETRY_MISS_S: Final = 0.02
+"""A retry accepts a miss of this time to leave the executor of its failure. `RETRY_WAIT_FACTOR` applies."""
+FAILING_WAIT_S: Final = 60.0
+"""A call waits for others during a failing executor's backoff. This time is renewed at each decision."""
 CLOUDBURST_RANDOM_THRESHOLD: Final = 0.2
 """DAG calls do not wait for Cloudburst executors, so only random choices replicate their popular keys."""
 CLOUDBURST_MISS_S: Final = 1.0
 """The assumed cost of a cache miss on a Cloudburst executor, which reports no times."""
+HEALTH: Final = "health"
 LOAD: Final = "load"
 LOADED_CODE: Final = "loaded code"
 
@@ -49,14 +54,18 @@ class Policy:
 
     def place_call(self, call: CallView, candidates: Candidates) -> Choice:
         """Choose the executor for a call. The scheduler asks when a candidate can take the call."""
-        if call.failed_on and (choice := self._avoid_failures(call, candidates)):
-            return choice
-        return self._rank(call, candidates)
+        choice = self._place(call, candidates)
+        return self._avoid_suspects(call, candidates, choice) if call.suspects else choice
 
     def place_pin(self, pin: PinView, candidates: Sequence[ExecutorView]) -> ExecutorView:
         """Choose the executor for a pin. The default is one of those with the fewest functions."""
         fewest = min(len(each.functions) for each in candidates)
         return self._any_of([each for each in candidates if len(each.functions) == fewest])
+
+    def _place(self, call: CallView, candidates: Candidates) -> Prefer:
+        if call.failed_on and (choice := self._avoid_failures(call, candidates)):
+            return choice
+        return self._rank(call, candidates)
 
     def _rank(self, call: CallView, candidates: Candidates) -> Prefer:
         if not candidates.free and not candidates.overloaded:  # a subclass has left out the free ones
@@ -73,12 +82,49 @@ class Policy:
 
     # --- the rules ---
 
+    def _avoid_suspects(self, call: CallView, candidates: Candidates, usual: Prefer) -> Prefer:
+        """Change the `usual` choice so that a suspect gets only its trials, unless all are suspects.
+
+        A slow executor keeps the calls that would lose more by a miss.
+        """
+        miss_s = sum(each.miss_s for each in call.inputs) if len(candidates.nodes) > 1 else 0.0
+        miss_s = _unless_cheap(max(miss_s, call.warm_up_s if call.options["affinity"] else 0.0))
+        suspects = {
+            each: why for each, why in call.suspects.items() if why.is_failing or why.lost_s >= miss_s
+        }
+        free = [each for each in suspects if each in candidates.free]
+        trials = [each for each in free if suspects[each].needs_trial]
+        if trials and not call.failed_on:
+            return Prefer([self._any_of(trials)], reason="trial")
+        if not any(each in suspects for each in (*usual.executors, usual.otherwise)):
+            return usual
+        healthy = candidates.where(lambda each: each not in suspects)
+        if not healthy.all:
+            return usual
+        if healthy.free or not free:
+            return self._place(call, healthy)
+        otherwise = min(free, key=lambda each: (suspects[each].is_failing, suspects[each].backoff_s))
+        suspicion = suspects[otherwise]
+        wait_s = suspicion.lost_s
+        if suspicion.is_failing and suspicion.backoff_s:
+            wait_s = call.waited_s + FAILING_WAIT_S
+        if (preferred := [each for each in usual.executors if each not in suspects]) and usual.wait_s:
+            return Prefer(preferred, max(wait_s, usual.wait_s), usual.reason, otherwise)
+        return Prefer(healthy.all, wait_s, HEALTH, otherwise)
+
     def _avoid_failures(self, call: CallView, candidates: Candidates) -> Prefer | None:
-        """Prefer a node, and then an executor, on which the call has not failed."""
+        """Prefer a node, and then an executor, on which the call has not failed.
+
+        Most failures pass, so a retry does not pay for an expensive miss. The last attempt always does.
+        """
         failed = [each.name for each in call.failed_on]
+        growth = RETRY_WAIT_FACTOR ** min(max(map(failed.count, failed)) - 1, 10)
+        accepted_s = math.inf if len(failed) >= call.options["retries"] else RETRY_MISS_S * growth
+        if call.options["affinity"] and call.warm_up_s > accepted_s:
+            return None
         failed_nodes = {each.node for each in call.failed_on}
         better = candidates.where(lambda each: each.node not in failed_nodes)
-        if not better.all:
+        if not better.all or sum(each.miss_s for each in call.inputs) > accepted_s:
             better = candidates.where(lambda each: each.name not in failed)
         if better.free:
             return self._rank(call, better)._replace(reason="earlier failures")
@@ -86,8 +132,7 @@ class Policy:
             return None
         if not candidates.free and not candidates.overloaded:  # a fallback would leave the candidates
             return Prefer(better.all, math.inf, "earlier failures")
-        repeats = min(max(map(failed.count, failed)) - 1, 10)
-        wait_s = RETRY_WAIT_S * RETRY_WAIT_FACTOR**repeats
+        wait_s = RETRY_WAIT_S * growth
         # The wait starts again while these executors take calls, because this call's turn will come.
         wait_s += max(0.0, call.waited_s - min(each.last_call_age_s for each in better.all))
         otherwise = min(candidates.free, key=lambda each: failed.count(each.name), default=None)

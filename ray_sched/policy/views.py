@@ -27,7 +27,7 @@ class ExecutorView(Protocol):
 
     @property
     def load_s(self) -> float:
-        """The expected run time of the executor's unfinished calls. It is 0 if the executor is idle."""
+        """The expected run time of the executor's unfinished calls, and of those that wait for it."""
 
     @property
     def last_call_age_s(self) -> float:
@@ -55,6 +55,19 @@ class Input(NamedTuple):
     """The nodes that have the value, or are fetching it."""
     miss_s: float
     """The expected time to fetch the value. It is 0 for a small value, and tiny if it is not known yet."""
+
+
+class Suspicion(NamedTuple):
+    """Why an executor is suspected: a function has lately failed or been slow there, or on its whole node."""
+
+    is_failing: bool
+    """False if the function is slow there."""
+    lost_s: float
+    """How much longer a call takes on a slow executor. It is 0 until trials have confirmed that."""
+    backoff_s: float
+    """The time that is left of the backoff after the executor's last call of the function."""
+    needs_trial: bool
+    """True if one call should go there now, to find out whether the executor has recovered."""
 
 
 class CallView(Protocol):
@@ -94,6 +107,10 @@ class CallView(Protocol):
     @property
     def failed_on(self) -> Sequence[ExecutorView]:
         """The executor of each failed attempt."""
+
+    @property
+    def suspects(self) -> Mapping[ExecutorView, Suspicion]:
+        """The executors on which the function has lately failed or been slow, unlike on others."""
 
     @property
     def warm_on(self) -> Sequence[ExecutorView]:

@@ -65,6 +65,11 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
           ))}
         </ul>
       </section>
+      <Figures
+        title="Outliers"
+        head={["Executor or node", "Function", "Reason"]}
+        rows={(live.outliers ?? []).map((each) => [`${each.scope} ${each.name}`, each.function, each.reason])}
+      />
       <AppTable live={live} />
       <LimitTable live={live} />
       <Figures
@@ -124,7 +129,7 @@ function Figures({ title, head, rows }: { title: string; head: string[]; rows: s
           </thead>
           <tbody>
             {rows.map((row) => (
-              <tr key={row[0]}>
+              <tr key={row.slice(0, 2).join()}>
                 {row.map((text, column) => (
                   <td class={place(column)}>{text}</td>
                 ))}

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter, OrderedDict, deque
-from typing import Final, TypeVar
+from collections.abc import Callable
+from typing import Final, NamedTuple, TypeVar
 
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.executors.executor import Address
@@ -20,10 +21,21 @@ MAX_FUNCTIONS: Final = 10_000
 RECENT_CALLS: Final = 1024
 HEADROOM: Final = 1.5
 UNKNOWN_WARM_UP_S: Final = 0.5
+TRUST_FACTOR: Final = 4.0
 RECENT_RUNS: Final = 20
 
 _Key = tuple[str, str]
 """The kind of executor, and the value."""
+
+
+class _RunTimes(NamedTuple):
+    """The latest run times of a function, in seconds."""
+
+    first: deque[float]
+    """The runs before the first warm one. They may be slow for any reason."""
+    cold: deque[float]
+    """The later runs on executors that were new to the value."""
+    warm: deque[float]
 
 
 class Affinities:
@@ -34,8 +46,7 @@ class Affinities:
         self._recent = deque[_Key]()
         self._recent_by_value = Counter[_Key]()
         self._recent_by_kind = Counter[str]()
-        self._run_times = BoundedDict[tuple[str, bool], deque[float]](MAX_FUNCTIONS)
-        """By function, and by whether the executor was new to the value."""
+        self._run_times = BoundedDict[str, _RunTimes](MAX_FUNCTIONS)
 
     def executors_of(self, kind: str, value: str) -> tuple[Address, ...]:
         """Return the executors of a value, the newest first."""
@@ -69,19 +80,27 @@ class Affinities:
             _subtract(self._recent_by_value, oldest)
             _subtract(self._recent_by_kind, oldest[0])
 
-    def on_measured(self, function: str, was_new: bool, seconds: float) -> None:
-        if (function, was_new) not in self._run_times:
-            self._run_times[function, was_new] = deque(maxlen=RECENT_RUNS)
-        self._run_times[function, was_new].append(seconds)
+    def timer_for(self, function: str, *, is_new: bool) -> Callable[[float], None]:
+        """Return a callback for the run time of a call that is sent now, in seconds."""
+        if (times := self._run_times.get(function)) is None:
+            times = self._run_times[function] = _RunTimes(*(deque(maxlen=RECENT_RUNS) for _ in range(3)))
+        if not is_new:
+            return times.warm.append
+        return times.cold.append if times.warm else times.first.append
 
     def warm_up_s(self, function: str) -> float:
         """Return how much longer a function runs on an executor that is new to its affinity value.
 
         Only the fastest run on the other executors counts, because they may have dropped the state.
+
+        An estimate that is too high keeps executors idle, and so prevents the runs that would correct it. So
+        it exceeds `UNKNOWN_WARM_UP_S` only by `TRUST_FACTOR` for each cold run that could be compared.
         """
-        if (cold := self._run_times.get((function, True))) is None:
+        times = self._run_times.get(function)
+        if times is None or not (cold := times.cold or times.first):
             return UNKNOWN_WARM_UP_S
-        return max(0.0, sum(cold) / len(cold) - min(self._run_times.get((function, False), [0.0])))
+        measured_s = max(0.0, sum(cold) / len(cold) - min(times.warm, default=0.0))
+        return min(measured_s, UNKNOWN_WARM_UP_S * TRUST_FACTOR ** len(times.cold))
 
 
 def _subtract(counts: Counter[T], *keys: T) -> None:

@@ -37,6 +37,8 @@ class CachedKeys:
         """The addresses where each key is cached. Read-only."""
         self.counts = Counter[str]()
         """How many keys are cached at each address. Read-only."""
+        self.fetched_at: dict[str, float] = {}
+        """When each address last reported a fetch. Read-only."""
         self._keys: dict[str, frozenset[str]] = {}
         self._notes = OrderedDict[tuple[str, str], _Note]()
         """By address and key, the oldest first."""
@@ -75,6 +77,7 @@ class CachedKeys:
         for event in events:
             key = event.key[:MAX_KEY_LENGTH]
             if event.HasField("fetch_us"):
+                self.fetched_at[ip] = now
                 self._miss_s[key] = event.fetch_us / 1e6 if event.is_cached else 0.0
                 if (note := self._notes.get((ip, key))) is not None and note.function:
                     self._miss_of_function_s[note.function] = self._miss_s[key]

@@ -361,6 +361,7 @@ class ExecutorTable(Availability):
         self._departed[address] = None
         if not any(ip == executor.ip for ip, _ in self.executors):
             self.cached_keys.set(executor.ip, ())
+            self.cached_keys.fetched_at.pop(executor.ip, None)
 
     def died(self, address: Address) -> None:
         """Note that an executor's process has ended.

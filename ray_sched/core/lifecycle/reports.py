@@ -39,6 +39,7 @@ class RunReports:
         self._dag_runs = data.dag_runs
         self._splitter = dispatcher.splitter
         self._preferences = dispatcher.preferences
+        self._health = dispatcher.health
         self._meter = dispatcher.steps.meter
         self._leave_to_cloudburst = dispatcher.selector.leave_to_cloudburst
         self._executors = executors
@@ -66,6 +67,8 @@ class RunReports:
         self._take_reports(session, status, now)
 
     def _take_reports(self, session: ExecutorSession, status: internal.ThreadStatus, now: float) -> None:
+        if status.cache_events:  # first, because a fetch explains a slow run
+            self._executors.cached_keys.on_events(session.address[0], status.cache_events, now)
         for report in status.reports[:]:
             if session.reports.take(report.number, status.oldest_report):
                 if report.progress:
@@ -75,8 +78,6 @@ class RunReports:
                     self._on_outcomes(session, report, now)
         if self._meter.executors:
             self._meter.on_status(self._executors.executors.get(session.address), now)
-        if status.cache_events:
-            self._executors.cached_keys.on_events(session.address[0], status.cache_events, now)
         if status.wants_receipt or session.reports.received < session.reports.seen:
             self._sessions.send_heartbeat(session)
 
@@ -136,6 +137,7 @@ class RunReports:
                 returned.append(call)
                 self._note_refusal(session.address, call, outcome.occupancy)
             else:
+                self._note_health(call, session.address, outcome, now)
                 self._on_outcome(call, outcome, now)
         if report.missed:
             returned += self._take_missed(session, report, now)
@@ -144,6 +146,14 @@ class RunReports:
             self._meter.on_returned(executor, sum([call.count for call in returned]), oldest)
         for call in reversed(returned):  # each goes to the front of its queue
             self._attempts.give_back(call, now)
+
+    def _note_health(self, call: Call, address: Address, outcome: pb.Outcome, now: float) -> None:
+        if outcome.kind in (pb.Outcome.DONE, pb.Outcome.INVALID):
+            self._health.on_done([call], address, now)
+        elif outcome.kind in (pb.Outcome.FAILED, pb.Outcome.MAY_RETRY):
+            only_polls = requested_backoff_s(outcome.value) is not None
+            if not only_polls and not outcome.cannot_load:
+                self._health.on_failed(call, address, now)
 
     def _note_refusal(self, address: Address, call: Call, occupancy: int) -> None:
         executor = self._executors.executors.get(address)
@@ -162,11 +172,13 @@ class RunReports:
             if (call := session.calls.pop(run, None)) is None:
                 continue
             if calls and call.header is not calls[0].header:
+                self._health.on_done(calls, session.address, now)
                 self._attempts.succeed(calls, results, now)
                 calls, results = [], []
             calls.append(call)
             results.append(Result(answer))
         if calls:
+            self._health.on_done(calls, session.address, now)
             self._attempts.succeed(calls, results, now)
 
     def _take_missed(self, session: ExecutorSession, report: pb.Report, now: float) -> list[Call]:

@@ -18,6 +18,7 @@ The filters keep the guarantees, so a policy cannot override them. `steps` conne
 | order | `meter` | how much executor time calls have used |
 | filters | `reserve`, `displaced_calls` | the executor for short calls; calls that cannot share a process |
 | rank | `preferences` | what a policy knows of a call: its inputs, its affinity and its failures |
+| | `health` | the executors and nodes on which a function fails or is slow |
 | | `policies` | loads a policy, asks it, and checks its answer |
 | | `deferral` | the calls that wait for the executors which their policy prefers |
 | batch | `blocks` | how a block of a map is cut into smaller blocks and single calls |

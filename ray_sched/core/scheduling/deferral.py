@@ -17,7 +17,7 @@ from __future__ import annotations
 import heapq
 import itertools
 import math
-from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call
@@ -27,6 +27,7 @@ from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.filters import Filters
 from ray_sched.core.scheduling.function_queues import FunctionQueues
 from ray_sched.core.scheduling.policies.guard import Ranking
+from ray_sched.policy.default import HEALTH
 
 PATIENCE: Final = 20
 LEAST_PATIENCE_S: Final = 1.0
@@ -88,7 +89,7 @@ class Deferrals:
             return True
         if wait_s <= self._least_wait_s(queue, call) or not executors:
             return False
-        calls, work_s = self._backlog(executors)
+        calls, work_s = self._backlog(executors[0])
         if not isinstance(queue, DeferredQueue):
             return wait_s >= LEAST_PATIENCE_S or calls < LONG_QUEUE or work_s < _patience_s(wait_s)
         if now < call.changed_at + wait_s:
@@ -107,10 +108,14 @@ class Deferrals:
         settings = self._functions.known.settings_of(call.header.name)
         return max(settings.batch_wait_s, self._table.run_us.get(call.header.name, 0) / 1e6)
 
-    def _backlog(self, executors: Sequence[Executor]) -> tuple[float, float]:
-        """Estimate how many calls wait for each of these executors, and their run time in seconds."""
+    def waiting_s(self, executor: Executor) -> float:
+        """Return the expected run time of an executor's share of the calls that wait for it."""
+        return self._backlog(executor)[1] if executor in self._waiting.awaited else 0.0
+
+    def _backlog(self, executor: Executor) -> tuple[float, float]:
+        """Estimate how many calls wait for an executor, and their run time in seconds."""
         calls = work_us = 0.0
-        for queue in self._waiting.awaited.get(executors[0], ()):
+        for queue in self._waiting.awaited.get(executor, ()):
             first = queue.first()
             share = queue.items / len(queue.executors)
             calls += share
@@ -206,6 +211,12 @@ class Deferrals:
                 if queue.is_lost:
                     queue.home.due[queue] = None
 
+    def review_health(self) -> None:
+        """Let the policy rank the calls again that avoid a suspect, because it may get a call now."""
+        for queue in self._waiting.queues:
+            if isinstance(queue, DeferredQueue) and queue.reason == HEALTH:
+                queue.home.due[queue] = None
+
     def recall(self, affinity: str, executors: Iterable[Executor]) -> None:
         """Let the policy rank the calls of an affinity value again, because the value has a new executor.
 
@@ -250,6 +261,11 @@ class Deferrals:
             if call := next((each for each in calls if self._filters.takes(executor, queue, each)), None):
                 found.append((queue, call, executor))
         return found
+
+
+def is_final(queue: DeferredQueue) -> bool:
+    """Return whether the policy has named a single executor for the calls of a queue."""
+    return isinstance(queue.key, _Key) and queue.key.is_final
 
 
 def _is_same_wait(before: Hashable, key: _Key) -> bool:

@@ -19,6 +19,7 @@ from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling import release_switch
 from ray_sched.core.scheduling.handover import Handover
+from ray_sched.core.scheduling.health import ExecutorHealth
 from ray_sched.core.scheduling.order import Offer
 from ray_sched.core.scheduling.policies import Rng
 from ray_sched.core.scheduling.policies.guard import GuardedPolicy
@@ -46,7 +47,10 @@ class Dispatcher:
         self._pacing = data.pacing
         self._notices = data.notices
         self.sender = sender = RunSender(data.table, executors, data.sessions, data.dag_runs, inputs)
-        self.preferences = Preferences(executors, inputs, data.rules, data.dag_runs, sender.arguments_of)
+        self.health = health = ExecutorHealth(executors, data.sessions, inputs)
+        self.preferences = Preferences(
+            executors, inputs, data.rules, data.dag_runs, health, sender.arguments_of
+        )
         self.steps = steps = Steps(
             config, data.table, executors, data.sessions, data.plans, sender, self.preferences, policy, rng
         )
@@ -73,6 +77,7 @@ class Dispatcher:
             self._reserves.pop(kind, None)
         self.handover.forget_ways()
         self.handover.awaited.forget_ended_waits()
+        self.health.tick(now)
         self.steps.tick(now)
 
     # --- into the queue ---

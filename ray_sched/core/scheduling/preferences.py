@@ -5,7 +5,7 @@ These facts are only hints. They are bounded, and a restarted Ingress learns the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from ray_sched import policy
@@ -16,6 +16,7 @@ from ray_sched.core.dag_runs import DagRuns
 from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.limits.rules import Rules
+from ray_sched.core.scheduling.health import ExecutorHealth
 from ray_sched.core.scheduling.policies.views import ExecutorViews, ReadOnlyCall
 from ray_sched.core.values.inputs import Inputs
 from ray_sched.core.values.references import input_keys
@@ -38,8 +39,10 @@ class Preferences:
         inputs: Inputs,
         rules: Rules,
         dag_runs: DagRuns,
+        health: ExecutorHealth,
         arguments_of: Callable[[Call], bytes],
     ) -> None:
+        self.health = health
         self._table = executors
         self._inputs = inputs
         self._rules = rules
@@ -122,6 +125,14 @@ class ReadOnlyQueuedCall(ReadOnlyCall):
     @property
     def failed_on(self) -> Sequence[policy.ExecutorView]:
         return [*map(self._views.at, self._preferences.failures_of(self._call))]
+
+    @property
+    def suspects(self) -> Mapping[policy.ExecutorView, policy.Suspicion]:
+        health, views = self._preferences.health, self._views
+        if not health.suspected:
+            return {}
+        found = health.suspects(self._kind, self._call.header.name, views.now)
+        return {views[executor]: suspicion for executor, suspicion in found}
 
     @property
     def warm_on(self) -> Sequence[policy.ExecutorView]:

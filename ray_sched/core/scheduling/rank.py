@@ -10,7 +10,7 @@ from ray_sched.core.calls.queue import CallQueue, DeferredQueue
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_pool import ExecutorPool
 from ray_sched.core.executors.executor_table import ExecutorTable
-from ray_sched.core.scheduling.deferral import Deferrals
+from ray_sched.core.scheduling.deferral import Deferrals, is_final
 from ray_sched.core.scheduling.filters import Filters, Free
 from ray_sched.core.scheduling.order import Offer
 from ray_sched.core.scheduling.policies import Rng, any_reachable
@@ -40,19 +40,29 @@ class Ranker:
         policy: GuardedPolicy,
         rng: Rng,
     ) -> None:
-        self.views = ExecutorViews(executors)
+        self.views = ExecutorViews(executors, waiting_s=deferrals.waiting_s)
         self._table = executors
         self._filters = filters
         self._deferrals = deferrals
         self._preferences = preferences
+        self._health = preferences.health
         self._policy = policy
         self._rng = rng
 
     def place(self, offer: Offer, function: str, now: float) -> Assignment | None:
         """Return the executor for a call, or defer the call and return None."""
-        queue, call, free = offer.queue, offer.call, offer.free
-        if isinstance(queue, DeferredQueue) and offer.preferred is not None:
-            return Assignment(offer.preferred, queue.reason)
+        assignment = self._choose(offer, function, now)
+        if assignment is not None and self._health.suspected:
+            self._health.on_sent(offer.call.header.name, assignment.executor, now)
+        return assignment
+
+    def _choose(self, offer: Offer, function: str, now: float) -> Assignment | None:
+        queue, call, free, preferred = offer.queue, offer.call, offer.free, offer.preferred
+        if isinstance(queue, DeferredQueue) and preferred is not None:
+            # The policy may have chosen the executor before it became a suspect.
+            is_outdated = self._health.suspected and self._health.is_suspect(call.header.name, preferred)
+            if not is_outdated or is_final(queue):
+                return Assignment(preferred, queue.reason)
         view, ranking = self._ask(offer, function, now)
         for executor in ranking.executors:
             if executor.suspected and isinstance(free, ExecutorPool) and executor in free:
@@ -102,6 +112,8 @@ class Ranker:
     def _has_no_preference(self, kind: str, call: Call) -> bool:
         """Return whether the policy would choose by loaded code and load alone."""
         if not self._policy.is_default or call.header.has_preferences:
+            return False
+        if self._health.suspected and (kind, call.header.name) in self._health.suspected:
             return False
         if call.header.retries and self._preferences.failures_of(call):
             return False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
@@ -50,6 +49,7 @@ class Steps:
         self.functions = functions = FunctionQueues(config, waiting, executors)
         self.filters = filters = Filters(config, executors, waiting, sessions, functions, plans)
         self.deferrals = deferrals = Deferrals(executors, waiting, functions, filters)
+        preferences.health.on_chance = deferrals.review_health
         self.order = CallOrder(waiting, functions, filters, deferrals)
         self.ranker = ranker = Ranker(executors, filters, deferrals, preferences, policy, rng)
         self.batcher = Batcher(
@@ -79,7 +79,7 @@ class Steps:
         is_new = executor.address not in before
         if is_new:
             self.deferrals.recall(value, filter(None, map(table.executors.get, before)))
-        return partial(table.affinities.on_measured, function, is_new)
+        return table.affinities.timer_for(function, is_new=is_new)
 
     def on_sent_alone(self, call: Call, function: str, executor: Executor, now: float) -> None:
         """Note a call that has skipped the queue.

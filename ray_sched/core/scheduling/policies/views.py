@@ -58,7 +58,7 @@ class ReadOnlyExecutor:
 
     @property
     def load_s(self) -> float:
-        return load_us(self._executor) / 1e6
+        return load_us(self._executor) / 1e6 + self._views.waiting_s(self._executor)
 
     @property
     def last_call_age_s(self) -> float:
@@ -78,13 +78,20 @@ class ReadOnlyExecutor:
 
 
 class ExecutorViews(dict[Executor, ReadOnlyExecutor]):
-    """The views of a table's executors. `now` is the time of the decision."""
+    """The views of a table's executors. `now` is the time of the decision.
+
+    `waiting_s` returns the expected run time of the calls that wait for an executor.
+    """
 
     def __init__(
-        self, table: ExecutorTable, functions_of: Callable[[Executor], Collection[str]] = _functions_of
+        self,
+        table: ExecutorTable,
+        functions_of: Callable[[Executor], Collection[str]] = _functions_of,
+        waiting_s: Callable[[Executor], float] = lambda executor: 0.0,
     ) -> None:
         self.table = table
         self.functions_of = functions_of
+        self.waiting_s = waiting_s
         self.now = 0.0
 
     def __missing__(self, executor: Executor) -> ReadOnlyExecutor:
@@ -248,6 +255,10 @@ class ReadOnlyCall:
     @property
     def failed_on(self) -> Sequence[policy.ExecutorView]:
         return ()
+
+    @property
+    def suspects(self) -> Mapping[policy.ExecutorView, policy.Suspicion]:
+        return {}
 
     @property
     def warm_on(self) -> Sequence[policy.ExecutorView]:
