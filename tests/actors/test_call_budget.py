@@ -19,6 +19,7 @@ import pytest
 import ray_sched
 from ray_sched.client.transport import connection
 from ray_sched.core.runs import load
+from ray_sched.core.scheduling import health
 from ray_sched.executor.io import io_thread
 from ray_sched.executor.run import run_thread
 from ray_sched.ingress import job_handler, loop, stalls
@@ -44,6 +45,7 @@ AS_IF_FAST = [
     (load, "LONG_US", 1),
     (load, "REPORT_S", math.inf),
     (run_thread, "SHORT_S", math.inf),
+    (health, "LEAST_SLOW_S", math.inf),
     # A timer with a period below the time of a counted call would run during each of them.
     (load, "REPEATS_S", (1.0, 1.0)),
     (io_thread, "BUSY_S", 1.0),

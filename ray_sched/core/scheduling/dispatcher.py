@@ -47,7 +47,7 @@ class Dispatcher:
         self._pacing = data.pacing
         self._notices = data.notices
         self.sender = sender = RunSender(data.table, executors, data.sessions, data.dag_runs, inputs)
-        self.health = health = ExecutorHealth(executors, data.sessions, inputs)
+        self.health = health = ExecutorHealth(executors, data.sessions, inputs, data.plans)
         self.preferences = Preferences(
             executors, inputs, data.rules, data.dag_runs, health, sender.arguments_of
         )

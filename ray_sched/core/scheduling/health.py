@@ -27,6 +27,7 @@ from ray_sched import policy
 from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.call import Call, count_of
 from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.executors.executor import Address, Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
@@ -131,7 +132,7 @@ class _Function:
 
 
 class ExecutorHealth:
-    def __init__(self, executors: ExecutorTable, sessions: Sessions, inputs: Inputs) -> None:
+    def __init__(self, executors: ExecutorTable, sessions: Sessions, inputs: Inputs, plans: Plans) -> None:
         self.suspected: Final[dict[tuple[str, str], _Function]] = {}
         """The functions that have suspects, by kind and name. The heartbeat removes the others."""
         self.on_chance: Callable[[], None] = lambda: None
@@ -139,9 +140,9 @@ class ExecutorHealth:
         self._table = executors
         self._sessions = sessions
         self._inputs = inputs
-        self._functions = BoundedDict[tuple[str, str], _Function](MAX_FUNCTIONS)
-        """Only those that have failed or have taken `LEAST_SLOW_S`, so that short calls cost nothing."""
-        self._names = BoundedDict[str, None](MAX_FUNCTIONS)
+        self._plans = plans
+        self._functions = BoundedDict[str, dict[str, _Function]](MAX_FUNCTIONS)
+        """By name and kind. Short functions without recent bad runs are left out, to save their cost."""
         self._answered_at: dict[Address, float] = {}
 
     # --- what executors report ---
@@ -149,7 +150,7 @@ class ExecutorHealth:
     def on_done(self, calls: Sequence[Call], address: Address, now: float) -> None:
         """Note that sent calls with one header have succeeded."""
         call = calls[0]
-        if now - call.changed_at < LEAST_SLOW_S and call.header.name not in self._names:
+        if now - call.changed_at < LEAST_SLOW_S and call.header.name not in self._functions:
             return
         if (executor := self._table.executors.get(address)) is None:
             return
@@ -157,6 +158,9 @@ class ExecutorHealth:
         seconds = self._run_time_s(calls, executor, now)
         if seconds is None or not function.is_slow(seconds):
             self._on_good(function, address, seconds)
+            is_short = max(now - call.changed_at, self._usual_s(call)) < LEAST_SLOW_S
+            if is_short and not function.streaks and not any(function.were_bad):
+                self._forget(call.header.name, executor.kind)
             return
         self._on_bad(function, call, executor, seconds, now)
         function.slow_in_a_row += 1
@@ -173,14 +177,20 @@ class ExecutorHealth:
                 self._on_bad(function, call, executor, FAILED, now)
 
     def _function_of(self, call: Call, executor: Executor) -> _Function:
-        key = executor.kind, call.header.name
-        if (function := self._functions.get(key)) is None:
-            function = self._functions[key] = _Function()
-            self._names[call.header.name] = None
-            usual_s = self._table.usual_us(call.header.name) / 1e6
-            if usual_s < LEAST_SLOW_S:  # its earlier runs were too short to be noted
+        by_kind = self._functions.setdefault(call.header.name, {})
+        if (function := by_kind.get(executor.kind)) is None:
+            function = by_kind[executor.kind] = _Function()
+            if (usual_s := self._usual_s(call)) < LEAST_SLOW_S:  # its earlier runs were not noted
                 function.times_s.append(usual_s)
         return function
+
+    def _usual_s(self, call: Call) -> float:
+        return self._table.work_us(self._plans.functions_of(call.header.target)) / 1e6
+
+    def _forget(self, name: str, kind: str) -> None:
+        del self._functions[name][kind]
+        if not self._functions[name]:
+            del self._functions[name]
 
     def _run_time_s(self, calls: Sequence[Call], executor: Executor, now: float) -> float | None:
         """Return the time of each call; None if it depends on what the executor or its node had cached."""
@@ -281,7 +291,7 @@ class ExecutorHealth:
 
     def is_in_doubt(self, name: str, executor: Executor) -> bool:
         """Return whether an executor should get one call at a time: it is a suspect, or has just failed."""
-        function = self._functions.get((executor.kind, name))
+        function = self._functions[name].get(executor.kind) if name in self._functions else None
         if function is None or not function.streaks:
             return False
         streak = function.streaks.get(executor.address)

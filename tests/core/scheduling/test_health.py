@@ -130,6 +130,14 @@ def test_a_recovered_executor_gets_work_within_a_minute(fault, backlog):
     assert work(60)[tid] > 20 and not group.outliers
 
 
+def test_a_short_function_is_not_watched_for_good_after_a_slow_first_call():
+    group = Watched()
+    group.one_at_a_time(1, 0.5)
+    group.table.set_run_time("f", 1000)
+    group.one_at_a_time(1, 0.001)
+    assert not group.dispatcher.health._functions
+
+
 def test_a_suspect_still_runs_other_functions():
     group = Watched()
     group.broken = {1}
