@@ -25,7 +25,7 @@ from benchmarks.bench import Check, Result, await_idle, is_chosen
 from benchmarks.scheduler import Scheduler, status_of
 from ray_sched.client.client import Client
 from ray_sched.cluster.ray_environment import OWN_CLUSTER
-from ray_sched.cluster.ray_internals import without_helpers
+from ray_sched.cluster.ray_internals import without_api_server
 
 IP: Final = "127.0.6.13"
 EXECUTORS: Final = 3
@@ -119,7 +119,7 @@ def start_ray() -> Any:
     os.environ.update(OWN_CLUSTER)
     import ray
 
-    with without_helpers([]):  # one of them would send requests to the clouds' metadata services
+    with without_api_server():
         ray.init(num_cpus=4, include_dashboard=False, log_to_driver=False, configure_logging=False)
     return ray
 

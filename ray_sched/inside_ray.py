@@ -50,7 +50,7 @@ def _print_host() -> None:
     from ray_sched.cluster.launch import ray_cluster
 
     try:
-        ray_cluster.connect_command(sys.argv[1])
+        ray_cluster.connect(sys.argv[1])
         answer = {"host": _find()}
     except NotRunningError as error:
         answer = {"error": str(error)}

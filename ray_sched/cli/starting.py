@@ -106,7 +106,7 @@ def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
         drain_s=config.stop_timeout_s,
     )
     try:
-        ray_cluster.connect_command(config.ray_address)
+        ray_cluster.connect(config.ray_address)
         running_groups.claim(entry)
         check_free(config)
         start_group(config, on_event)

@@ -173,16 +173,3 @@ def exit_for_restart() -> None:
         return
     logging.shutdown()
     os._exit(1)
-
-
-def _is_actor_of_group() -> bool:
-    """Return whether this process is an actor of a group."""
-    if not ray_internals.is_in_mode(ray.WORKER_MODE):
-        return False
-    group, _ = names.group_and_role(ray.get_runtime_context().get_actor_name() or "")
-    return bool(group)
-
-
-# Each actor's class imports this module. Its constructor would be too late: Ray has read the arguments then.
-if _is_actor_of_group():
-    ray_internals.postpone_optional_serializers()

@@ -2,7 +2,7 @@
 
 Rules of this file:
 1. Each function has a fallback for a version of Ray in which its part has changed.
-2. No change to Ray outlives the block that needs it, unless the process belongs to a group.
+2. No change to Ray outlives the block that needs it.
 3. Ray is imported only when it is needed: it reads environment variables at that moment.
 """
 
@@ -27,18 +27,14 @@ _CONSTANTS: Final = {
     "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "RAY_ENABLE_UV_RUN_RUNTIME_ENV",
 }
 """Constants of Ray, and the variables from which it takes them. All are true by default on Linux."""
-_OPTIONAL_PACKAGES: Final = ("pyarrow", "pydantic", "starlette")
-"""Ray has serializers for some of their classes, and imports each package that is installed."""
-_KNOWS_PYDANTIC: Final = "ray._common.pydantic_compat"
-"""The module of Ray that remembers whether pydantic is installed."""
 
 
 @contextlib.contextmanager
-def _guarded(purpose: str, level: int = logging.DEBUG) -> Iterator[None]:
+def _guarded(purpose: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # another version of Ray may raise anything
-        log.log(level, "Ray failed to %s: %r", purpose, error)
+        log.debug("Ray failed to %s: %r", purpose, error)
 
 
 def reread_variables() -> None:
@@ -70,79 +66,20 @@ def after_shutdown(undo: Callable[[], None]) -> None:
 
 
 @contextlib.contextmanager
-def without_helpers(later: list[Callable[[], None]], *, in_ray_start: bool = False) -> Iterator[None]:
-    """Let `ray.init` leave out three processes that no call needs. Each takes a second of CPU time to start.
+def without_api_server() -> Iterator[None]:
+    """Keep `ray.init` from starting Ray's API server, so that a group on one machine contacts no other.
 
-    `later` gets functions that start those for logs and for `ray status`. The third one serves the dashboard
-    and sends usage statistics, which are both turned off. Fallback: `ray.init` starts them.
-
-    With `in_ray_start`, a head node's autoscaler starts at once, and `later` gets the processes for
-    logs, Ray Client and the dashboard.
+    `include_dashboard=False` still starts that process, for the usage statistics
+    (https://github.com/ray-project/ray/pull/26042). It sends requests to the metadata services of the clouds,
+    even if the statistics are turned off. Fallback: `ray.init` starts it.
     """
-
-    def put_off(start: Callable[..., None]) -> Callable[..., None]:
-        def remember(*args: Any, **keywords: Any) -> None:
-            later.append(
-                _guarded("start a helper process", logging.WARNING)(lambda: start(*args, **keywords))
-            )
-
-        return remember
-
     with contextlib.ExitStack() as undo:
-        with _guarded("skip its helper processes"):
+        with _guarded("skip its API server"):
             from ray._private.node import Node
 
-            first = "start_ray_client_server" if in_ray_start else "start_monitor"
-            for name in (first, "start_log_monitor", "start_api_server"):
-                start = getattr(Node, name)
-                undo.callback(setattr, Node, name, start)
-                is_unused = name == "start_api_server" and not in_ray_start
-                setattr(Node, name, (lambda *_, **__: None) if is_unused else put_off(start))
+            undo.callback(setattr, Node, "start_api_server", Node.start_api_server)
+            Node.start_api_server = lambda *_, **__: None  # type: ignore[method-assign]
         yield
-
-
-def postpone_optional_serializers() -> None:
-    """Let Ray set up its serializers for pyarrow, pydantic and Starlette only when it needs one of them.
-
-    Importing these takes a third of an actor's start, and a quarter of its memory. Call this before the
-    process gives an object to Ray. Fallback: Ray imports them.
-    """
-    hidden = [name for name in _OPTIONAL_PACKAGES if name not in sys.modules]
-    with contextlib.ExitStack() as undo, _guarded("set up its serializers"):
-        import ray.cloudpickle
-
-        ray.cloudpickle.Pickler.dispatch_table.maps.append(_OptionalReducers())  # type: ignore[attr-defined]
-        if _KNOWS_PYDANTIC not in sys.modules:
-            undo.callback(_forget_module, _KNOWS_PYDANTIC)
-        for name in hidden:
-            sys.modules[name] = None  # type: ignore[assignment]
-            undo.callback(sys.modules.pop, name)
-        ray.get_runtime_context().worker.get_serialization_context()
-
-
-class _OptionalReducers(dict[type, Any]):
-    """A fallback dispatch table for Ray's pickler, which registers Ray's optional serializers lazily.
-
-    That happens when the first class of one of `_OPTIONAL_PACKAGES` is looked up.
-    """
-
-    _is_used = False
-
-    def __missing__(self, cls: type) -> Any:
-        if self._is_used or str(cls.__module__).partition(".")[0] not in _OPTIONAL_PACKAGES:
-            raise KeyError(cls)
-        from ray.cloudpickle import Pickler
-        from ray.util import serialization, serialization_addons
-
-        serialization_addons.apply(serialization.StandaloneSerializationContext())
-        self._is_used = True
-        return Pickler.dispatch_table.maps[0][cls]
-
-
-def _forget_module(name: str) -> None:
-    if sys.modules.pop(name, None):
-        package, _, attribute = name.rpartition(".")
-        delattr(sys.modules[package], attribute)
 
 
 def logs_folder() -> Path | None:

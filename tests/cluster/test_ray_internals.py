@@ -5,9 +5,8 @@ from __future__ import annotations
 import ast
 import importlib
 import re
-import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -80,44 +79,17 @@ def test_each_function_has_a_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setitem(sys.modules, module, None)
     monkeypatch.setattr("ray.is_initialized", lambda: True)
     monkeypatch.setattr("ray.get_runtime_context", object)
-    later: list[Callable[[], None]] = []
     ray_internals.reread_variables()
     ray_internals.after_shutdown(lambda: pytest.fail("too early"))
-    with ray_internals.without_helpers(later):
-        assert later == []
-    ray_internals.postpone_optional_serializers()
-    assert all(sys.modules.get(name, True) for name in ("pyarrow", "pydantic", "starlette"))
+    with ray_internals.without_api_server():
+        pass
     assert ray_internals.draining_nodes() == set()
     assert ray_internals.may_add_nodes({"GPU": 1})
     assert not ray_internals.is_in_mode(0)
 
 
-def test_helpers_start_later_and_ray_is_as_before(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_api_server_is_left_out_only_within_the_block() -> None:
     before = dict(vars(Node))
-    later: list[Callable[[], None]] = []
-    with ray_internals.without_helpers(later):
-        Node.start_monitor(None)  # type: ignore[arg-type]
+    with ray_internals.without_api_server():
+        Node.start_api_server(None)  # type: ignore[arg-type, call-arg]  # Ray's own method would fail
     assert dict(vars(Node)) == before
-    (start,) = later
-    start()  # fails, since there is no node
-    assert "Ray failed to start a helper process" in caplog.text
-
-
-def test_ray_sets_up_its_optional_serializers_when_it_needs_them() -> None:
-    code = """
-import sys, ray
-from ray_sched.cluster import ray_internals
-
-worker = ray._private.worker.global_worker
-ray.get_runtime_context = lambda: ray.runtime_context.RuntimeContext(worker)  # starts no cluster
-ray_internals.postpone_optional_serializers()
-assert worker.serialization_context_map
-assert not {"pyarrow", "pydantic", "starlette"} & sys.modules.keys()
-from ray._common import pydantic_compat
-assert pydantic_compat.PYDANTIC_INSTALLED
-import pyarrow
-row = pyarrow.table({"x": range(100_000)}).slice(0, 1)
-assert ray.cloudpickle.loads(ray.cloudpickle.dumps(row)) == row
-assert pyarrow.Table in ray.cloudpickle.Pickler.dispatch_table
-"""
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)

@@ -78,7 +78,7 @@ class AutoscaledHead:
         command = RayCommand(["ray", "start", "--head", f"--autoscaling-config={self._file}"])
         with (
             mock.patch("subprocess.Popen", side_effect=AssertionError("this test must start no process")),
-            mock.patch.object(running, "RayStart", side_effect=SystemExit) as run,
+            mock.patch("subprocess.call", side_effect=SystemExit) as run,
             contextlib.suppress(SystemExit),
         ):
             running._run_head(command, CONFIG)

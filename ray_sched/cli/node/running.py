@@ -21,7 +21,6 @@ from ray_sched.cli.node import autoscaling, leftovers
 from ray_sched.cli.node.definition import Node, node_file
 from ray_sched.cli.node.progress import report
 from ray_sched.cli.node.ray_command import RayCommand, is_loopback_name, ray_program
-from ray_sched.cli.node.ray_start import RayStart
 from ray_sched.cli.stopping import drain_lines
 from ray_sched.cluster import ray_environment, ray_sessions
 from ray_sched.cluster.launch import processes, running_groups
@@ -88,18 +87,16 @@ def _only_node() -> Iterator[None]:
         file.truncate(0)
 
 
-def _start_ray(ray: RayCommand, ip: str, cluster_file: Path | None = None) -> RayStart:
-    words = ray.words(ip, cluster_file)
+def _start_ray(ray: RayCommand, ip: str, cluster_file: Path | None = None) -> None:
     # Not a pipe: Ray's processes would keep it open.
     with node_file("ray-start.log").open("w+", errors="replace") as output:
-        start = RayStart(words, output)
-        if not start.is_up:
+        command = ray.words(ip, cluster_file)
+        if subprocess.call(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output):
             output.seek(0)
             raise NotRunningError("`ray start` failed:\n" + "".join(output.readlines()[-_ERROR_LINES:]))
     for session in leftovers.sessions_of_node(ray.node_port):  # removing many files must not delay the start
         threading.Thread(target=ray_sessions.adopt, args=(Path(session),), name="old-sessions").start()
         keep_from_ageing(Path(session))  # it has the packages of kinds and releases
-    return start
 
 
 def _run_head(ray: RayCommand, config: Config) -> int:
@@ -123,8 +120,8 @@ def _run_head(ray: RayCommand, config: Config) -> int:
         copy = node_file("cluster.yaml")
         os.environ.update(autoscaling.write_copy(ray.cluster_file, copy, config))
     os.environ.update(ray_environment.with_node_seed(os.environ))
-    head = _start_ray(ray, config.host, copy)
-    return starting.start(config, detach=False, on_event=_HeadEvents(config, token, head).show)
+    _start_ray(ray, config.host, copy)
+    return starting.start(config, detach=False, on_event=_HeadEvents(config, token).show)
 
 
 def _first_value(file: Path, value: str) -> str:
@@ -140,8 +137,7 @@ def _first_value(file: Path, value: str) -> str:
 class _HeadEvents:
     """Reports the events of the group's supervisor. It omits the HTTP token, because logs are persisted."""
 
-    def __init__(self, config: Config, token: str, head: RayStart) -> None:
-        self._head = head
+    def __init__(self, config: Config, token: str) -> None:
         self._config = config
         self._token = token
         self._url = ""
@@ -150,7 +146,6 @@ class _HeadEvents:
         if "part" in event:
             self._url = event["facts"].get("url", self._url).partition("?")[0]
         elif "ready" in event:
-            self._head.finish()  # `ray job submit` may follow `ray up` at once
             lines = [f"The scheduler group on {event['ready']} is ready."]
             if self._url:
                 lines.append(f"HTTP and the web page are at {self._url}, with {self._token}.")
@@ -172,7 +167,7 @@ def _run_worker(ray: RayCommand, config: Config) -> int:
     # A head that refuses connections comes back as a new Ray cluster.
     needed = f"tcp://{ip}:{ray.node_port}", f"tcp://{ray.head_address}"
     try:
-        _start_ray(ray, ip).finish()
+        _start_ray(ray, ip)
         report(f"This node has joined the head at {ray.head_address}.", is_ready=True)
         while not any(map(refuses, needed)):
             time.sleep(_CHECK_S)

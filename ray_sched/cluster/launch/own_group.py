@@ -14,7 +14,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import ray_sched
 from ray_sched.cluster.launch import config_loading
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from ray_sched.code.surroundings import EnvChoice
 
 _started_in_cells: list[tuple[notebook.CellRun, _Group]] = []
+CALLS_FIRST_S: Final = 5.0
+"""Time in which the first calls of `start()` may keep all cores, before the remaining actors start."""
 
 
 def start(
@@ -129,7 +131,7 @@ class _Group:
         self._is_last = is_last
         self._pid = os.getpid()
         self._log = running_groups.log_file(config.host)
-        self._supervisor, self._events = supervisor.spawn(config, drain_s=0.0, with_helpers=False)
+        self._supervisor, self._events = supervisor.spawn(config, drain_s=0.0, calls_first_s=CALLS_FIRST_S)
         self._known: dict[str, Any] = {}
         self._lock = threading.Lock()
 

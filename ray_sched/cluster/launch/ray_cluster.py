@@ -6,15 +6,13 @@ import contextlib
 import logging
 import os
 import secrets
-import sys
 import tempfile
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from ray_sched.cluster import names, ray_environment, ray_internals
-from ray_sched.cluster.bulk_imports import import_ray
 from ray_sched.cluster.launch import running_groups
 from ray_sched.config.cores import usable_cores
 from ray_sched.errors import NotRunningError
@@ -27,15 +25,6 @@ _LOOPBACK: Final = "LOCALHOST"
 `localhost` with the machine's outward address, but not this spelling."""
 
 
-_helpers: list[Callable[[], None]] = []
-
-
-def start_helpers() -> None:
-    """Start Ray's processes for logs and `ray status`, which `start_local_cluster` has left out."""
-    while _helpers:
-        _helpers.pop()()
-
-
 def start_local_cluster(folder: str, show_logs: bool = False) -> str:
     """Start a Ray cluster of one node that listens on loopback only, and connect this process to it. It ends
     with this process.
@@ -44,16 +33,14 @@ def start_local_cluster(folder: str, show_logs: bool = False) -> str:
 
     The variables of `ray_environment.OWN_CLUSTER` must have been set before this process imported Ray. The
     path of `folder`, for Ray's files, must be short: Unix sockets allow 107 characters.
-    Ray's processes for logs and `ray status` wait for `start_helpers`.
     """
     import ray
 
     use_token()
-    _helpers.clear()
     try:
         with (
             ray_environment.variables(_files_in(folder)),
-            ray_internals.without_helpers(_helpers),
+            ray_internals.without_api_server(),
         ):
             context = ray.init(log_to_driver=show_logs, **_local_options())
     except Exception as error:  # Ray has no class for it
@@ -155,13 +142,11 @@ def _local_options() -> dict[str, Any]:
 def connect(
     address: str,
     timeout_s: float = running_groups.RAY_TIMEOUT_S,
-    before_join: Callable[[], None] = lambda: None,
 ) -> None:
     """Connect this process to the Ray cluster at `HOST:PORT`, or `auto`. Raises NotRunningError.
 
     RAY_AUTH_MODE must be the same as on the cluster's nodes. If this user supervises a group of that cluster
-    here, this function sets it until `ray.shutdown`; so the commands import Ray only afterwards,
-    in `before_join`.
+    here, this function sets it until `ray.shutdown`; so the commands import Ray only afterwards.
     """
     address = _reachable(address)
     running_groups.check_connection(address, timeout_s)
@@ -172,18 +157,8 @@ def connect(
             token.enter_context(ray_environment.variables(ray_environment.SYSTEM_RESOLVER))
         uv = {name: os.environ.get(name, value) for name, value in ray_environment.WITHOUT_UV.items()}
         with ray_environment.variables(uv):
-            before_join()
             _join(address)
         ray_internals.after_shutdown(token.pop_all().close)
-
-
-def connect_command(address: str) -> None:
-    """Like `connect`, for this package's commands. They postpone Ray's optional serializers, as actors do."""
-    if "ray" in sys.modules:  # the process may belong to a program
-        connect(address)
-        return
-    connect(address, before_join=import_ray)
-    ray_internals.postpone_optional_serializers()
 
 
 def _needs_token(address: str) -> bool:
@@ -196,7 +171,7 @@ def _needs_token(address: str) -> bool:
 @contextlib.contextmanager
 def connected(address: str) -> Iterator[None]:
     """Connect a command to a Ray cluster within the block. Raises NotRunningError."""
-    connect_command(address)
+    connect(address)
     try:
         yield
     finally:

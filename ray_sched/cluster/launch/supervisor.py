@@ -32,7 +32,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
-from ray_sched.cluster import names, ray_environment, ray_internals
+from ray_sched.cluster import names, ray_environment
 from ray_sched.cluster.bulk_imports import import_ray
 from ray_sched.cluster.launch import processes, ray_cluster, running_groups
 from ray_sched.cluster.launch.bound_ports import check_free
@@ -57,10 +57,6 @@ OnEvent = Callable[[Mapping[str, Any]], None]
 """
 
 INTERRUPTED: Final = 130
-FIRST_CALL_S: Final = 0.2
-"""Time for a program to connect before Ray's helpers and further actors start, and take all cores."""
-CALLS_FIRST_S: Final = 5.0
-"""Time in which the first calls of `start()` may keep all cores, before the remaining actors start."""
 MAX_LOG_BYTES: Final = 50_000_000
 """A larger log becomes `HOST.log.1`, and replaces the one before it."""
 DETACH: Final = b"."
@@ -98,12 +94,11 @@ def forget_ended(host: str) -> None:
 
 
 def spawn(
-    config: Config, drain_s: float, *, with_helpers: bool = True
+    config: Config, drain_s: float, *, calls_first_s: float = 0.0
 ) -> tuple[subprocess.Popen[bytes], BinaryIO]:
     """Start a supervisor. Return its process, and its events as lines of JSON.
 
-    At its stop, running calls have `drain_s` to finish. Without helpers, a Ray cluster of its own gives no
-    `ray status`, the lines of the actors are not copied to the supervisor's log, and `CALLS_FIRST_S` applies.
+    At its stop, running calls have `drain_s` to finish. For `calls_first_s` see `Group.start`.
     """
     own_cluster = ray_environment.for_own_cluster(os.environ, config.executors_on_host)
     file = running_groups.log_file(config.host)
@@ -122,7 +117,7 @@ def spawn(
         )
     os.close(writer)
     assert process.stdin is not None
-    pickle.dump((config, drain_s, with_helpers), process.stdin)
+    pickle.dump((config, drain_s, calls_first_s), process.stdin)
     process.stdin.flush()
     return process, os.fdopen(reader, "rb")
 
@@ -132,24 +127,20 @@ def start_group(
     on_event: OnEvent,
     on_interrupt: Callable[[Group], None] | None = None,
     *,
-    with_helpers: bool = True,
+    calls_first_s: float = 0.0,
 ) -> Group:
     from ray_sched.cluster.group import Group
 
     def on_usable() -> None:
         on_event({"usable": config.host})
         gc.enable()
-        if with_helpers:
-            time.sleep(FIRST_CALL_S)
-            with processes.sigterm_blocked():
-                ray_cluster.start_helpers()
 
     return Group.start(
         config,
         lambda role, facts, _: on_event({"part": role, "facts": facts}),
         on_usable=on_usable,
         on_interrupt=on_interrupt,
-        calls_first_s=0.0 if with_helpers else CALLS_FIRST_S,
+        calls_first_s=calls_first_s,
     )
 
 
@@ -176,7 +167,7 @@ def _longest(group: Group) -> list[tuple[str, str, float]]:
     return [(each.name, each.id, time.time() - each.sent_at) for each in running[:_SHOWN_CALLS]]
 
 
-def _supervise(config: Config, drain_s: float, on_event: OnEvent, with_helpers: bool) -> int:
+def _supervise(config: Config, drain_s: float, on_event: OnEvent, calls_first_s: float) -> int:
     pid = os.getpid()
     folder = "" if config.ray_address else tempfile.mkdtemp(prefix="ray_sched-", dir="/tmp")
     if folder:
@@ -199,7 +190,7 @@ def _supervise(config: Config, drain_s: float, on_event: OnEvent, with_helpers: 
         _check_security(config)
         running_groups.claim(entry)
         check_free(config)
-        return _run(config, on_event, signals, entry, with_helpers)
+        return _run(config, on_event, signals, entry, calls_first_s)
     except KeyboardInterrupt:
         return INTERRUPTED
     except RaySchedError as error:
@@ -243,7 +234,7 @@ def _run(
     on_event: OnEvent,
     signals: _Signals,
     entry: running_groups.RunningGroup,
-    with_helpers: bool,
+    calls_first_s: float,
 ) -> int:
     from ray_sched.wire.sockets import refuses  # whoever calls `spawn` need not wait for ZeroMQ's import
 
@@ -269,10 +260,9 @@ def _run(
         with signals.deferred():
             address = _start_ray(config, entry, undo, signals)
         try:
-            ray_internals.postpone_optional_serializers()
             needed = _ray_servers(address if entry.folder else "")
             on_event({"part": "ray", "facts": {"address": address}})
-            group = start_group(config, on_event, drain, with_helpers=with_helpers)
+            group = start_group(config, on_event, drain, calls_first_s=calls_first_s)
             undo.callback(group.stop, config.stop_timeout_s)
             on_event({"ready": config.host})
             while not signals.received:
@@ -411,7 +401,7 @@ def _stop_with(stdin: int) -> None:
 def _main() -> int:
     gc.disable()  # until the group is usable: imports leave hardly any garbage
     descriptor = int(sys.argv[1])
-    config, drain_s, with_helpers = pickle.load(sys.stdin.buffer)
+    config, drain_s, calls_first_s = pickle.load(sys.stdin.buffer)
     logging.basicConfig(
         level=config.log_level, format="%(asctime)s level=%(levelname)s supervisor %(message)s"
     )
@@ -426,7 +416,7 @@ def _main() -> int:
             pipe.write(line + "\n")
             pipe.flush()
 
-    return _supervise(config, drain_s, on_event, with_helpers)
+    return _supervise(config, drain_s, on_event, calls_first_s)
 
 
 if __name__ == "__main__":
