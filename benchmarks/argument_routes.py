@@ -24,7 +24,7 @@ import psutil
 
 import ray_sched
 from benchmarks.two_machines import HERE, ISOLATED, THERE
-from ray_sched.client.peers.peer import Peer
+from ray_sched.client.peers.capabilities import Peer
 
 ROUNDS: Final = 5
 CALLS_BY_MEGABYTES: Final = {2: 10, 16: 2}

@@ -15,15 +15,15 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from ray_sched.errors import *  # noqa: F403
+from ray_sched.import_log import ImportLog as _ImportLog
 from ray_sched.moved import FormerNames as _FormerNames
-from ray_sched.runtime.import_log import ImportLog as _ImportLog
 
 sys.meta_path[:0] = _FormerNames(), _ImportLog()
 
 if TYPE_CHECKING:
     from ray_sched.client.client import Client as Client
     from ray_sched.client.connecting import connect as connect
-    from ray_sched.client.declared import function as function
+    from ray_sched.client.decorator import function as function
     from ray_sched.client.functions import RemoteFunction as RemoteFunction
     from ray_sched.client.future import Future as Future
     from ray_sched.client.jobs import Failures as Failures
@@ -60,7 +60,7 @@ else:  # type checkers would accept any name
         "Schedule": "client.jobs",
         "connect": "client.connecting",
         "current_call": "runtime.current_call",
-        "function": "client.declared",
+        "function": "client.decorator",
         "get_scheduler": "cluster.lookup",
         "library": "runtime.nesting",
         "start": "cluster.launch.own_group",

@@ -26,7 +26,8 @@ from ray_sched.cluster.bulk_imports import without_collections
 with without_collections():
     import ray
 
-    from ray_sched.client import connecting, declared
+    from ray_sched.client import connecting
+from ray_sched.client import mocked_clocks
 from ray_sched.cluster import actor_runtime, local_mode, names
 from ray_sched.cluster.executors import EXECUTOR_CLASS, start_actor
 from ray_sched.cluster.group import Group, OnReady
@@ -41,7 +42,7 @@ from ray_sched.code.served import forget_setups
 from ray_sched.config import Config
 from ray_sched.errors import RaySchedError
 from ray_sched.journal.runtime_folder import remove_files, runtime_folder
-from ray_sched.runtime import mocked_clocks, nesting
+from ray_sched.runtime import nesting
 from ray_sched.wire.kinds import CPU
 from ray_sched.wire.ports import FIRST_PLACED
 from ray_sched.wire.process_sockets import visit_sockets
@@ -222,7 +223,7 @@ def _as_default(address: str) -> Iterator[None]:
 
 
 def _close_clients(address: str) -> None:
-    declared.close_default_client(address)
+    connecting.close_default_client(address)
     connecting.close_shared(address)
 
 

@@ -13,6 +13,7 @@ T = TypeVar("T")
 MOVED: Final = {
     "ray_sched.client.calls.dask_graphs": "ray_sched.client.graphs.tasks",
     "ray_sched.client.closures": "ray_sched.client.uploads.closures",
+    "ray_sched.client.declared": "ray_sched.client.decorator",
     "ray_sched.client.large_variables": "ray_sched.code.large_variables",
     "ray_sched.client.nesting": "ray_sched.runtime.nesting",
     "ray_sched.client.remote_errors": "ray_sched.runtime.remote_errors",
@@ -46,7 +47,7 @@ class FormerNames:
 
 
 def pickled_by_former_name(defined: T) -> T:
-    """Decorator for a function or class that executors send: clients of 0.2 know only its former module."""
+    """Decorator for a function or class that is sent by name: older peers know only its former module."""
     (former,) = [name for name, present in MOVED.items() if present == defined.__module__]
     # cloudpickle sends the code instead of the name if the module is not in `sys.modules`.
     sys.modules[former] = sys.modules[defined.__module__]

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from ray_sched import local
 from ray_sched.blobs import own_files, shared_files
-from ray_sched.client import declared
+from ray_sched.client import connecting
 from ray_sched.client.client import Client
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.jobs import Job
@@ -108,7 +108,7 @@ class TestGroup:
     @property
     def client(self) -> Client:
         """A client of the group."""
-        return declared.client_for(self.host)
+        return connecting.client_for(self.host)
 
     def hold_jobs(self) -> None:
         """Let no further job start, except during `run_jobs`. Plain calls still run."""

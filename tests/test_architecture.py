@@ -31,7 +31,7 @@ LAYERS = (
     {"core"},
     {"blobs", "serialization", "journal", "config", "pickling", "policy", "reference"},
     {"wire"},
-    {"errors", "moved", "sleeping"},
+    {"asyncio_internals", "errors", "import_log", "moved", "sleeping"},
 )
 """A folder, or a module beside the folders, may import from its own layer and from those below."""
 CORE_LAYERS = (
@@ -209,7 +209,9 @@ def test_long_programs_are_files_and_not_strings() -> None:
 
 def test_clients_and_executors_import_neither_ray_nor_the_schedulers_state() -> None:
     """Each of these modules would delay the start of every program and executor."""
-    program = "import sys, ray_sched.client.declared, ray_sched.executor.executor_server; print(*sys.modules)"
+    program = (
+        "import sys, ray_sched.client.decorator, ray_sched.executor.executor_server; print(*sys.modules)"
+    )
     loaded = {*subprocess.check_output([sys.executable, "-c", program], text=True).split()}
     assert not loaded & {"ray", "ray_sched.core.scheduling", "ray_sched.core.values.blobs"}
 

@@ -89,14 +89,14 @@ class ExecutorActor:
 
     def _prepare_for_functions(self) -> None:
         from ray_sched.code import process_objects
-        from ray_sched.runtime import asyncio_internals
+        from ray_sched.executor.run import event_loop
 
         process_objects.watch()
         if self._owns_process:  # the import patches `multiprocessing`
             from ray_sched.executor.process import child_processes, memory_guard
 
             child_processes.prepare()
-            asyncio_internals.create_loops_on_demand()
+            event_loop.create_loops_on_demand()
             folder = runtime_folder(self._config.executor.runtime_dir)
             threading.Thread(
                 target=memory_guard.keep, args=(folder,), name="memory-guard", daemon=True

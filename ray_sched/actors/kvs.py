@@ -9,7 +9,7 @@ from ray_sched.cluster import actor_process, actor_runtime
 from ray_sched.config import Config
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.server import KvsServer
-from ray_sched.kvs.shared_file import remove_store
+from ray_sched.kvs.sqlite_connections import remove_store
 from ray_sched.kvs.store import Store
 from ray_sched.kvs.store_file import reserve_space_to_open
 from ray_sched.wire.curve import Keys

@@ -22,7 +22,7 @@ from ray_sched.cli.restored_tokens import keep_revoked
 from ray_sched.cluster.names import KVS
 from ray_sched.config import Config
 from ray_sched.errors import KvsError, NotRunningError
-from ray_sched.kvs.shared_file import SUFFIXES, is_open, kept_closed, mark_as_copy
+from ray_sched.kvs.sqlite_connections import SUFFIXES, is_open, kept_closed, mark_as_copy
 from ray_sched.kvs.store_file import RESERVE_BYTES, snapshot, sync_folder
 
 

@@ -8,7 +8,7 @@ from contextlib import closing
 
 from ray_sched.errors import BadMessageError
 from ray_sched.kvs.lattices import LWW, SetLattice, parse_lattice
-from ray_sched.kvs.shared_file import read_only
+from ray_sched.kvs.sqlite_connections import read_only
 from ray_sched.web.tokens import INDEX, RECORDS, REVOKED, CallToken, record_in
 
 Row = tuple[str, int, int, bytes]

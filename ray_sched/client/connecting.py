@@ -1,11 +1,13 @@
-"""Connecting to a scheduler."""
+"""Connects clients to a scheduler, and holds the clients that a process shares."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import threading
 import time
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -13,14 +15,16 @@ from typing import Final
 from ray_sched import pickling
 from ray_sched.client.client import Client
 from ray_sched.client.default_keys import default_keys
+from ray_sched.client.peers.capabilities import Peer
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.follower import Follower
 from ray_sched.client.peers.greeting import Greeting, greet
 from ray_sched.client.peers.older import peer_of
-from ray_sched.client.peers.peer import Peer
+from ray_sched.client.session import open_sessions
 from ray_sched.client.transport.addresses import GroupAddress, hosts_in, local_ip_for, resolve
 from ray_sched.client.transport.connection import Connection, primary_is_down
-from ray_sched.client.transport.port_probe import find_ports, greeting_address
+from ray_sched.client.transport.port_probe import find_ports, greeting_address, unless_down
+from ray_sched.client.transport.refusals import check_access
 from ray_sched.code.surroundings import EnvChoice, SentEnvironment
 from ray_sched.config import Config
 from ray_sched.errors import AccessDeniedError, NotRunningError, TimedOutError
@@ -358,3 +362,84 @@ def reconnect(host: str, timeout_s: float) -> Client:
             client = Client(contact, timeout_s=timeout_s, shows_prints=True, reopen=reconnect, is_shared=True)
             _shared[home.host] = client
         return client
+
+
+# --- the default client: for functions with `@ray_sched.function`, and for Django ---
+
+_clients: dict[str, Client] = {}
+"""The default clients, by `chosen_host`. After a fork they reconnect by themselves."""
+_lock = threading.RLock()
+_failure: tuple[str, float, Exception | None] = "", 0.0, None
+"""The host of the last group that did not answer, the time, and the error."""
+
+
+def default_client() -> Client:
+    """Return the client of declared functions. Raises NotRunningError."""
+    if nesting.home is not None:
+        return reconnect(nesting.home.host, CONNECT_S)
+    return client_for(chosen_host())
+
+
+def client_for(host: str) -> Client:
+    """Return the client that a program's declared functions use for a host. Raises NotRunningError."""
+    client = _clients.get(host)
+    if client is None or client.is_closed:
+        with one_at_a_time(host):
+            client = _clients.get(host)
+            if client is None or client.is_closed:
+                client = _clients[host] = _connect(host)
+    return client
+
+
+def close_default_client(host: str) -> None:
+    """Close the client of declared functions for a group that stops."""
+    if (client := _clients.pop(host, None)) is not None:
+        client.close()
+
+
+def check_default_access() -> None:
+    """Raise AccessDeniedError if the group refuses `default_client`. This waits for no group to start."""
+    home = nesting.home
+    if home is None and (others := open_sessions(chosen_host())):
+        others[-1].check_access()
+        return
+    for address in resolve(hosts_in(default_host() if home is None else home.host)):
+        if found := greeting_address(address):
+            check_access(GroupAddress.parse(found), default_keys(found))
+            return
+
+
+def _connect(host: str) -> Client:
+    """Connect like the program's latest client for this host, if there is one: it may have access keys."""
+    for other in reversed(open_sessions(host)):
+        if isinstance(other, Client) and not other.is_closed:
+            # The program may close its client at any time. Only a group from `start` ends with it.
+            with unless_down(other._host, other._contact.follower.hosts if other._contact.follower else ()):
+                return other.connect_again() if other.group is None else other
+    with unless_down(host or default_host()):
+        return connect(host or None)
+
+
+@contextlib.contextmanager
+def one_at_a_time(host: str) -> Iterator[None]:
+    """Let one thread at a time connect or register. If a group is down, all threads that wait for it fail."""
+    global _failure
+    began = time.monotonic()
+    with _lock:
+        failed_host, failed_at, error = _failure
+        if error is not None and failed_host == host and failed_at > began:
+            raise type(error)(*error.args)
+        try:
+            yield
+        except (NotRunningError, TimedOutError) as raised:
+            _failure = host, time.monotonic(), raised
+            raise
+
+
+def _after_fork() -> None:
+    global _lock
+    _lock = threading.RLock()
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_after_fork)

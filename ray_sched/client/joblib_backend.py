@@ -27,7 +27,7 @@ from ray_sched.client.calls.routing import Router
 from ray_sched.client.functions import applying
 from ray_sched.client.future import Future, stop_running
 from ray_sched.client.mapping import LEAST_AHEAD
-from ray_sched.client.peers.peer import Peer
+from ray_sched.client.peers.capabilities import Peer
 from ray_sched.client.private_arrays import with_private_arrays
 from ray_sched.code.captured import is_imported
 from ray_sched.errors import InvalidArgumentError, RaySchedError

@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.job_filters import JobFilters, Selection, has_filters, is_django_task
 from ray_sched.client.future import Future
-from ray_sched.client.peers.peer import Feature
+from ray_sched.client.peers.capabilities import Feature
 from ray_sched.client.stored_values import StoredValues
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.replies import body_in

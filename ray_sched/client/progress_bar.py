@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable
 from typing import Any, Final
 
-from ray_sched.runtime import notebook
+from ray_sched.code import notebook
 
 FREE_UPDATES: Final = 1000
 UPDATE_S: Final = 0.1

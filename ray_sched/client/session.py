@@ -20,8 +20,8 @@ from ray_sched.client.calls.routing import Router
 from ray_sched.client.calls.submitter import ClientSide
 from ray_sched.client.future import Future
 from ray_sched.client.options import Options
+from ray_sched.client.peers.capabilities import Feature
 from ray_sched.client.peers.contact import Contact
-from ray_sched.client.peers.peer import Feature
 from ray_sched.client.request_builders import DagFunction, build_dag, check_replicas
 from ray_sched.client.transport.connection import READ_ATTEMPTS, Connection
 from ray_sched.client.transport.refusals import check_access

@@ -48,7 +48,7 @@ from ray_sched.code.captured import (
 )
 from ray_sched.code.hashes import describe_code, short_hash_of, shortened
 from ray_sched.code.served import Served
-from ray_sched.runtime.import_log import import_of
+from ray_sched.import_log import import_of
 from ray_sched.runtime.program_warnings import warn
 from ray_sched.serialization.own_modules import is_own
 

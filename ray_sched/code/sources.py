@@ -26,11 +26,11 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from ray_sched.code import notebook
 from ray_sched.code.byte_code import UNKNOWN_MODULE
 from ray_sched.core.catalog.registry import GENERATED_MARK, LASTING_PROGRAM, PROGRAM
 from ray_sched.errors import BadMessageError
-from ray_sched.runtime import notebook
-from ray_sched.runtime.import_log import import_of, working_directory
+from ray_sched.import_log import import_of, working_directory
 from ray_sched.serialization import own_modules
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.versions import PYTHON

@@ -12,7 +12,7 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 
-from ray_sched.client import declared
+from ray_sched.client import connecting, decorator
 from ray_sched.client.client import Client
 from ray_sched.client.functions import RemoteFunction, check_arguments
 from ray_sched.client.jobs import Job
@@ -121,12 +121,12 @@ def _imported_tasks() -> Iterator[Any]:
 
 def _declare(task: Any) -> None:
     if declarations.collected is not None and task.module_path not in declarations.collected:
-        declared.function(function_of(task), name=task.module_path)
+        decorator.function(function_of(task), name=task.module_path)
 
 
 def _result_in_group(id: str) -> Any:
     """Return the `TaskResult` of a job; None if the group lists no such task."""
-    client = declared.default_client()
+    client = connecting.default_client()
     job, note = client.job_with_note(id)
     task = task_named(job.function) if job and note else None
     if job is None or task is None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from django import db
 
-from ray_sched.client import declared
+from ray_sched.client import connecting
 from ray_sched.code.django_databases import outbox_alias
 from ray_sched.django.django_internals import add_commit_hook, commit_hooks, is_in_transaction, savepoints
 from ray_sched.django.framework import signals
@@ -87,7 +87,7 @@ class _Batch:
     def add(self, job: TaskJob, result: Any) -> None:
         # An error at the commit would come too late for a rollback.
         if not self._has_outbox:
-            check_deployed(declared.default_client(), job.function)
+            check_deployed(connecting.default_client(), job.function)
         else:
             check_admitted()
             if not self.savepoints or outbox_alias() in self.savepoints:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from django.utils import timezone
 
-from ray_sched.client import declared
+from ray_sched.client import connecting
 from ray_sched.client.client import Client
 from ray_sched.client.future import Future
 from ray_sched.client.options import Options
@@ -132,7 +132,7 @@ def send_jobs(jobs: Sequence[TaskJob]) -> dict[str, Exception]:
 
 
 def _offer(job: TaskJob) -> tuple[Client, Future[Any]]:
-    client, note = declared.default_client(), job.note
+    client, note = connecting.default_client(), job.note
     check_deployed(client, job.function)
     check_test_run(client, job.function)
     options, timeout_s = options_of(note, client), client.timeout_or_default(None)

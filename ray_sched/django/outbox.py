@@ -25,7 +25,7 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
-from ray_sched.client import declared
+from ray_sched.client import connecting
 from ray_sched.client.jobs import before_lookups
 from ray_sched.code.django_databases import OUTBOX_APP, OUTBOX_TABLE, is_test_run, outbox_alias
 from ray_sched.django.databases import check_test_run
@@ -62,7 +62,7 @@ def check_admitted() -> None:
     This asks the group at the first task, and again after a refusal.
     """
     try:
-        declared.check_default_access()
+        connecting.check_default_access()
     except UNREACHABLE as error:  # in a Ray job, even finding the group's address needs the group
         if not is_outage(error):
             raise
@@ -113,7 +113,7 @@ def send_rows(ids: Sequence[str]) -> None:
 def _check_test_run(jobs: Sequence[TaskJob], ids: Sequence[str]) -> None:
     try:
         for function in {job.function for job in jobs}:
-            check_test_run(declared.default_client(), function)
+            check_test_run(connecting.default_client(), function)
     except UNREACHABLE:  # the sender checks again
         return
     except ImproperlyConfigured:

@@ -27,7 +27,7 @@ from ray_sched.core.values.idempotency_keys import REMEMBERED_S
 from ray_sched.errors import KvsError
 from ray_sched.ingress.job_search import JobQuery, complete_index, index_keys, index_rows
 from ray_sched.kvs import history_table
-from ray_sched.kvs.shared_file import SharedConnection
+from ray_sched.kvs.sqlite_connections import SharedConnection
 from ray_sched.kvs.store_file import PAGE_BYTES, RESERVE_BYTES, open_shared, sync_folder
 from ray_sched.wire import jobs_pb2
 

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.jobs.rows import FAILED, RUNNING, WAITING, Row
-from ray_sched.kvs.shared_file import SharedConnection
+from ray_sched.kvs.sqlite_connections import SharedConnection
 from ray_sched.serialization.values import remote_error
 from ray_sched.wire import jobs_pb2
 

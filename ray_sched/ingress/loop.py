@@ -63,7 +63,7 @@ from ray_sched.ingress.startup import DAGS, EXECUTORS
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.key_watch import KeyWatch
-from ray_sched.kvs.shared_file import remove_store
+from ray_sched.kvs.sqlite_connections import remove_store
 from ray_sched.observe.metrics import Histogram, Sample, refusals
 from ray_sched.wire import internal_pb2, kinds, message_types, ports
 from ray_sched.wire.authentication import Authenticator

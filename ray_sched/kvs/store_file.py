@@ -25,7 +25,13 @@ from ray_sched.core.values.results import NOT_IN_STORE
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
 from ray_sched.kvs.history_table import CREATE_HISTORY
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
-from ray_sched.kvs.shared_file import ADD_GENERATIONS, CREATE_STAMPS, SharedConnection, is_open, read_only
+from ray_sched.kvs.sqlite_connections import (
+    ADD_GENERATIONS,
+    CREATE_STAMPS,
+    SharedConnection,
+    is_open,
+    read_only,
+)
 from ray_sched.kvs.timestamps import timestamp_of
 from ray_sched.kvs.value_parts import MAX_PARTS, LargeLWW
 

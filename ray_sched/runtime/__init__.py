@@ -1,1 +1,5 @@
-"""What clients and executors share while a call runs: the running function, errors and spans."""
+"""A running call, as its function and its program see it. Clients and executors share this folder.
+
+`nesting` and `current_call` say which call a thread works for. The other modules are what a call carries
+besides its values: futures among its arguments, its span, warnings and errors.
+"""

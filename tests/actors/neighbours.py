@@ -8,7 +8,7 @@ from typing import Any
 from unittest import mock
 
 import ray_sched
-from ray_sched.client.peers.peer import Peer
+from ray_sched.client.peers.capabilities import Peer
 from ray_sched.cluster import names
 from ray_sched.config import Config
 from ray_sched.executor.executor_server import ExecutorServer

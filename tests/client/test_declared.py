@@ -11,7 +11,7 @@ import cloudpickle
 import pytest
 
 import ray_sched
-from ray_sched.client import declared
+from ray_sched.client import connecting
 from ray_sched.errors import BadMessageError, NotRunningError
 from tests.client.conftest import FakeIngress
 from tests.waiting import WAIT_S
@@ -55,9 +55,9 @@ def test_mistakes_show_at_the_import() -> None:
 
 def test_it_connects_as_the_latest_client_has(ingress: FakeIngress, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RAY_SCHED_HOST", raising=False)
-    monkeypatch.setattr(declared, "_clients", {})
+    monkeypatch.setattr(connecting, "_clients", {})
     with ThreadPoolExecutor(8) as pool:
-        [own] = {*pool.map(lambda _: declared.default_client(), range(8))}
+        [own] = {*pool.map(lambda _: connecting.default_client(), range(8))}
     own.close()
     assert own is not ingress.client
     assert own._host == ingress.client._host
@@ -80,8 +80,16 @@ def test_threads_share_the_error_of_a_group_that_is_down(monkeypatch: pytest.Mon
         raise NotRunningError("no group")
 
     for name, value in {"_clients": {}, "_connect": connect, "_lock": Lock()}.items():
-        monkeypatch.setattr(declared, name, value)
+        monkeypatch.setattr(connecting, name, value)
     with ThreadPoolExecutor(4) as pool:
         errors = [each.exception() for each in [pool.submit(send_mail.enqueue, 1) for _ in range(4)]]
     assert all(isinstance(error, NotRunningError) for error in errors)
     assert len(attempts) == 1
+
+
+def test_pickles_name_the_module_that_older_executors_know() -> None:
+    unnamed = ray_sched.function(lambda: 1, name="unnamed")
+    for value in ray_sched.function, unnamed, unnamed.options(retries=1):
+        pickled = cloudpickle.dumps(value)
+        assert b"ray_sched.client.declared" in pickled and b"ray_sched.client.decorator" not in pickled
+        assert type(cloudpickle.loads(pickled)) is type(value)

@@ -11,7 +11,7 @@ import pytest
 import zmq
 
 import ray_sched
-from ray_sched.client import declared
+from ray_sched.client import connecting
 from ray_sched.client.client import Client
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.peers import follower
@@ -149,7 +149,7 @@ def test_the_client_of_declared_functions_and_django_follows_after_an_outage(
 ) -> None:
     monkeypatch.setenv("RAY_SCHED_HOST", NAME)
     old = start(OLD)
-    with closing(declared.default_client()) as client:
+    with closing(connecting.default_client()) as client:
         job = RemoteFunction(client, "where")
         job.enqueue()
         old.close()

@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from ray_sched.client.functions import plain
-from ray_sched.client.peers.peer import Peer
+from ray_sched.client.peers.capabilities import Peer
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.code import sources
 from ray_sched.code.surroundings import SentEnvironment

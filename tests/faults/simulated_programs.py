@@ -14,8 +14,8 @@ from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.pending_call import Mode, PendingCall
 from ray_sched.client.calls.submitter import ClientSide
 from ray_sched.client.future import LargeResult
+from ray_sched.client.peers.capabilities import Peer
 from ray_sched.client.peers.contact import Contact
-from ray_sched.client.peers.peer import Peer
 from ray_sched.client.streams import Items
 from ray_sched.client.values.arguments import ArgumentDependencies
 from ray_sched.client.values.large_results import stored_or

@@ -13,7 +13,7 @@ import pytest
 from ray_sched.core.jobs.rows import Commit, Row
 from ray_sched.ingress.job_file import JobFile
 from ray_sched.ingress.job_search import error_type
-from ray_sched.kvs.shared_file import SharedConnection
+from ray_sched.kvs.sqlite_connections import SharedConnection
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.jobs_pb2 import ListJobs
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ray_sched.errors import KvsError
-from ray_sched.kvs.shared_file import SharedConnection
+from ray_sched.kvs.sqlite_connections import SharedConnection
 from ray_sched.kvs.store import Store
 
 FILES = sorted(Path(__file__).parent.glob("format_*.db"))

@@ -77,6 +77,9 @@
       - tests/wire/test_pins.py::test_a_deleted_dag_is_unpinned_and_can_be_created_again
 
 reworded:
+  # These name internal modules that have moved.
+  "from ray_sched.client import declared\n": "from ray_sched.client import connecting as declared\n"
+  '"runtime", "runtime.import_log"': '"import_log"'
   # In this order, a nested run of tests fails on 0.5.0 itself: see tests/system/test_one_port.py.
   '("prints", "generators", "api")': '("api", "generators", "prints")'
   # That run prints 20,000 lines, which the next test would find in place of the log.

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 import ray_sched
 from ray_sched.cli import key_files
 from ray_sched.cli.main import main
-from ray_sched.client import declared, default_keys
+from ray_sched.client import connecting, default_keys
 from ray_sched.cloudburst import CloudburstConnection
 from ray_sched.config import Config
 from ray_sched.errors import AccessDeniedError, ConfigError, NotRunningError, TimedOutError
@@ -64,7 +64,7 @@ def test_a_refusal_says_what_is_missing(host: str, keys_folder: Path, tmp_path: 
 @pytest.mark.usefixtures("elsewhere")
 def test_one_variable_serves_every_client(keys_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_SCHED_HOST", HOST)
-    monkeypatch.setattr(declared, "_clients", {})
+    monkeypatch.setattr(connecting, "_clients", {})
     square = ray_sched.function(lambda x: x * x)
     for _ in range(2):  # the group does not count as down afterwards
         with pytest.raises(AccessDeniedError):
@@ -75,7 +75,7 @@ def test_one_variable_serves_every_client(keys_folder: Path, monkeypatch: pytest
         ray_sched.connect()
 
     monkeypatch.setenv("RAY_SCHED_KEYS", str(keys_folder / "clients/alice"))
-    with closing(declared.default_client()):
+    with closing(connecting.default_client()):
         assert square(3).result(WAIT_S) == 9
     with ray_sched.connect() as client:
         client.function(abs, name="absolute")

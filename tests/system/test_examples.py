@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 import ray_sched
 from ray_sched.cli.main import main
-from ray_sched.client import declared
+from ray_sched.client import connecting
 from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from ray_sched.cluster.launch import ray_cluster
@@ -47,8 +47,8 @@ def names(
     yield names
     if isinstance(client := names.get("client"), ray_sched.Client):
         client.close()
-    while declared._clients:
-        declared._clients.popitem()[1].close()
+    while connecting._clients:
+        connecting._clients.popitem()[1].close()
 
 
 def run_program(name: str, *arguments: str) -> dict[str, Any]:

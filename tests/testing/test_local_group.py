@@ -27,7 +27,7 @@ import pytest
 
 import ray_sched
 from ray_sched import testing
-from ray_sched.client import declared
+from ray_sched.client import connecting
 from ray_sched.scheduler.catalog_sync import CatalogSync
 from ray_sched.testing import TestGroup, local_group
 from tests.testing import tasks
@@ -77,7 +77,7 @@ def test_a_function_follows_the_latest_group(group: TestGroup, monkeypatch: pyte
 
 
 def test_inspecting_a_function_registers_nothing(group: TestGroup) -> None:
-    with mock.patch("ray_sched.client.declared.default_client", side_effect=AssertionError("it connects")):
+    with mock.patch("ray_sched.client.decorator.default_client", side_effect=AssertionError("it connects")):
         inspect.getmembers(tasks.send)
         pydoc.render_doc(tasks)
         assert [*inspect.signature(tasks.send).parameters] == ["to", "subject", "urgent"]
@@ -418,8 +418,8 @@ def test_a_call_does_not_get_the_error_of_a_thread_that_calls_a_stopped_group(
     group: TestGroup, ip: str
 ) -> None:
     clock = mock.Mock(wraps=time)
-    with mock.patch.object(declared, "time", clock), ThreadPoolExecutor(1) as thread:
-        with pytest.raises(ray_sched.NotRunningError), declared._one_at_a_time(ip):
+    with mock.patch.object(connecting, "time", clock), ThreadPoolExecutor(1) as thread:
+        with pytest.raises(ray_sched.NotRunningError), connecting.one_at_a_time(ip):
             clock.reset_mock()
             call = thread.submit(tasks.double, 2)
             eventually(lambda: clock.monotonic.called, "the call waits for its turn")

@@ -176,7 +176,7 @@ def test_only_the_variables_that_annotations_name_travel_with_a_function() -> No
 def test_python_programs_and_their_calls_do_not_import_pydantic(tmp_path: Any) -> None:
     program = """
 import dataclasses, datetime, pathlib, sys
-import ray_sched.client.client, ray_sched.client.declared
+import ray_sched.client.client, ray_sched.client.decorator
 from ray_sched.client.functions import plain
 from ray_sched.code.function_code import build_function
 from tests.executor.bench import Bench

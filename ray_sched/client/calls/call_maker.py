@@ -13,7 +13,7 @@ from ray_sched.client.calls.renewal import Register
 from ray_sched.client.calls.submitter import ClientSide, Submitter
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Options
-from ray_sched.client.peers.peer import FAR_STAY_BYTES, Feature, Peer
+from ray_sched.client.peers.capabilities import FAR_STAY_BYTES, Feature, Peer
 from ray_sched.client.request_builders import (
     Continuation,
     build_arguments,

@@ -6,11 +6,12 @@ import logging
 from functools import lru_cache
 from typing import Final
 
+from ray_sched.client import mocked_clocks
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.values.argument_files import ArgumentFiles
-from ray_sched.runtime import mocked_clocks, nesting
+from ray_sched.runtime import nesting
 from ray_sched.wire import calls_pb2 as pb
 
 MAX_CACHED: Final = 1024

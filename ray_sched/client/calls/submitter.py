@@ -25,8 +25,8 @@ from ray_sched.client.calls.shutdown import ClientShutdown
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, Options
 from ray_sched.client.peers import in_program
+from ray_sched.client.peers.capabilities import Feature
 from ray_sched.client.peers.contact import Contact
-from ray_sched.client.peers.peer import Feature
 from ray_sched.client.streams import Items
 from ray_sched.client.values.arguments import Given, arguments_in
 from ray_sched.core.calls.call import header_of

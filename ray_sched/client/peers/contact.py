@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from ray_sched.client.peers.capabilities import Peer
 from ray_sched.client.peers.follower import Follower
-from ray_sched.client.peers.peer import Peer
 from ray_sched.client.transport.addresses import GroupAddress
 from ray_sched.client.transport.connection import Connection
 from ray_sched.errors import NotRunningError

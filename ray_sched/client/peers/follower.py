@@ -23,9 +23,9 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from ray_sched.client.peers.capabilities import Peer
 from ray_sched.client.peers.greeting import Greeting, catch_up, greet
 from ray_sched.client.peers.older import peer_of
-from ray_sched.client.peers.peer import Peer
 from ray_sched.client.transport.addresses import GroupAddress, hosts_in, resolve
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.port_probe import Liveness, greeting_address, liveness_of

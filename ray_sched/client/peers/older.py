@@ -9,7 +9,7 @@ from ray_sched.client.calls.answer_stream import AnswerStream
 from ray_sched.client.calls.channel import Channel, Events
 from ray_sched.client.calls.pending_call import PendingCall, PendingCalls, event_of
 from ray_sched.client.peers import in_program
-from ray_sched.client.peers.peer import Feature, Peer
+from ray_sched.client.peers.capabilities import Feature, Peer
 from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
 from ray_sched.client.values.arguments import Given

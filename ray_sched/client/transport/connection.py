@@ -31,6 +31,7 @@ from typing import Any, Final, NamedTuple
 import zmq
 
 from ray_sched.blobs.shared_memory import is_near
+from ray_sched.client.mocked_clocks import real_monotonic
 from ray_sched.client.transport.addresses import GroupAddress
 from ray_sched.client.transport.deadlines import PRECISION_S, Deadlines
 from ray_sched.client.transport.port_sockets import (
@@ -38,7 +39,6 @@ from ray_sched.client.transport.port_sockets import (
 )
 from ray_sched.client.transport.sockets import Sockets
 from ray_sched.errors import BadMessageError, NotRunningError, RaySchedError, TimedOutError
-from ray_sched.runtime.mocked_clocks import real_monotonic
 from ray_sched.wire.authentication import ALL_USERS, Users
 from ray_sched.wire.codec import ACCEPTED, OK, WORKING
 from ray_sched.wire.curve import Keys

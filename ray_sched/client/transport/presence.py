@@ -16,8 +16,8 @@ from collections.abc import Callable
 from typing import Final
 
 from ray_sched.client.transport.connection import Connection, OnReply
+from ray_sched.code import notebook
 from ray_sched.errors import RaySchedError
-from ray_sched.runtime import notebook
 from ray_sched.wire.codec import GOODBYE, PROGRAM, WANTS_REASON
 from ray_sched.wire.ports import CONNECT
 from ray_sched.wire.process_sockets import visit_sockets

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from ray_sched.client.jobs import JobRequests, Jobs
 from ray_sched.client.options import Options
-from ray_sched.client.peers.peer import Feature
+from ray_sched.client.peers.capabilities import Feature
 from ray_sched.config.sizes import bytes_in, size_text
 from ray_sched.core.catalog import releases
 from ray_sched.errors import (

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 from ray_sched.client.functions import RemoteFunction, RemoteFunctionOf, plain
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
-from ray_sched.client.peers.peer import Feature
+from ray_sched.client.peers.capabilities import Feature
 from ray_sched.client.request_builders import check_consistency
 from ray_sched.client.session import Session, not_registered
 from ray_sched.client.uploads.registration import Registration, qualified_name

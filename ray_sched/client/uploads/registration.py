@@ -22,7 +22,7 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any, Final
 
-from ray_sched.client.peers.peer import Feature
+from ray_sched.client.peers.capabilities import Feature
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.client.uploads.fingerprints import fingerprint_of
 from ray_sched.code import sources

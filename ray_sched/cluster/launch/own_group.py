@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, Final
 import ray_sched
 from ray_sched.cluster.launch import config_loading
 from ray_sched.cluster.launch.policy_check import with_checked_policy
+from ray_sched.code import notebook
 from ray_sched.config import Config, SecurityConfig
 from ray_sched.errors import ConfigError, NotRunningError
-from ray_sched.runtime import notebook
 
 if TYPE_CHECKING:
     from ray_sched.client.client import Client

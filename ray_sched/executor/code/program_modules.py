@@ -35,8 +35,8 @@ from ray_sched.code.surroundings import ProcessSurroundings
 from ray_sched.executor.code.module_variables import ModuleVariables
 from ray_sched.executor.code.release_finder import ReleaseFinder
 from ray_sched.executor.process.process_settings import ProgramSettings
+from ray_sched.import_log import working_directory
 from ray_sched.journal.runtime_folder import make_again
-from ray_sched.runtime.import_log import working_directory
 from ray_sched.serialization import cloudpickle_internals, own_modules, unpickling
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.versions import PYTHON

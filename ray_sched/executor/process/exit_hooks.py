@@ -19,8 +19,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from ray_sched.import_log import working_directory
 from ray_sched.runtime import nesting
-from ray_sched.runtime.import_log import working_directory
 from ray_sched.runtime.remote_errors import kind_of
 from ray_sched.serialization import own_modules
 

@@ -14,13 +14,14 @@ import contextlib
 import contextvars
 import functools
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from ray_sched.asyncio_internals import MovableLoop
 from ray_sched.runtime import nesting
-from ray_sched.runtime.asyncio_internals import MovableLoop
 from ray_sched.runtime.remote_errors import add_note
 
 _SIGNS_OF_OTHER_LOOP: Final = "attached to a different loop", "different event loop", "Event loop is closed"
@@ -142,3 +143,25 @@ def explain_other_loop(error: BaseException) -> None:
             )
             return
         chained = None if chained is None else chained.__context__
+
+
+def create_loops_on_demand() -> None:
+    """On an executor: let `asyncio.get_event_loop()` work in functions, as in a `ProcessPoolExecutor`.
+
+    Python creates a loop on demand only for the main thread, in which no function runs. Since 3.14, it
+    creates none.
+    """
+    if sys.version_info >= (3, 14):
+        return
+
+    class _Policy(asyncio.DefaultEventLoopPolicy):
+        def get_event_loop(self) -> asyncio.AbstractEventLoop:
+            if nesting.caller.get() is None:
+                return super().get_event_loop()
+            with contextlib.suppress(RuntimeError):
+                if not (loop := super().get_event_loop()).is_closed():  # by an earlier call, of any program
+                    return loop
+            self.set_event_loop(loop := self.new_event_loop())
+            return loop
+
+    asyncio.set_event_loop_policy(_Policy())

@@ -9,7 +9,7 @@ import pytest
 import zmq
 
 import ray_sched
-from ray_sched.client import declared
+from ray_sched.client import connecting
 from ray_sched.client.functions import RemoteFunction
 from ray_sched.client.transport import port_probe
 from ray_sched.client.transport.port_probe import unless_down
@@ -69,7 +69,7 @@ def test_a_declared_function_tries_to_connect_only_once(monkeypatch: pytest.Monk
         ray_sched.connect(timeout_s=0.05)
 
     monkeypatch.setenv("RAY_SCHED_HOST", HOST)
-    monkeypatch.setattr(declared, "connect", connect)
+    monkeypatch.setattr(connecting, "connect", connect)
     mail = ray_sched.function(lambda: None)
     for _ in range(3):
         with pytest.raises(NotRunningError, match="ray-sched up"):

@@ -20,7 +20,6 @@ import logging
 import math
 import os
 import sys
-import threading
 import time
 import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
@@ -28,16 +27,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, ov
 
 from ray_sched.client import tracing
 from ray_sched.client.client import Client
-from ray_sched.client.connecting import CONNECT_S, chosen_host, connect, default_host, reconnect
-from ray_sched.client.default_keys import default_keys
+from ray_sched.client.connecting import (
+    default_client,
+    one_at_a_time,
+)
 from ray_sched.client.functions import RemoteFunction, RemoteFunctionOf, plain, unless_deployed
 from ray_sched.client.future import Future
 from ray_sched.client.options import DEFAULTS, OF_FUNCTIONS, Changes, Options
 from ray_sched.client.request_builders import check_consistency
-from ray_sched.client.session import Session, open_sessions
-from ray_sched.client.transport.addresses import GroupAddress, hosts_in, resolve
-from ray_sched.client.transport.port_probe import greeting_address, unless_down
-from ray_sched.client.transport.refusals import check_access
+from ray_sched.client.session import Session
 from ray_sched.client.uploads.function_maker import (
     AnyResult,
     BatchDecorator,
@@ -60,11 +58,10 @@ from ray_sched.errors import (
     BadMessageError,
     InvalidArgumentError,
     InvalidDagError,
-    NotRunningError,
     RefusedError,
     StoreDownError,
-    TimedOutError,
 )
+from ray_sched.moved import pickled_by_former_name
 from ray_sched.pickling import find_in
 from ray_sched.runtime import nesting
 from ray_sched.serialization import own_modules
@@ -147,6 +144,7 @@ def function(
 ) -> RemoteFunction[..., Any]: ...
 
 
+@pickled_by_former_name
 def function(function: Any = None, /, **options: Any) -> Any:
     """Return a remote function that connects lazily, at its first call. Usable as a decorator.
 
@@ -223,6 +221,7 @@ def _name_of(function: Any) -> str | None:
     return f"{module}.{path}" if is_in_module and not inspect.ismethod(function) else None
 
 
+@pickled_by_former_name
 class DeclaredFunction(RemoteFunction[P, R]):
     """What `function` returns. Each use goes to a `RemoteFunction` with a client: see `of_client`."""
 
@@ -245,6 +244,7 @@ class DeclaredFunction(RemoteFunction[P, R]):
         """Whether the function's options differ from those of its decorator."""
         return super().has_options and self._options.values != self._declaration.options.values
 
+    @pickled_by_former_name
     def with_options(self, options: Options) -> RemoteFunction[P, R]:
         return DeclaredFunction(self._declaration, options)
 
@@ -287,6 +287,7 @@ class DeclaredFunction(RemoteFunction[P, R]):
         return f"RemoteFunction({self.title!r})"
 
 
+@pickled_by_former_name
 def _declared(function: Any, settings: dict[str, Any], options: Options) -> DeclaredFunction[..., Any]:
     """Unpickle a declared function. Its import time is unknown, so it counts as the oldest version."""
     return DeclaredFunction(_Declaration(function, settings, options, 0.0))
@@ -351,7 +352,7 @@ class _Declaration:
         """Return the function with a client, and register it if that is due. Raises as `Client.function`."""
         bound = self._bound
         if bound is None or bound.client is not client or not bound.is_current():
-            with _one_at_a_time(client._host), client.router.unless_down():
+            with one_at_a_time(client._host), client.router.unless_down():
                 is_first = self._bound is None or self._bound.client is not client
                 bound = self._bind_or_keep(client)
                 if is_first and self.name is not None and nesting.home is None and not _is_for_test(client):
@@ -506,84 +507,3 @@ def _write(client: Client, name: str, version: _Version, *, waits: bool = True) 
 
 def _hash(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()[:16]
-
-
-# --- the client ---
-
-_clients: dict[str, Client] = {}
-"""The default clients, by `chosen_host`. After a fork they reconnect by themselves."""
-_lock = threading.RLock()
-_failure: tuple[str, float, Exception | None] = "", 0.0, None
-"""The host of the last group that did not answer, the time, and the error."""
-
-
-def default_client() -> Client:
-    """Return the client of declared functions. Raises NotRunningError."""
-    if nesting.home is not None:
-        return reconnect(nesting.home.host, CONNECT_S)
-    return client_for(chosen_host())
-
-
-def client_for(host: str) -> Client:
-    """Return the client that a program's declared functions use for a host. Raises NotRunningError."""
-    client = _clients.get(host)
-    if client is None or client.is_closed:
-        with _one_at_a_time(host):
-            client = _clients.get(host)
-            if client is None or client.is_closed:
-                client = _clients[host] = _connect(host)
-    return client
-
-
-def close_default_client(host: str) -> None:
-    """Close the client of declared functions for a group that stops."""
-    if (client := _clients.pop(host, None)) is not None:
-        client.close()
-
-
-def check_default_access() -> None:
-    """Raise AccessDeniedError if the group refuses `default_client`. This waits for no group to start."""
-    home = nesting.home
-    if home is None and (others := open_sessions(chosen_host())):
-        others[-1].check_access()
-        return
-    for address in resolve(hosts_in(default_host() if home is None else home.host)):
-        if found := greeting_address(address):
-            check_access(GroupAddress.parse(found), default_keys(found))
-            return
-
-
-def _connect(host: str) -> Client:
-    """Connect like the program's latest client for this host, if there is one: it may have access keys."""
-    for other in reversed(open_sessions(host)):
-        if isinstance(other, Client) and not other.is_closed:
-            # The program may close its client at any time. Only a group from `start` ends with it.
-            with unless_down(other._host, other._contact.follower.hosts if other._contact.follower else ()):
-                return other.connect_again() if other.group is None else other
-    with unless_down(host or default_host()):
-        return connect(host or None)
-
-
-@contextlib.contextmanager
-def _one_at_a_time(host: str) -> Iterator[None]:
-    """Let one thread at a time connect or register. If a group is down, all threads that wait for it fail."""
-    global _failure
-    began = time.monotonic()
-    with _lock:
-        failed_host, failed_at, error = _failure
-        if error is not None and failed_host == host and failed_at > began:
-            raise type(error)(*error.args)
-        try:
-            yield
-        except (NotRunningError, TimedOutError) as raised:
-            _failure = host, time.monotonic(), raised
-            raise
-
-
-def _after_fork() -> None:
-    global _lock
-    _lock = threading.RLock()
-
-
-if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_after_fork)

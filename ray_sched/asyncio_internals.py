@@ -1,4 +1,4 @@
-"""All patches of asyncio, and all uses of its private names. A Python without these is refused at import.
+"""All uses of asyncio's private names. A Python without these is refused at import.
 
 `running_loop` returns this thread's running event loop, or None. The public `asyncio.get_running_loop` raises
 instead, which is too slow for a check that each call makes.
@@ -6,10 +6,7 @@ instead, which is too slow for a check that each call makes.
 
 import asyncio
 import contextlib
-import sys
 import threading
-
-from ray_sched.runtime import nesting
 
 try:
     from asyncio import _get_running_loop, _leave_task
@@ -38,25 +35,3 @@ class MovableLoop(asyncio.SelectorEventLoop):
         """
         with contextlib.suppress(RuntimeError):  # the loop is closed
             self.call_soon_threadsafe(lambda: setattr(self, "_thread_id", threading.get_ident()))
-
-
-def create_loops_on_demand() -> None:
-    """On an executor: let `asyncio.get_event_loop()` work in functions, as in a `ProcessPoolExecutor`.
-
-    Python creates a loop on demand only for the main thread, in which no function runs. Since 3.14, it
-    creates none.
-    """
-    if sys.version_info >= (3, 14):
-        return
-
-    class _Policy(asyncio.DefaultEventLoopPolicy):
-        def get_event_loop(self) -> asyncio.AbstractEventLoop:
-            if nesting.caller.get() is None:
-                return super().get_event_loop()
-            with contextlib.suppress(RuntimeError):
-                if not (loop := super().get_event_loop()).is_closed():  # by an earlier call, of any program
-                    return loop
-            self.set_event_loop(loop := self.new_event_loop())
-            return loop
-
-    asyncio.set_event_loop_policy(_Policy())
