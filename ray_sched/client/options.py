@@ -125,8 +125,8 @@ class Options:
         Number(-(2**31) + 2, 2**31 - 2, "an integer from -2147483646 to 2147483646", is_whole=True),
         "priority",
         Where.ALL,
-        "Waiting calls with a higher priority start first. To prevent starvation, every eighth start goes "
-        "to the oldest call with a lower priority. Default: 0.",
+        "Waiting calls with a higher priority start first. To prevent starvation, the lower priorities "
+        "together get an eighth of the executors' time. Default: 0; for a nested call, that of its caller.",
     )
     key: str | None = _option(
         None,

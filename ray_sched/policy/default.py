@@ -29,6 +29,8 @@ RETRY_MISS_S: Final = 0.02
 """A retry accepts a miss of this time to leave the executor of its failure. `RETRY_WAIT_FACTOR` applies."""
 FAILING_WAIT_S: Final = 60.0
 """A call waits for others during a failing executor's backoff. This time is renewed at each decision."""
+CALLER_WAIT_S: Final = 0.02
+"""The time in which a function usually begins to wait for the call that it has made."""
 CLOUDBURST_RANDOM_THRESHOLD: Final = 0.2
 """DAG calls do not wait for Cloudburst executors, so only random choices replicate their popular keys."""
 CLOUDBURST_MISS_S: Final = 1.0
@@ -77,6 +79,7 @@ class Policy:
         return (
             self._near_data(call, candidates)
             or self._by_affinity(call, candidates)
+            or self._beside_caller(call, candidates)
             or self._by_code_and_load(call, candidates)
         )
 
@@ -185,6 +188,11 @@ class Policy:
         if not warm:
             return Prefer([otherwise], reason="new affinity value")
         return Prefer(sorted(warm, key=_load_of), _unless_cheap(call.warm_up_s), "affinity", otherwise)
+
+    def _beside_caller(self, call: CallView, candidates: Candidates) -> Prefer | None:
+        """Prefer the executor of a nested call's function. It can run nothing else while that waits."""
+        caller = call.caller_on
+        return Prefer([caller], CALLER_WAIT_S, "caller") if caller and caller in candidates else None
 
     def _by_code_and_load(self, call: CallView, candidates: Candidates) -> Prefer:
         """Prefer an idle executor that has the code, and else one with little load."""

@@ -121,6 +121,10 @@ class CallView(Protocol):
         """How much longer the function has run on executors that were new to an affinity value."""
 
     @property
+    def caller_on(self) -> ExecutorView | None:
+        """For a nested call: the executor of the function that made it, if that would idle without it."""
+
+    @property
     def loaded_on(self) -> Sequence[ExecutorView]:
         """Some executors that have the function's code. The one that got the last call is first."""
 

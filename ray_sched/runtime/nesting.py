@@ -58,6 +58,15 @@ on_warning: Callable[[str], None] | None = None
 """On an executor: sends a warning to the function's program."""
 
 
+class OuterCall(NamedTuple):
+    """The call whose function makes nested calls, and the address of its executor."""
+
+    depth: int
+    priority: int = 0
+    ip: str = ""
+    tid: int = 0
+
+
 @dataclass(eq=False)
 class Caller:
     """The context of a function that is running on this executor, and may make nested calls."""
@@ -233,8 +242,8 @@ def library() -> Any:
     return function.library
 
 
-def depth_of_calls() -> int:
-    """Return the depth of calls that this thread makes. Raises BadMessageError while modules are imported."""
+def outer_call() -> OuterCall | None:
+    """Return what the calls of this thread inherit. Raises BadMessageError while modules are imported."""
     if _thread.imports:
         raise BadMessageError(
             "a module calls remote functions when executors import it: put these calls under "
@@ -242,9 +251,18 @@ def depth_of_calls() -> int:
         )
     function = current()
     if function is None:
-        return 0
+        return None
     function.has_called = True
-    return function.depth + 1
+    if function.library is None or not function.requests:
+        return OuterCall(function.depth)
+    priority = max([request.header.priority for request in function.requests])
+    return OuterCall(function.depth, priority, function.library.executor_ip, function.library.executor_tid)
+
+
+def depth_of_calls() -> int:
+    """Return the depth of calls that this thread makes. Raises as `outer_call` does."""
+    outer = outer_call()
+    return 0 if outer is None else outer.depth + 1
 
 
 def program_of_calls() -> str:

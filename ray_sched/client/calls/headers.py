@@ -47,12 +47,12 @@ class Headers:
             self._connection.reply_to,
             self._files.origin,
             (logging.root.level or 1) if self._shows_prints else 0,
-            nesting.depth_of_calls(),
+            nesting.outer_call(),
         )
 
     def _build(
         self, name: str, is_dag: bool, options: Options | None, consistency: str, function: bytes,
-        reply_to: str, origin: str, prints: int, depth: int,
+        reply_to: str, origin: str, prints: int, outer: nesting.OuterCall | None,
     ) -> bytes:  # fmt: skip
         options = options or DEFAULTS
         self._check(name, options)
@@ -66,8 +66,11 @@ class Headers:
             reply_to=reply_to,
             origin=origin,
             prints=prints,
-            depth=depth,
         )
+        if outer is not None:
+            header.depth = outer.depth + 1
+            if not options.detached:
+                header.outer.MergeFrom(pb.OuterCall(ip=outer.ip, tid=outer.tid, priority=outer.priority))
         header.MergeFrom(options.header(name))
         header.MergeFrom(self._sender)
         if options.at:

@@ -37,8 +37,13 @@ KEPT_PRINTS: Final = 50
 """How many of the last printed lines of a failed job are kept."""
 
 CallerId = bytes | str
-"""What identifies a client when clients take turns in the queue: its address for results, or its connection.
+"""What identifies a program when programs take turns.
+
+That is the start of its calls' ids, which nested calls and jobs share (`programs.py`). Other clients are
+known by their address for results, or by their connection.
 """
+ID_LENGTH: Final = 16
+"""The length of a program's id."""
 
 
 class Holder(str, Enum):
@@ -145,7 +150,11 @@ class Header:
         self.fields = fields = parse(pb.CallHeader, raw)
         self.options = options = fields.options
         self.name, self.is_dag, self.depth = fields.name, fields.is_dag, fields.depth
-        self.priority, self.key, self.kind = options.priority, options.key, options.kind
+        self.key, self.kind = options.key, options.kind
+        self.priority = options.priority or fields.outer.priority
+        is_stoppable = options.time_limit_ms  # by ending its process, which its caller should not share
+        self.made_on = (fields.outer.ip, fields.outer.tid) if fields.outer.ip and not is_stoppable else None
+        """The executor of the function that has made the calls, if they should run there."""
         self.retries, self.max_waiting = options.retries, options.max_waiting
         self.caller, self.reply_to = fields.caller, fields.reply_to
         self.result_key, self.has_locations = fields.result_key, bool(fields.locations)
@@ -179,8 +188,8 @@ class Header:
         self.limit, self.lock = ("", "") if self.is_step else (options.limit, options.lock)
         self.is_ruled = bool(self.limit or self.lock)
         self.affinity = options.affinity
-        self.has_preferences = bool(self.affinity or self.lock or self.has_locations)
-        """True if the calls prefer some executors because of an affinity, a lock or named locations."""
+        self.has_preferences = bool(self.affinity or self.lock or self.has_locations or self.made_on)
+        """True if the calls prefer executors because of an affinity, a lock, locations or their caller."""
         self.is_from_http = fields.as_json
         self.is_cloudburst = not (self.reply_to or to.reply_to or fields.as_json or options.ByteSize())
         """True if a Cloudburst client has made the call."""
@@ -291,7 +300,9 @@ class Call:
         """The last entry of the call's history."""
         self.inputs: tuple[str, ...] = ()
         """The ids of the calls whose results this call needs."""
-        self.turn = header.turn or turn
+        self.turn: CallerId = (
+            id[: ID_LENGTH - 1] if id[ID_LENGTH : ID_LENGTH + 1] == "-" else header.turn or turn
+        )
         self.queue: Queue | None = None
         self.holders: dict[Holder, int] = {}
         """The number of holders of each kind. `Holds` releases them."""

@@ -20,11 +20,11 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from ray_sched.core.bounded_dict import BoundedDict
+from ray_sched.core.calls.call import ID_LENGTH as ID_LENGTH
 from ray_sched.core.calls.call import Call, count_of
 from ray_sched.wire.codec import check_names
 from ray_sched.wire.sizes import MAX_NAME_BYTES
 
-ID_LENGTH: Final = 16
 DETACHED: Final = "x"
 """The last character of a program's id in the ids of detached calls. It replaces a hexadecimal digit."""
 

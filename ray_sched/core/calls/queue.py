@@ -1,9 +1,8 @@
 """Decides which waiting call is next.
 
-1. The deepest nested calls come first, because functions wait for their results.
-2. Among these, the highest priority comes first. But every eighth call is the oldest one of a lower priority.
-3. The client with the least executor time comes first, and then its function or DAG with the least
-   (`shares.py`). So one with many or long calls does not hold up the others.
+1. The account of executor time chooses a priority and a program (`shares.py`).
+2. The program's deepest nested calls come first, because functions wait for their results.
+3. Among these, the function with the least executor time comes first.
 
 The calls of a queue can run on the same executors. Each kind of executor has a `Lane` of queues, and some
 functions have their own. A call that waits for certain executors moves on to a `DeferredQueue`.
@@ -21,24 +20,23 @@ from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call, CallerId, count_of
 from ray_sched.core.calls.programs import CountsByProgram
-from ray_sched.core.calls.shares import Account, FairOrder
+from ray_sched.core.calls.shares import Account, FairOrder, Shares
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.sorted_items import SortedItems
 
-LOW_PRIORITY_TURN: Final = 8
 MAX_TAKEN_BYTES: Final = 1 << 20
 """`take` adds no further call once the taken calls have this size."""
 MAX_SEARCHED: Final = 16
 """`heads` looks at this many of the highest priorities and at the default one, and at this many functions of
-each client."""
+each program."""
 
 LineKey = tuple[int, int, CallerId, str]
-"""The depth, the priority, the client and the name of the calls that wait in one line."""
+"""The depth, the priority, the program and the name of the calls that wait in one line."""
 IsAlike = Callable[[Call], bool] | None
 
 
 class Line(deque[Call]):
-    """The calls of one client for one function, at one depth and priority.
+    """The calls of one program for one function, at one depth and priority.
 
     A call that was removed may stay in its line, but not as the first or the last entry.
     """
@@ -46,113 +44,84 @@ class Line(deque[Call]):
     __slots__ = ("account",)
     account: Account
 
-    @property
-    def client(self) -> Account:
-        assert self.account.parent is not None
-        return self.account.parent
+
+Programs = FairOrder[FairOrder[Line]]
+"""The lines by program, and by function or DAG."""
 
 
-Clients = FairOrder[FairOrder[Line]]
-"""The lines by client, and by function or DAG."""
-
-
-class _Ranking:
-    """The order of several priorities."""
+class _Priorities(dict[int, Programs]):
+    """The lines of one depth, by priority."""
 
     def __init__(self) -> None:
-        self.ranks: dict[int, tuple[float, int, int]] = {}
-        """For each priority: when its next call came, a serial number, and the priority."""
-        self.by_age: SortedItems[tuple[float, int, int]] = SortedItems()
-        self.negated: SortedItems[int] = SortedItems()
-        self._serial = 0
+        self.negated = SortedItems[int]()
+        self._turns = FairOrder[int]()
 
-    def update(self, priority: int, turns: Clients | None) -> None:
-        if (before := self.ranks.pop(priority, None)) is None:
-            self.negated.add(-priority)
-            serial = self._serial = self._serial + 1
-        else:
-            self.by_age.remove(before)
-            serial = before[1]
-        if turns is not None:
-            rank = self.ranks[priority] = _first_in(turns).came_at, serial, priority
-            self.by_age.add(rank)
-        else:
-            self.negated.remove(-priority)
+    def add(self, line: Line) -> None:
+        account = line.account
+        if (programs := self.get(account.priority)) is None:
+            programs = self[account.priority] = FairOrder()
+            self.negated.add(-account.priority)
+            self._turns.add(account.of_priority, account.priority)
+        functions = programs.items.get(account.program) or programs.add(account.program, FairOrder())
+        functions.add(account, line)
 
+    def remove(self, line: Line) -> None:
+        account = line.account
+        programs = self[account.priority]
+        functions = programs.items[account.program]
+        functions.remove(account)
+        if not functions.items:
+            programs.remove(account.program)
+        if not programs.items:
+            del self[account.priority]
+            self.negated.remove(-account.priority)
+            self._turns.remove(account.of_priority)
 
-class _Priorities(dict[int, Clients]):
-    """The calls of one depth, by priority."""
+    def first(self, shares: Shares) -> Line:
+        priority = -next(iter(self.negated))
+        if shares.lower_are_due:
+            priority = next((each for each in self._turns if each < shares.highest), priority)
+        return self[priority].first().first()
 
-    ranking: _Ranking | None = None
-    """The order of the priorities; None while there is at most one."""
-
-    def descending(self) -> Iterator[int]:
-        return iter(self) if self.ranking is None else (-each for each in self.ranking.negated)
-
-    def oldest_besides(self, highest: int) -> int:
-        """Return the lower priority whose next call is the oldest."""
-        assert self.ranking is not None
-        return next(priority for _, _, priority in self.ranking.by_age if priority != highest)
-
-    def on_changed(self, priority: int) -> None:
-        """Rank a priority whose calls have changed."""
-        if len(self) == 1:
-            self.ranking = None
-        elif self.ranking is not None:
-            self.ranking.update(priority, self.get(priority))
-        else:
-            self.ranking = _Ranking()
-            for each, turns in self.items():
-                self.ranking.update(each, turns)
+    def searched(self) -> Iterator[Line]:
+        highest = [-each for each in islice(self.negated, MAX_SEARCHED)]
+        for priority in dict.fromkeys([*highest, 0]):
+            for functions in self.get(priority, ()):
+                yield from islice(functions, MAX_SEARCHED)
 
 
 class _Order(dict[int, _Priorities]):
-    """The order of several lines, by depth."""
+    """The order of several lines, by depth. An executor whose function waits needs the deep ones."""
 
     def add(self, key: LineKey, line: Line) -> None:
-        """Add a line, or rank it again because it has got calls."""
-        depth, priority, _, _ = key
-        if (priorities := self.get(depth)) is None:
-            priorities = self[depth] = _Priorities()
-        if (clients := priorities.get(priority)) is None:
-            clients = priorities[priority] = FairOrder()
-        functions = clients.items.get(line.client) or clients.add(line.client, FairOrder())
-        if line.account not in functions.items:
-            functions.add(line.account, line)
-        if len(priorities) > 1:
-            priorities.on_changed(priority)
+        if key[0] not in self:
+            self[key[0]] = _Priorities()
+        self[key[0]].add(line)
 
-    def on_taken(self, key: LineKey, line: Line, *, removes: bool) -> None:
-        """Rank a line that has lost calls, or remove it."""
-        depth, priority, _, _ = key
-        priorities = self[depth]
-        if removes:
-            clients = priorities[priority]
-            functions = clients.items[line.client]
-            functions.remove(line.account)
-            if not functions.items:
-                clients.remove(line.client)
-            if not clients.items:
-                del priorities[priority]
-            if not priorities:
-                del self[depth]
-        if priorities.ranking is not None:
-            priorities.on_changed(priority)
+    def remove(self, key: LineKey, line: Line) -> None:
+        self[key[0]].remove(line)
+        if not self[key[0]]:
+            del self[key[0]]
+
+    def firsts(self, shares: Shares) -> list[Line]:
+        """Return the first line of each depth, in scheduling order."""
+        firsts = [self[depth].first(shares) for depth in sorted(self, reverse=True)]
+        return firsts if len(firsts) == 1 else sorted(firsts, key=lambda line: shares.place_of(line.account))
 
     def lines(self) -> Iterator[Line]:
         for priorities in self.values():
-            for clients in priorities.values():
-                for functions in clients:
+            for programs in priorities.values():
+                for functions in programs:
                     yield from functions
 
 
 class CallQueue:
-    """The waiting calls that the same executors can run. `shares` has the clients' fair-share accounts."""
+    """The waiting calls that the same executors can run. `shares` has their accounts."""
 
     is_pinned = False
     """True if the calls may run only where their function is pinned."""
 
-    def __init__(self, kind: str, shares: Account) -> None:
+    def __init__(self, kind: str, shares: Shares) -> None:
         self.kind = kind
         self.shares = shares
         self.home: CallQueue = self
@@ -162,7 +131,7 @@ class CallQueue:
         """The scheduling order of the lines; None while there is at most one."""
         self.deepest = -1
         """The depth of the deepest call; -1 if the queue is empty."""
-        self.count = self._taken = 0
+        self.count = 0
         self.deferred: dict[Hashable, DeferredQueue] = {}
         """The queues to which calls have moved on from here."""
         self.due: dict[DeferredQueue, None] = {}
@@ -186,6 +155,8 @@ class CallQueue:
             line.account.open_line()
             if key[0] > self.deepest:
                 self.deepest = key[0]
+            if self._order is not None:
+                self._order.add(key, line)
         elif first:
             line.extendleft(reversed(calls))
         else:
@@ -193,8 +164,6 @@ class CallQueue:
         for call in calls:
             call.queue = self
         self.count += len(calls)
-        if self._order is not None:
-            self._order.add(key, line)
 
     def add_behind(self, call: Call, others: Sequence[Call]) -> None:
         """Add calls directly behind a waiting call that has the same header."""
@@ -207,34 +176,21 @@ class CallQueue:
             other.queue = self
         self.count += len(others)
 
-    @property
-    def highest_priority(self) -> int:
-        """The highest priority among the deepest calls. The queue must not be empty."""
-        if self._order is None:
-            return self.first().header.priority
-        return next(self._order[self.deepest].descending())
-
     def first(self) -> Call:
         """Return the call whose turn it is. The queue must not be empty."""
         if self._order is None:
             [line] = self._lines.values()
             return line[0]
-        priorities = self._order[self.deepest]
-        if len(priorities) == 1:
-            return _first_in(*priorities.values())
-        highest = next(priorities.descending())
-        if (self._taken + 1) % LOW_PRIORITY_TURN:
-            return _first_in(priorities[highest])
-        return _first_in(priorities[priorities.oldest_besides(highest)])
+        return self._order.firsts(self.shares)[0][0]
 
     def heads(self) -> Iterator[Call]:
-        """Yield the first call of each `Line`, in scheduling order. `MAX_SEARCHED` bounds the search."""
-        if self.deepest >= 0:
-            yield self.first()
-        for _, priorities in sorted(self._order.items(), reverse=True) if self._order is not None else ():
-            for priority in dict.fromkeys([*islice(priorities.descending(), MAX_SEARCHED), 0]):
-                for functions in priorities.get(priority, ()):
-                    yield from (line[0] for line in islice(functions, MAX_SEARCHED))
+        """Yield the first call of each `Line`, the next ones first. `MAX_SEARCHED` bounds the search."""
+        if self._order is None:
+            yield from [line[0] for line in self._lines.values()]
+            return
+        yield from [line[0] for line in self._order.firsts(self.shares)]
+        for _, priorities in sorted(self._order.items(), reverse=True):
+            yield from (line[0] for line in priorities.searched())
 
     def drop_entry(self, call: Call) -> None:
         """Remove a call from its line, by a search.
@@ -243,13 +199,11 @@ class CallQueue:
         """
         self._lines[line_key(call)].remove(call)
 
-    def take(self, call: Call, most: int, run_us: int | None, is_alike: IsAlike = None) -> list[Call]:
+    def take(self, call: Call, most: int, is_alike: IsAlike = None) -> list[Call]:
         """Remove a call, and return it with the next calls of its line that have the same header.
 
         Further calls are taken only if `call` is the first of its line, and up to `most` calls in all.
         Each item of a block counts.
-
-        Their account is charged `run_us` for each. If `run_us` is None, nothing is charged.
         """
         key = line_key(call)
         line, taken, call.queue = self._lines[key], [call], None
@@ -257,22 +211,22 @@ class CallQueue:
             line.popleft()
         if line:
             _take_following(line, taken, most, is_alike)
-        if run_us is not None:
-            line.account.charge(run_us * count_of(taken))
-            self._taken += 1
-        if not line:
-            del self._lines[key]
-            line.account.close_line()
         self.count -= len(taken)
-        if self._order is not None:
-            self._order.on_taken(key, line, removes=not line)
-            self.deepest = max(self._order)
-            if len(self._lines) == 1:
-                self._order.on_taken(*next(iter(self._lines.items())), removes=True)
-                self._order = None
-        elif not line:
-            self.deepest = -1
+        if not line:
+            self._close(key)
         return taken
+
+    def _close(self, key: LineKey) -> None:
+        line = self._lines.pop(key)
+        line.account.close_line()
+        if self._order is None:
+            self.deepest = -1
+            return
+        self._order.remove(key, line)
+        self.deepest = max(self._order)
+        if len(self._lines) == 1:
+            self._order.remove(*next(iter(self._lines.items())))
+            self._order = None
 
 
 line_key: Callable[[Call], LineKey] = attrgetter("header.depth", "header.priority", "turn", "header.name")
@@ -317,7 +271,7 @@ class FunctionKey(NamedTuple):
 class FunctionQueue(CallQueue):
     """Calls of a function with batches or state: see `placement/function_queues.py`."""
 
-    def __init__(self, key: FunctionKey, shares: Account) -> None:
+    def __init__(self, key: FunctionKey, shares: Shares) -> None:
         super().__init__(key.kind, shares)
         self.is_pinned = key.is_pinned
         self.key = key
@@ -335,9 +289,9 @@ class FunctionQueue(CallQueue):
         if self._oldest_at is not None:
             self._oldest_at = min(self._oldest_at, calls[0].came_at)
 
-    def take(self, call: Call, most: int, run_us: int | None, is_alike: IsAlike = None) -> list[Call]:
+    def take(self, call: Call, most: int, is_alike: IsAlike = None) -> list[Call]:
         self._oldest_at = None
-        return super().take(call, most, run_us, is_alike)
+        return super().take(call, most, is_alike)
 
 
 class DeferredQueue(CallQueue):
@@ -373,19 +327,18 @@ class DeferredQueue(CallQueue):
         super().add_behind(call, others)
         self.since.update(dict.fromkeys(others, self.since[call]))
 
-    def take(self, call: Call, most: int, run_us: int | None, is_alike: IsAlike = None) -> list[Call]:
-        taken = super().take(call, most, run_us, is_alike)
+    def take(self, call: Call, most: int, is_alike: IsAlike = None) -> list[Call]:
+        taken = super().take(call, most, is_alike)
         self.items -= count_of(taken)
         for each in taken:
             del self.since[each]
-        if run_us is not None and self.unasked:
-            self.is_mixed |= self.unasked < self.count + len(taken)
-            self.unasked = 0
         return taken
 
-
-def _first_in(clients: Clients) -> Call:
-    return clients.first().first()[0]
+    def on_placed(self, taken: int) -> None:
+        """Note that the policy has found an executor for calls that were just taken."""
+        if self.unasked:
+            self.is_mixed |= self.unasked < self.count + taken
+            self.unasked = 0
 
 
 class Lane(NamedTuple):
@@ -400,7 +353,7 @@ class Lane(NamedTuple):
 
 class _Lanes(dict[str, Lane]):
     def __missing__(self, kind: str) -> Lane:
-        shares = Account()
+        shares = Shares()
         return self.setdefault(kind, Lane(*[CallQueue(kind, shares) for _ in Lane._fields]))
 
 
@@ -507,7 +460,7 @@ class WaitingCalls:
         return [queue for home in homes for queue in (*home.deferred.values(), home)]
 
     def add(self, queue: CallQueue, calls: Sequence[Call], first: bool = False) -> None:
-        """Add calls of one client with one header.
+        """Add calls of one program with one header.
 
         With `first`, they go before the others of their function.
         """
@@ -540,16 +493,16 @@ class WaitingCalls:
                 self.awaited.setdefault(executor, {})[target] = None
             if not target.executors:
                 self.unplaced[target] = None
-        target.add(source.take(call, 1, None), first=False)
+        target.add(source.take(call, 1), first=False)
         target.since[call] = since
         if not source.count:
             self._on_empty(source)
 
-    def take(
-        self, queue: CallQueue, call: Call, most: int, run_us: int = 0, is_alike: IsAlike = None
-    ) -> list[Call]:
+    def take(self, queue: CallQueue, call: Call, most: int, is_alike: IsAlike = None) -> list[Call]:
         """Take one of a queue's `heads`, and up to `most` calls in all: see `CallQueue.take`."""
-        calls = queue.take(call, most, run_us, is_alike)
+        calls = queue.take(call, most, is_alike)
+        if type(queue) is DeferredQueue:
+            queue.on_placed(len(calls))
         self._on_taken(queue, calls)
         return calls
 
@@ -562,7 +515,7 @@ class WaitingCalls:
         if isinstance(queue := call.queue, CallQueue):
             if may_return:
                 queue.drop_entry(call)
-            self._on_taken(queue, queue.take(call, 1, None))
+            self._on_taken(queue, queue.take(call, 1))
 
     def _on_taken(self, queue: CallQueue, calls: list[Call]) -> None:
         if self._latest == (queue, calls):

@@ -29,7 +29,16 @@ from ray_sched.wire import jobs_pb2
 from ray_sched.wire.codec import parse
 
 MAX_SCHEDULES: Final = 10_000
-_OF_CALLERS: Final = "caller", "reply_to", "response_address", "prints", "traceparent", "origin", "depth"
+_OF_CALLERS: Final = (
+    "caller",
+    "reply_to",
+    "response_address",
+    "prints",
+    "traceparent",
+    "origin",
+    "depth",
+    "outer",
+)
 
 
 class Schedules:

@@ -14,8 +14,8 @@ from functools import partial
 from typing import Final
 
 from ray_sched.config import Config
-from ray_sched.core.calls.call import Call
-from ray_sched.core.calls.queue import DeferredQueue, FunctionQueue, WaitingCalls
+from ray_sched.core.calls.call import Call, count_of
+from ray_sched.core.calls.queue import CallQueue, DeferredQueue, FunctionQueue, IsAlike, WaitingCalls
 from ray_sched.core.executors.availability import BLOCK_US, RESERVED_CAPACITY_US
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.blocks import BlockSplitter
@@ -75,7 +75,18 @@ class Batcher:
         is_alike = None
         if most > 1 and offer.preferred is None and (assignment.depends_on_inputs or call.header.retries):
             is_alike = partial(self._preferences.are_alike, call, assignment.depends_on_inputs)
-        return self._waiting.take(queue, call, most, run_us, is_alike)
+        return self._take(queue, call, run_us, most, is_alike, has_competed=_takes_all(assignment))
+
+    def _take(
+        self, queue: CallQueue, call: Call, run_us: int, most: int = 1, is_alike: IsAlike = None, *,
+        has_competed: bool,
+    ) -> list[Call]:  # fmt: skip
+        """Take calls of one line, and charge their expected time."""
+        account = queue.line_of(call).account
+        calls = self._waiting.take(queue, call, most, is_alike)
+        account.on_turn(has_competed=has_competed)
+        account.add(run_us * count_of(calls))
+        return calls
 
     def _most(self, offer: Offer, assignment: Assignment, run_us: int) -> int:
         """Return how many calls, or items of a map, an executor gets at once."""
@@ -101,14 +112,14 @@ class Batcher:
     ) -> list[Call]:
         """Take up to `size` calls that the function gets as one batch."""
         first = offer.call
-        calls = self._waiting.take(offer.queue, first, 1, run_us)
+        calls = self._take(offer.queue, first, run_us, has_competed=_takes_all(assignment))
         left_bytes = self._max_bytes - self._bytes_of(first)
         for _ in range(size + MAX_SKIPPED):
             queue = offer.queue if offer.queue.count else offer.queue.home
-            if len(calls) == size or queue.deepest != first.header.depth:
+            if len(calls) == size or not queue.count:
                 break
             call = queue.first()
-            if self._bytes_of(call) > left_bytes:
+            if call.header.depth != first.header.depth or self._bytes_of(call) > left_bytes:
                 break
             has_chosen = isinstance(queue, DeferredQueue) and offer.preferred is not None
             if (
@@ -117,7 +128,7 @@ class Batcher:
                 or self._ranker.accepts(queue, call, assignment.executor, now)
             ):
                 left_bytes -= self._bytes_of(call)
-                calls += self._waiting.take(queue, call, 1, run_us)
+                calls += self._take(queue, call, run_us, has_competed=False)
             elif call.queue is queue:
                 break
         return calls
@@ -126,3 +137,8 @@ class Batcher:
         if call.header is not first.header and call.header.options != first.header.options:
             return False
         return self._preferences.are_alike(first, assignment.depends_on_inputs or bool(offer.preferred), call)
+
+
+def _takes_all(assignment: Assignment) -> bool:
+    """Return whether the calls of all programs could have had an executor."""
+    return not (assignment.executor.least_depth or assignment.executor.refused)

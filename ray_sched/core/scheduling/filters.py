@@ -57,8 +57,9 @@ class Filters:
         """Return the first call of a queue that has free candidates, with these."""
         if free := self.free(queue, call := queue.first(), now):
             return call, free
-        # Only refusals and the reservation can let a later call pass.
-        if self._table.restricted or self.reserves[queue.kind].has_capacity:
+        # A later call can pass only to an executor that takes some calls and not others.
+        is_nested = queue.deepest > 0 and self._table.limited_capacity
+        if is_nested or self._table.restricted or self.reserves[queue.kind].has_capacity:
             for call in queue.heads():
                 if free := self.free(queue, call, now):
                     return call, free
@@ -144,6 +145,21 @@ class Filters:
             others = cloudburst if free is table.free[kind] else free
             added = [each for each in others if each.is_extra or not each.reports]
         return _changed(nodes, excluded, added) if excluded or added else nodes
+
+    def caller_for(self, queue: CallQueue, call: Call) -> Executor | None:
+        """Return the executor of the function that has made a call, if it would idle without the call.
+
+        A call usually arrives before the report that its function waits. So one call may wait for that
+        report: the last one of its line.
+        """
+        header = call.header
+        executor = self._table.executors.get(header.made_on) if header.made_on else None
+        if executor is None or executor.has_capacity or not self.allows(executor, queue, call):
+            return None
+        if executor.least_depth:
+            return executor if self.takes(executor, queue, call) else None
+        is_last = call.count == 1 and (call.queue is None or len(queue.line_of(call)) == 1)
+        return executor if is_last and executor not in self._waiting.awaited else None
 
     def work_us(self, call: Call) -> int:
         """Return the expected run time of a call."""

@@ -1,9 +1,11 @@
-"""Measures the executor time of calls that have been queued, and corrects what their accounts were charged.
+"""Measures the executor time of calls, for their accounts (`core/calls/shares.py`).
 
-An executor runs its calls in order, and reports how many are unfinished. So the time between two such reports
-belongs to the calls that have ended. A function that waits for another call does not count as unfinished.
+A call is charged its expected run time when it leaves the queue, and that is corrected later. An executor
+runs its calls in order, and reports how many are unfinished. So the time between two such reports belongs to
+the calls that have ended.
 
-An *account* is the executor time of a client or a function, for fair sharing (`core/calls/shares.py`).
+Some calls leave that order before they end: async calls, calls with `threads`, and functions that wait for
+other calls. They *overlap*. The accounts that occupy an executor together pay equal parts of its time.
 """
 
 from __future__ import annotations
@@ -11,14 +13,21 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import islice
+from operator import attrgetter
 from typing import Final
 
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.queue import WaitingCalls
-from ray_sched.core.calls.shares import Account
+from ray_sched.core.calls.sessions import Sessions
+from ray_sched.core.calls.shares import Account, Shares
 from ray_sched.core.executors.executor import Executor
+from ray_sched.core.executors.executor_table import ExecutorTable
 
-_NOBODY: Final = Account()
+_NOBODY: Final = Shares().of(Call("", Header(b""), b"", 0.0))
+"""Pays for the calls that have skipped the queue, because no other call waited."""
+_count_of: Final = attrgetter("count")
+_account_key: Final = attrgetter("turn", "header")
 
 
 @dataclass(slots=True)
@@ -39,39 +48,67 @@ class Charge:
         return part
 
     def settle(self, used_us: int) -> None:
-        self.account.correct(charged_us=used_us - self.charged_us, running_us=-self.charged_us)
+        self.account.add(used_us - self.charged_us, running_us=-self.charged_us)
 
 
 @dataclass(slots=True)
 class _Unfinished:
-    since: float
-    """When the first of the runs began."""
+    """The calls of one executor."""
+
+    split_at: float
+    """Up to when the executor's time is divided between the `overlapping` accounts and the runs."""
+    used_us: int = 0
+    """The runs' part of the time since the first of them began."""
+    overlapping: list[Account] = field(default_factory=list)
     runs: int = 0
     charges: deque[Charge] = field(default_factory=deque)
 
-    def charge_overrun(self, now: float) -> None:
+    def split(self, now: float) -> None:
+        """Charge the overlapping calls for their part of the time until now."""
+        part_us = round((now - self.split_at) * 1e6) // (len(self.overlapping) + bool(self.runs) or 1)
+        self.split_at = now
+        self.used_us = self.used_us + part_us if self.runs else 0
+        for account in self.overlapping:
+            account.add(part_us)
+
+    def settle(self, ended: list[Charge]) -> None:
+        """Divide the runs' time by their estimates. A later run that overlaps has only just begun."""
+        weights = [0 if each.account in self.overlapping else each.charged_us for each in ended]
+        weights[0] = ended[0].charged_us
+        scale = self.used_us / (sum(weights) or 1)
+        self.used_us = 0
+        for part, weight in zip(ended, weights, strict=True):
+            part.settle(used_us := round(weight * scale))
+            part.account.on_used(used_us)
+            if part.on_measured is not None:
+                part.on_measured(used_us / 1e6)
+
+    def charge_overrun(self) -> None:
         """Charge the first runs for the time by which they have exceeded their estimate."""
         if self.charges:
             first = self.charges[0]
-            more_us = max(0, round((now - self.since) * 1e6) - first.charged_us)
+            more_us = max(0, self.used_us - first.charged_us)
             first.charged_us += more_us
-            first.account.correct(charged_us=more_us, running_us=more_us)
+            first.account.add(more_us, running_us=more_us)
 
 
 class Meter:
-    def __init__(self, waiting: WaitingCalls) -> None:
+    def __init__(self, waiting: WaitingCalls, table: ExecutorTable, sessions: Sessions) -> None:
         self._waiting = waiting
+        self._table = table
+        self._sessions = sessions
         self.executors: Final[dict[Executor, _Unfinished]] = {}
         """The executors with measured runs."""
 
     def on_sent(self, executor: Executor, charges: list[Charge], now: float) -> None:
         """Follow the latest runs of an executor."""
         unfinished = self.executors.get(executor) or self.executors.setdefault(executor, _Unfinished(now))
+        unfinished.split(now)
         runs = sum([each.runs for each in charges])
         if (earlier := len(executor.runs) - runs - unfinished.runs) > 0:  # they have skipped the queue
             charges = [Charge(_NOBODY, earlier, earlier * executor.runs[0]), *charges]
         for charge in charges:
-            charge.account.correct(running_us=charge.charged_us)
+            charge.account.add(0, running_us=charge.charged_us)
             unfinished.charges.append(charge)
             unfinished.runs += charge.runs
 
@@ -93,17 +130,20 @@ class Meter:
 
     def _adopt(self, executor: Executor, slow: Call) -> None:
         """Start charging for a slow call that was free because it skipped the queue. It now delays others."""
-        self.on_sent(executor, [], executor.sent_at)
-        first = self.executors[executor].charges[0]
-        if first.account is _NOBODY:
+        if executor not in self.executors:
+            self.on_sent(executor, [], executor.sent_at)
+        charges = self.executors[executor].charges
+        if charges and (first := charges[0]).account is _NOBODY:
             first.account = self._waiting.lanes[executor.kind].any.shares.of(slow)
-            first.account.charge(first.charged_us)
-            first.account.correct(running_us=first.charged_us)
+            first.account.on_turn()
+            first.account.add(first.charged_us, running_us=first.charged_us)
 
     def on_status(self, executor: Executor | None, now: float) -> None:
         """Settle the runs that an executor has finished."""
         if executor is None or (unfinished := self.executors.get(executor)) is None:
             return
+        unfinished.split(now)
+        unfinished.overlapping = self._overlapping(executor)
         ended = []
         while (runs := unfinished.runs - len(executor.runs)) > 0:
             if (first := unfinished.charges[0]).runs <= runs:
@@ -114,20 +154,30 @@ class Meter:
             ended.append(part)
             unfinished.runs -= part.runs
         if ended:
-            scale = (now - unfinished.since) * 1e6 / (sum([each.charged_us for each in ended]) or 1)
-            unfinished.since = now
-            for part in ended:
-                part.settle(used_us := round(part.charged_us * scale))
-                part.account.on_used(used_us)
-                if part.on_measured is not None:
-                    part.on_measured(used_us / 1e6)
+            unfinished.settle(ended)
         if executor.is_late:
-            unfinished.charge_overrun(now)
-        if not unfinished.runs:
+            unfinished.charge_overrun()
+        if not (unfinished.runs or unfinished.overlapping):
             del self.executors[executor]
 
+    def _overlapping(self, executor: Executor) -> list[Account]:
+        """Return the accounts of the calls that an executor has started and no longer counts as runs."""
+        session = self._sessions.by_address.get(executor.address)
+        if session is None or not executor.reports:
+            return []
+        calls = session.calls.values()
+        if (count := sum(map(_count_of, calls)) - len(executor.runs)) <= 0:
+            return []
+        oldest = [*islice(calls, count)]
+        different = dict(zip(map(_account_key, oldest), oldest, strict=True))
+        return [*dict.fromkeys(map(self._waiting.lanes[executor.kind].any.shares.of, different.values()))]
+
     def tick(self, now: float) -> None:
-        """Charge the runs that take longer than expected. Call this at each heartbeat."""
+        """Charge the calls that have not ended. Call this at each heartbeat, after `Shares.forget_idle`."""
+        for address in self._sessions.by_address if self._waiting.count else ():
+            executor = self._table.executors.get(address)
+            if executor is not None and executor not in self.executors and self._overlapping(executor):
+                self.on_sent(executor, [], now)  # they have skipped the queue
         for executor, unfinished in [*self.executors.items()]:
             self.on_status(executor, now)  # it may have failed
-            unfinished.charge_overrun(now)
+            unfinished.charge_overrun()

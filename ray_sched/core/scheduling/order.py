@@ -1,8 +1,8 @@
 """Step 1: whose call is next?
 
 Each queue offers its first call that an executor can take now (`core/calls/queue.py`). The offers of one kind
-of executor are compared by the same rules as the calls in a queue: depth, priority, and the client's share.
-The offers of one client are then compared by these rules:
+of executor are compared as the calls in a queue are: by their accounts, and then by depth. The remaining
+offers are of one program, and are compared by these rules:
 
 1. A deferred call that would have to leave its preferred executors comes last, unless it is overdue.
 2. Calls that consume large results go before the others, because they free memory.
@@ -17,14 +17,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call
-from ray_sched.core.calls.queue import (
-    LOW_PRIORITY_TURN,
-    CallQueue,
-    FunctionQueue,
-    Lane,
-    WaitingCalls,
-    line_key,
-)
+from ray_sched.core.calls.queue import CallQueue, FunctionQueue, Lane, WaitingCalls, line_key
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.scheduling.deferral import Deferrals
 from ray_sched.core.scheduling.filters import Filters, Free
@@ -98,35 +91,18 @@ class CallOrder:
 
     def _best(self, offers: list[Offer], lane: Lane) -> Offer:
         turn = self._turns[lane.any.kind] = self._turns[lane.any.kind] + 1
-        depth = max([each.call.header.depth for each in offers])
-        offers = [each for each in offers if each.call.header.depth == depth]
-        by_priority: dict[int, list[Offer]] = {}
-        for each in offers:
-            by_priority.setdefault(_priority_of(each), []).append(each)
-        highest = by_priority.pop(max(by_priority))
-        lower = [each for some in by_priority.values() for each in some]
-        if lower and not turn % LOW_PRIORITY_TURN:
-            return min(lower, key=lambda each: (each.is_fallback, each.call.came_at))
 
         def rank(offer: Offer) -> tuple[object, ...]:
-            line = offer.queue.line_of(offer.call)
+            account = offer.queue.line_of(offer.call).account
             is_producer = offer.queue.home is not lane.consumers and bool(turn % PRODUCER_TURN)
             return (
-                line.client.rank,
+                lane.any.shares.place_of(account),
+                -offer.call.header.depth,
                 offer.is_fallback,
                 is_producer,
-                line.account.rank,
+                account.rank,
                 offer.queue is offer.queue.home,
                 offer.call.came_at,
             )
 
-        return min(highest, key=rank)
-
-
-def _priority_of(offer: Offer) -> int:
-    """Return the priority with which an offer competes.
-
-    A queue offers a lower priority at every eighth turn. That call must not hold up the higher ones.
-    """
-    queue = offer.queue
-    return queue.highest_priority if offer.call is queue.first() else offer.call.header.priority
+        return min(offers, key=rank)

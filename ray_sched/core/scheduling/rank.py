@@ -88,6 +88,8 @@ class Ranker:
         queue, call, free = offer.queue, offer.call, offer.free
         self.views.now = now
         view = ReadOnlyQueuedCall(call, function, queue.kind, self.views, self._preferences)
+        if call.header.made_on and (caller := self._filters.caller_for(queue, call)):
+            view.caller_on = self.views[caller]
         candidates = ReadOnlyCandidates(
             self.views, free, partial(self._filters.candidates, queue, call, free)
         )

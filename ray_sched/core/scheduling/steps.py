@@ -55,7 +55,7 @@ class Steps:
         self.batcher = Batcher(
             config, executors, waiting, splitter, functions, ranker, preferences, sender.bytes_of
         )
-        self.meter = Meter(waiting)
+        self.meter = Meter(waiting, executors, sessions)
         self._executors = executors
         self._preferences = preferences
 
@@ -98,8 +98,8 @@ class Steps:
             self.filters.reserves[kind].should_move = True  # the policy may insist on the reserved executor
         self.filters.displaced.review(now)
         self.deferrals.tick(now)
-        self.meter.tick(now)
         for lane in self.waiting.lanes.values():
             lane.any.shares.forget_idle()
+        self.meter.tick(now)
         self._executors.cached_keys.expire(now)
         self.ranker.views.clear()  # some executors may have been removed

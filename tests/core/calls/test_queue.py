@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.programs import detached
 from ray_sched.core.calls.queue import MAX_TAKEN_BYTES, WaitingCalls
 from tests.core.work import steps_of
 from tests.world.messages import header
@@ -24,11 +25,18 @@ class Waiting(WaitingCalls):
         self.calls.update({call.id: call for call in calls})
         self.add(self.queue, calls, first)
 
+    def next(self, most: int = 1, run_us: int = 0) -> list[Call]:
+        account = self.queue.line_of(first := self.queue.first()).account
+        calls = self.take(self.queue, first, most)
+        account.on_turn()
+        account.add(run_us)
+        return calls
+
     def batches(self, most: int = 1) -> list[str]:
         """Take all calls."""
         taken = []
         while self.count:
-            taken.append(" ".join(call.id for call in self.take(self.queue, self.queue.first(), most)))
+            taken.append(" ".join(call.id for call in self.next(most)))
         assert (self.bytes, self.number, self.queue.deepest, [*self]) == (0, {}, -1, [])
         return taken
 
@@ -52,20 +60,42 @@ def test_many_functions_give_a_client_no_more_turns(waiting: Waiting) -> None:
     assert waiting.batches()[:3] == ["0", "other", "1"]
 
 
-def test_the_deepest_calls_come_first_whatever_their_priority(waiting: Waiting) -> None:
-    waiting.put("outer", priority=9)
-    waiting.put("innermost", depth=2, priority=-9)
+def test_depth_orders_the_calls_of_one_program_and_priority(waiting: Waiting) -> None:
+    waiting.put("outer")
+    waiting.put("other", client_id="other")
     waiting.put("inner", depth=1)
-    assert waiting.batches() == ["innermost", "inner", "outer"]
+    waiting.put("innermost", depth=2)
+    waiting.put("urgent", priority=9)
+    assert waiting.batches() == ["urgent", "innermost", "other", "inner", "outer"]
 
 
-def test_higher_priorities_come_first_but_every_eighth_call_has_a_lower_one(waiting: Waiting) -> None:
-    for number in range(100):
-        waiting.put(f"{number}", priority=5 if number >= 10 else -number)
-    numbers = [*map(int, waiting.batches())]
-    assert numbers[:7] == [10, 11, 12, 13, 14, 15, 16]
-    assert numbers[7] == 0, "the oldest call with a lower priority"
-    assert numbers.index(9) < 90 and sorted(numbers) == list(range(100))
+def test_nested_calls_and_jobs_belong_to_the_program_at_their_root(waiting: Waiting) -> None:
+    root, other = "a" * 16, "b" * 16
+    for number in range(2):
+        waiting.put(f"{root}-executor{number}-1", client_id=f"executor {number}")
+    waiting.put(f"{detached(root)}-1", client_id="root")
+    waiting.put(f"{other}-1 {other}-2", client_id="other")
+    assert "".join(id[0] for id in waiting.batches()) == "ababa"
+
+
+def test_the_lower_priorities_take_turns_in_an_eighth_of_the_time(waiting: Waiting) -> None:
+    for priority in 5, 0, -1:
+        waiting.put(" ".join(f"{priority}:{number}" for number in range(2000)), priority=priority)
+    taken = []
+    while len(taken) < 1500:
+        priority = waiting.queue.first().header.priority
+        waiting.next(run_us=100_000 if priority == 5 else 500_000)
+        taken.append(priority)
+    assert set(taken[:70]) == {5}
+    assert taken.count(5) / 5 / 7 == pytest.approx(taken.count(0) + taken.count(-1), abs=2)
+    assert taken.count(0) == pytest.approx(taken.count(-1), abs=1)
+
+
+def test_a_high_priority_that_cannot_run_does_not_starve_the_lowest(waiting: Waiting) -> None:
+    waiting.add(waiting.lanes["cpu"].native, [Call("stuck", header(priority=9), b"", 0)])
+    waiting.put("lowest")
+    waiting.put(" ".join(map(str, range(20))), priority=5)
+    assert "lowest" in [waiting.next(run_us=1_000_000)[0].id for _ in range(8)]
 
 
 def test_a_batch_has_calls_with_one_header_that_follow_each_other(waiting: Waiting) -> None:
@@ -113,26 +143,29 @@ def test_a_priority_for_each_call_costs_the_same_in_a_long_queue() -> None:
         def take_all() -> None:
             while waiting.count:
                 assert [*waiting.queue.heads()]
-                waiting.take(waiting.queue, waiting.queue.first(), 1)
+                waiting.next(run_us=300_000)
 
         return steps_of(take_all) / number
 
     assert steps_for_each(2000) < 1.2 * steps_for_each(200)
 
 
-def test_the_order_of_many_priorities_follows_the_rule_while_calls_come_and_go(waiting: Waiting) -> None:
-    rng, turns = random.Random(1), 0
+def test_the_highest_of_many_priorities_is_next_while_calls_come_and_go(waiting: Waiting) -> None:
+    rng = random.Random(1)
     for number in range(3000):
         waiting.put(f"{number}", priority=rng.randrange(-20, 20))
         if rng.random() < 0.2:
             waiting.remove(rng.choice([*waiting]))
         while waiting.count and rng.random() < 0.42:
-            turns += 1
-            highest = max(call.header.priority for call in waiting)
-            first = [call for call in waiting if call.header.priority == highest]
-            lower = [call for call in waiting if call.header.priority < highest]
-            expected = min(lower if lower and turns % 8 == 0 else first, key=lambda call: call.came_at)
-            assert waiting.take(waiting.queue, waiting.queue.first(), 1) == [expected]
+            expected = min(waiting, key=lambda call: (-call.header.priority, call.came_at))
+            assert waiting.next() == [expected]
+
+
+def test_the_deepest_call_is_found_behind_many_priorities(waiting: Waiting) -> None:
+    for priority in range(100):
+        waiting.put(f"{priority}", priority=priority)
+    waiting.put("inner", depth=1, priority=-1)
+    assert waiting.calls["inner"] in waiting.queue.heads()
 
 
 def test_a_call_without_a_priority_is_found_behind_many_priorities(waiting: Waiting) -> None:

@@ -199,7 +199,7 @@ class ReadOnlyCandidates:
 class ReadOnlyCall:
     """The view of a call of which only the `references` are known, as for a DAG on Cloudburst executors."""
 
-    __slots__ = ("_call", "_function", "_inputs", "_references", "_views")
+    __slots__ = ("_call", "_function", "_inputs", "_references", "_views", "caller_on")
     can_wait = False
 
     def __init__(
@@ -209,6 +209,7 @@ class ReadOnlyCall:
         self._function = function
         self._views = views
         self._references = references
+        self.caller_on: policy.ExecutorView | None = None
         self._inputs: Sequence[policy.Input] | None = None
 
     @property

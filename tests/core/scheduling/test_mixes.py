@@ -1,0 +1,32 @@
+"""Programs get their shares of executor time, whatever the shape of their work (`tests/world/mixes.py`)."""
+
+import pytest
+
+from tests.world.mixes import draw, due_shares, shares_of
+
+SECONDS = 100.0
+NOISE = 0.02
+"""The part of the executors' time by which two runs may differ, because calls are not preempted."""
+SEEDS_IN_CI = 2, 7, 16, 27
+
+
+def check(seed):
+    plans = draw(seed)
+    shares, due = shares_of(plans, SECONDS), due_shares(plans)
+    assert all(shares[name] >= 0.8 * due[name] for name in due), (plans, shares)
+
+    first, *others = plans
+    raised = shares_of([first._replace(priority=first.priority + 1), *others], SECONDS)
+    assert raised[first.name] >= shares[first.name] - NOISE, (plans, shares, raised)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS_IN_CI)
+def test_each_program_gets_its_share_and_no_less_with_a_higher_priority(seed):
+    check(seed)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", range(300))
+def test_many_mixes(seed):
+    check(seed)
