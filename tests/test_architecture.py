@@ -26,7 +26,7 @@ LAYERS = (
     {"ingress", "relay"},
     {"cluster"},
     {"client", "inside_ray"},
-    {"code", "runtime"},
+    {"anna_client", "code", "runtime"},
     {"kvs", "observe", "sim"},
     {"core"},
     {"blobs", "serialization", "journal", "config", "pickling", "policy", "reference"},

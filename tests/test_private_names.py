@@ -22,7 +22,7 @@ SINGLE_USERS = {
     "executor/process/child_processes.py": {"_extra_reducers"},  # multiprocessing
     "executor/process/environment.py": {"_Environ", "_collections_abc", "_data", "_initializing"},  # os
     "executor/run/previews.py": {"_meta"},  # Django, which documents it
-    "kvs/anna_client.py": {"_deserialize"},  # anna
+    "anna_client.py": {"_deserialize"},  # anna
     "runtime/spans.py": {"_TRACER_PROVIDER"},  # opentelemetry
     "serialization/pickler.py": {"_local"},  # pathlib
     "wire/authentication.py": {"_socket"},  # socket

@@ -15,7 +15,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 import ray
 
@@ -44,7 +45,6 @@ from ray_sched.cluster.messages import (
     to_add_of,
 )
 from ray_sched.cluster.metrics_publisher import MetricsPublisher
-from ray_sched.cluster.pin_log_file import PinLog
 from ray_sched.cluster.reservations import Reservations
 from ray_sched.config import Config
 from ray_sched.core.bounded_dict import BoundedDict
@@ -57,6 +57,7 @@ from ray_sched.core.scheduling.policies import load_policy
 from ray_sched.core.scheduling.scaling import Needed
 from ray_sched.core.stats.history import serving
 from ray_sched.errors import RaySchedError
+from ray_sched.journal.record_file import PendingRecords
 from ray_sched.journal.runtime_folder import runtime_file
 from ray_sched.kvs.client import KvsClient
 from ray_sched.observe.logs import entry_logger, policy_error_logger
@@ -68,6 +69,44 @@ log = logging.getLogger(__name__)
 
 TICK_S: Final = 0.5
 LEARNING_PERIOD_S: Final = 1.0
+
+
+class _SentPin(NamedTuple):
+    ip: str
+    tid: int
+    function: str
+
+
+class PinLog:
+    """The persisted set of (executor, function) pairs that may be pinned. Not thread-safe.
+
+    Without it, a restarted Policy could not distinguish its own pins from those that another scheduler made
+    on the same executors, and would never unpin those that no DAG needs any more.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Open the file, and load the records of the previous Policy process. Raises OSError."""
+        self._file = PendingRecords(path, _SentPin)
+        self._numbers = {pin: number for number, pin in self._file.all().items()}
+        self._last = max(self._numbers.values(), default=0)
+
+    def sent(self) -> list[tuple[Address, str]]:
+        return [((pin.ip, pin.tid), pin.function) for pin in self._numbers]
+
+    def add(self, address: Address, function: str) -> None:
+        pin = _SentPin(*address, function)
+        if pin not in self._numbers:
+            self._last += 1
+            self._file.add(self._last, pin)
+            self._numbers[pin] = self._last
+
+    def discard(self, address: Address, function: str) -> None:
+        number = self._numbers.pop(_SentPin(*address, function), None)
+        if number is not None:
+            self._file.remove(number)
+
+    def close(self) -> None:
+        self._file.close(forget=True)
 
 
 class PolicyActor:

@@ -4,6 +4,8 @@ without one. Its process also has the relay (`relay/server.py`), and it answers 
 
 from __future__ import annotations
 
+import dataclasses
+import json
 import logging
 import os
 import threading
@@ -12,11 +14,12 @@ from typing import Any, Final
 
 import ray
 
-from ray_sched.cluster import reports
+from ray_sched.cluster import names
 from ray_sched.cluster.actor_process import prepare_process
+from ray_sched.cluster.group import Group
 from ray_sched.config import Config
 from ray_sched.core.stats.arrivals import ArrivalBatch, PeriodStatistics
-from ray_sched.errors import BadMessageError
+from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.relay.server import Relay
 from ray_sched.wire import internal_pb2, ports
 from ray_sched.wire.sockets import Channels, new_context
@@ -25,6 +28,19 @@ log = logging.getLogger(__name__)
 
 MAX_LOGGED: Final = 50
 """Functions and DAGs in one log line. Those with the most calls come first."""
+OF_INGRESS: Final = ("one_call", "unserved_kinds")
+"""The reports that are methods of the Ingress."""
+_ARGUMENTS: Final[dict[str, tuple[Any, ...]]] = {
+    "name": (),
+    "status": (),
+    "why": (str,),
+    "prints": (str,),
+    "logs": (dict, (int, type(None))),
+    "app_logs": (str, dict, (int, type(None))),
+    "one_call": (str,),
+    "unserved_kinds": (),
+}
+"""The types of each report's arguments."""
 
 
 class StatsReporterActor:
@@ -51,7 +67,7 @@ class StatsReporterActor:
     @ray.method(concurrency_group="reports")
     def report(self, request: bytes) -> bytes:
         """From the Ingress: a request of a `RemoteGroup`."""
-        return reports.answer(self._config.group_name, request)
+        return _reply_to(self._config.group_name, request)
 
     def ready(self) -> dict[str, Any]:
         return {"reports_to": self._config.mgmt or "the log"}
@@ -92,3 +108,37 @@ def _summary(report: internal_pb2.ExecutorStatistics) -> str:
     logged = sorted(counts, key=lambda name: -counts[name])[:MAX_LOGGED]
     more = f",and {len(counts) - MAX_LOGGED} more" if len(counts) > MAX_LOGGED else ""
     return ",".join(f"{name}:{counts[name]}" for name in logged) + more
+
+
+def _reply_to(group: str, request: bytes) -> bytes:
+    """Answer a `RemoteGroup`. Raises BadMessageError, NoResourcesError, NotRunningError."""
+    name, arguments = _parse(request)
+    found = group if name == "name" else _report(Group.attach(group), name, arguments)
+    return json.dumps(found, default=_as_json).encode()
+
+
+def _parse(request: bytes) -> tuple[str, list[Any]]:
+    try:
+        name, *arguments = json.loads(request)
+        if all(isinstance(each, kind) for each, kind in zip(arguments, _ARGUMENTS[name], strict=True)):
+            return name, arguments
+    except (ValueError, TypeError, KeyError, RecursionError):
+        pass
+    raise BadMessageError(f"this group does not support the report {request[:100]!r}: upgrade it")
+
+
+def _report(group: Group, name: str, arguments: list[Any]) -> Any:
+    if name in OF_INGRESS:
+        found = group.ask(name, {names.INGRESS: tuple(arguments)})[names.INGRESS]
+        if isinstance(found, dict) and set(found) == {"error"}:
+            raise NoResourcesError(f"the Ingress is not responding, try again: {found['error']}")
+        return found
+    found = getattr(group, name)(*arguments)
+    if name == "status" and "url" in found.get(names.WEB, {}):
+        found[names.WEB]["url"] = found[names.WEB]["url"].partition("?")[0]
+    return found
+
+
+def _as_json(value: Any) -> Any:
+    is_instance = dataclasses.is_dataclass(value) and not isinstance(value, type)
+    return dataclasses.asdict(value) if is_instance else str(value)

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from ray_sched import pickling
+from ray_sched.blobs.shared_memory import keys_folder_at
 from ray_sched.client.client import Client
-from ray_sched.client.default_keys import default_keys
 from ray_sched.client.peers.capabilities import Peer
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.peers.follower import Follower
@@ -27,14 +27,14 @@ from ray_sched.client.transport.port_probe import find_ports, greeting_address, 
 from ray_sched.client.transport.refusals import check_access
 from ray_sched.code.surroundings import EnvChoice, SentEnvironment
 from ray_sched.config import Config
-from ray_sched.errors import AccessDeniedError, NotRunningError, TimedOutError
+from ray_sched.errors import AccessDeniedError, ConfigError, NotRunningError, TimedOutError
 from ray_sched.inside_ray import group_host
 from ray_sched.kvs.circuit_breaker import CircuitBreaker
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime import nesting
 from ray_sched.sleeping import sleep
 from ray_sched.wire import ports
-from ray_sched.wire.curve import Keys
+from ray_sched.wire.curve import KEYS_VARIABLE, Keys
 from ray_sched.wire.relay_protocol import REACH
 from ray_sched.wire.versions import PYTHON, Versions
 
@@ -443,3 +443,35 @@ def _after_fork() -> None:
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork
     os.register_at_fork(after_in_child=_after_fork)
+
+
+def default_keys(address: str) -> Keys | None:
+    """Return the keys for the group at `IP` or `IP:PORT`. Raises ConfigError. The first rule that fits wins:
+
+    1. A function has its executor's keys for its own group.
+    2. This user's own group on this machine needs no keys if it has none, whatever the variable says.
+    3. The variable names a client's folder.
+    4. The owner of a group on this machine has the group's keys.
+    """
+    home = nesting.home
+    if home is not None and home.host.partition(":")[0] == address.partition(":")[0]:
+        return home.keys
+    own_folder = _folder_of_own_group(address)
+    if own_folder != "" and (folder := os.environ.get(KEYS_VARIABLE)):
+        try:
+            return Keys.of_client(os.path.expanduser(folder))
+        except ConfigError as error:
+            raise ConfigError(f"{KEYS_VARIABLE}: {error}") from None
+    return Keys.of_group(own_folder or "")
+
+
+def _folder_of_own_group(address: str) -> str | None:
+    """Return `security.curve` of the group at an address; None unless this user runs it on this machine."""
+    group_address = GroupAddress.parse(address)
+    if group_address.relay_port:
+        return keys_folder_at(ports.tcp(*group_address))
+    hosts = [address] if ":" in address else [layout.address(address) for layout in ports.LAYOUTS.values()]
+    folders = (
+        keys_folder_at(ports.tcp(host, port)) for host in hosts for port in (ports.FUNCTION_CALL, ports.RELAY)
+    )
+    return next((folder for folder in folders if folder is not None), None)

@@ -1,7 +1,7 @@
 """The state of a group, read over a client's connection. This needs no Ray.
 
 A request is a JSON list with the name of a report and its arguments. The Ingress passes it to the
-StatsReporter, which asks the actors (`reports.py`). The reply is JSON, too.
+StatsReporter, which asks the actors (`actors/stats_reporter.py`). The reply is JSON, too.
 """
 
 from __future__ import annotations

@@ -7,19 +7,54 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
+import zmq
+
 from ray_sched.config import Config
 from ray_sched.core.runs.events import Event, PinArrived
 from ray_sched.core.runs.load import CacheLog, ExecutorLoad
-from ray_sched.executor.io.outbox import Outbox
+from ray_sched.errors import NoResourcesError
 from ray_sched.executor.run.call_history import History
 from ray_sched.kvs.circuit_breaker import CircuitBreaker
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.curve import Keys
-from ray_sched.wire.sockets import new_context, raise_socket_limit
+from ray_sched.wire.sockets import Channels, new_context, raise_socket_limit
 
+EVICTED_LINGER_MS: Final = 1000
 MAX_USER_MESSAGES: Final = 10_000
 """User messages that may wait to be received. Further ones replace the oldest."""
+
+
+class Outbox:
+    """Sends user messages, and the triggers, continuations and results of the Cloudburst protocol.
+
+    Thread-safe, because functions may start threads that send messages.
+    It has at most `connections` sockets. The least recently used one is closed first.
+    """
+
+    def __init__(
+        self, context: zmq.Context[zmq.Socket[bytes]], connections: int, keys: Keys | None = None
+    ) -> None:
+        # Peers choose the addresses, and looking up a host name would block all messages.
+        self._sockets = Channels(
+            context, connections, host_names=False, keys=keys, evicted_linger_ms=EVICTED_LINGER_MS
+        )
+        self._lock = threading.RLock()  # a destructor may send a user message while this thread sends
+
+    def send(self, address: str, message: bytes) -> None:
+        """Send a message without waiting.
+
+        Raises NoResourcesError if the receiver's queue is full, BadMessageError if the address is invalid.
+        """
+        with self._lock:
+            sent = self._sockets.send(address, message)
+        if not sent:
+            raise NoResourcesError(f"{address} is not accepting more messages")
+
+    def close(self, linger_ms: int) -> None:
+        """Close all sockets. Messages that wait in them are sent within `linger_ms`, or dropped."""
+        with self._lock:
+            self._sockets.close(linger_ms)
 
 
 class Unlocked:

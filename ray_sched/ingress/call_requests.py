@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NoReturn
 
+from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, Header, header_of
 from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.core.calls.option_rules import needs_primary
@@ -26,13 +27,12 @@ from ray_sched.core.jobs.input_aliases import NamedInputs
 from ray_sched.core.lifecycle.admission import Refusals
 from ray_sched.core.lifecycle.options import check_options
 from ray_sched.core.lifecycle.owner import CallOwner
-from ray_sched.core.slices import LongWork
 from ray_sched.core.stats.open_maps import OpenMaps
 from ray_sched.core.values.arguments import given_in
 from ray_sched.core.values.inputs import is_stand_in
 from ray_sched.errors import BadMessageError, KvsError, NoSuchDagError, NotPrimaryError, RaySchedError
 from ray_sched.ingress.cancellation import CancelRequests, Reached
-from ray_sched.ingress.job_handler import JobHandler
+from ray_sched.ingress.job_handler import JobHandler, JobOutside
 from ray_sched.ingress.request_ports import AnyReply, Counts, Peer, count_refusal
 from ray_sched.serialization.values import dumps, failure
 from ray_sched.wire import blocks, shared_pb2
@@ -85,29 +85,25 @@ class CallRequests:
 
     def __init__(
         self,
+        config: Config,
         owner: CallOwner,
         jobs: JobHandler,
         programs: Programs,
-        work: LongWork,
-        max_name_bytes: int,
+        outside: JobOutside,
         counts: Counts,
-        reply: Callable[[Peer, Reply], None],
-        link: Callable[[Iterable[str]], None],
-        primary: str,
     ) -> None:
-        """`primary` is the setting `join`."""
-        self._primary = primary
+        self._primary = config.join
         self.maps = OpenMaps()
         self._owner = owner
         self._jobs = jobs
         self._programs = programs
         self._ledger = jobs.ledger
-        self._work = work
-        self.cancelling = CancelRequests(jobs.ledger, work)
-        self._max_name_bytes = max_name_bytes
+        self._work = jobs.work
+        self.cancelling = CancelRequests(jobs.ledger, jobs.work)
+        self._max_name_bytes = config.constants.max_name_bytes
         self._counts = counts
-        self._reply = reply
-        self._link = link
+        self._reply = outside.reply
+        self._link = outside.links.add
         self.accepted: dict[tuple[Any, bytes], list[bytes]] = {}
         """The numbers of accepted requests that have no reply yet, by socket and client."""
         self.delayed: list[tuple[Call, Peer, Reply]] = []

@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from ray_sched.cluster.messages import (
@@ -23,20 +24,21 @@ from ray_sched.cluster.messages import (
     StatusReceived,
 )
 from ray_sched.config import Config
+from ray_sched.core.call_data import CallData
+from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.catalog.members import is_same_store
 from ray_sched.core.cloudburst.cloudburst_messages import CALL, SCHEDULE
+from ray_sched.core.cloudburst.handed_over_calls import BUSY_S, executors_of
 from ray_sched.core.executors.executor import MAX_FUNCTIONS, Address, Executor, Status
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.pins.events import SendPin, SendUnpin, parse_answer_name
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress.executor_sender import ExecutorSender, SendOutcome
-from ray_sched.ingress.forwarding import EventForwarding
+from ray_sched.ingress.forwarding import Outlets
 from ray_sched.ingress.port_watch import BROKEN, GONE, OPEN
-from ray_sched.ingress.request_ports import Counts
 from ray_sched.ingress.startup import Startup
-from ray_sched.ingress.unpins import Unpins
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.serialization.values import failure
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -44,30 +46,110 @@ from ray_sched.wire import internal_pb2, kinds
 from ray_sched.wire.codec import is_too_long, parse
 from ray_sched.wire.ports import FIRST_PLACED, check_executor_address
 
+DRAIN_S: Final = 0.3
+"""The least time that an executor has for its latest DAG call. Nothing shows the end of a direct response."""
+IDLE_UTILIZATION: Final = 0.05
+OTHERS_S: Final = 30.0
+"""After this time, a call's other executors count only while they are silent: they may never become idle."""
 log = logging.getLogger(__name__)
 
 DEPART_FLUSH_MS: Final = 100
 """Time to send the queued messages to a departing executor."""
 
 
+@dataclass
+class _Drain:
+    began: float
+    functions: dict[str, None] = field(default_factory=dict)
+
+
+class Unpins:
+    """Sends unpins when they cost no call.
+
+    A Cloudburst executor reads an unpin before the calls that it has queued, and then exits. So it first
+    *drains*: it gets no further DAG calls, and the unpin waits for those that it has. A call has ended if its
+    result is in the store. Without a result there, it has ended if its executors are idle.
+    """
+
+    def __init__(self, table: ExecutorTable, data: CallData, out: ExecutorSender) -> None:
+        self._table = table
+        self._plans = data.plans
+        self._handed_over = data.handed_over
+        self._results = data.awaited
+        self._out = out
+        self._drains: dict[Address, _Drain] = {}
+
+    def add(self, address: Address, function: str, now: float) -> None:
+        self._drains.setdefault(address, _Drain(now)).functions[function] = None
+        self.send_if_idle(address, now)
+
+    def tick(self, now: float) -> None:
+        for address in [*self._drains]:
+            self.send_if_idle(address, now)
+
+    def send_if_idle(self, address: Address, now: float) -> None:
+        """Send the unpins of an executor, unless it may still have calls that they would end."""
+        if address not in self._drains:
+            return
+        executor = self._table.executors.get(address)
+        if executor is not None and not executor.takes_runs:
+            self._table.will_be_unpinned(address)
+            is_recent = now - self._handed_over.last_sent_at(address, dags_only=True) < DRAIN_S
+            if is_recent or self._table.is_booked(address) or self._lacks_results(address, now):
+                return
+        self.send(address, now)
+
+    def before_pin(self, address: Address, function: str, now: float) -> None:
+        """Send the unpins that would otherwise undo a pin. For another function, that is worth no call."""
+        drain = self._drains.get(address)
+        if drain is not None and (function in drain.functions or not self._lacks_results(address, now)):
+            self.send(address, now)
+
+    def send(self, address: Address, now: float) -> None:
+        drain = self._drains.pop(address, None)
+        if drain is None or self._table.has_left(address):
+            return
+        for function in drain.functions:
+            self._table.unpinned(address, function)
+            self._table.await_restart(address, function, now)
+            self._out.unpin(address, function.encode(), now)
+
+    def forget(self, address: Address) -> None:
+        self._drains.pop(address, None)
+
+    def _lacks_results(self, address: Address, now: float) -> bool:
+        """Return whether an executor may still have work for a DAG call whose result goes to the store."""
+        calls = filter(self._has_dag, self._handed_over.latest_stored_dags(address))
+        missing = [call for call in calls if self._results.is_missing(call.header.key_of(call.id))]
+        return any(self._may_run(call, address, now) for call in missing)
+
+    def _has_dag(self, call: Call) -> bool:
+        """Return False if a call's DAG was deleted. The deletion has waited for its results already."""
+        plans, dag = self._plans, call.header.dags[0]
+        is_present = dag.name in plans and plans.generations.get(dag.name, 0) == dag.generation
+        return is_present or dag in plans.draining
+
+    def _may_run(self, call: Call, address: Address, now: float) -> bool:
+        began = self._drains[address].began
+        for executor in filter(None, map(self._table.executors.get, executors_of(call))):
+            is_idle = executor.last_seen > began and executor.utilization < IDLE_UTILIZATION
+            counts = executor.address == address or now - began < OTHERS_S
+            if (counts and not is_idle) or now - executor.last_seen >= BUSY_S:
+                return True
+        return False
+
+
 class ExecutorUpdates:
     def __init__(
-        self,
-        config: Config,
-        table: ExecutorTable,
-        owner: CallOwner,
-        startup: Startup,
-        out: ExecutorSender,
-        events: EventForwarding,
-        counts: Counts,
+        self, config: Config, table: ExecutorTable, owner: CallOwner, startup: Startup, outlets: Outlets
     ) -> None:
         self._config = config
         self._max_name_bytes = config.constants.max_name_bytes
         self._table = table
         self._owner = owner
-        self._out = out
-        self._events = events
-        self._counts = counts
+        self._out = outlets.executors
+        self._events = outlets.policy
+        self._counts = outlets.counts
         self._startup = startup
         self._warnings = RateLimitedWarnings(log)
         self.is_group_start = False
@@ -84,7 +166,7 @@ class ExecutorUpdates:
         """When each silent executor was removed. A Cloudburst one may still run its calls."""
         self._unheard: dict[Address, float] = {}
         """Cloudburst executors that may have restarted unnoticed, and have not reported since."""
-        self._unpins = Unpins(table, owner, out)
+        self._unpins = Unpins(table, owner, outlets.executors)
         self._peer_seen_at = -math.inf
         """When another scheduler has last said where functions are pinned."""
 

@@ -10,15 +10,16 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from ray_sched.cluster.actor_client import ActorClient, Worker, unwrap_error
 from ray_sched.cluster.call_trace import RequestIds
 from ray_sched.cluster.messages import Event
 from ray_sched.core.stats.history import Ring, serving
 from ray_sched.errors import NoResourcesError
+from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.mailbox import Mailbox
-from ray_sched.ingress.request_ports import Drop, Peer
+from ray_sched.ingress.request_ports import Counts, Drop, Peer
 from ray_sched.observe.metrics import Histogram
 from ray_sched.wire import ports
 from ray_sched.wire.codec import Reply, error_name, refusal
@@ -250,3 +251,16 @@ class EventForwarding:
             self._sending = []
         else:
             self._retry_at = now + RETRY_S
+
+
+InLoop = Callable[[Callable[[float], Any]], None]
+
+
+class Outlets(NamedTuple):
+    """Where the handlers of the Ingress send messages, events and counts."""
+
+    executors: ExecutorSender
+    policy: EventForwarding
+    counts: Counts
+    in_loop: InLoop | None = None
+    """Lets other threads call a function in the loop. Without it, the handlers wait for the disk."""

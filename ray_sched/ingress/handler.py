@@ -52,14 +52,12 @@ from ray_sched.errors import RaySchedError
 from ray_sched.ingress import call_reports, earlier_files
 from ray_sched.ingress.call_requests import CallRequests
 from ray_sched.ingress.dag_drain import DrainSearch
-from ray_sched.ingress.executor_sender import ExecutorSender
 from ray_sched.ingress.executor_updates import ExecutorUpdates
-from ray_sched.ingress.forwarding import EventForwarding
+from ray_sched.ingress.forwarding import Outlets
 from ray_sched.ingress.job_file import JobFile
-from ray_sched.ingress.job_handler import InLoop, JobHandler, JobOutside
+from ray_sched.ingress.job_handler import JobHandler, JobOutside
 from ray_sched.ingress.journal_writer import JournalWriter
-from ray_sched.ingress.linked_files import LinkedFiles
-from ray_sched.ingress.request_ports import Counts, Peer, count_refusal
+from ray_sched.ingress.request_ports import Peer, count_refusal
 from ray_sched.ingress.startup import DAGS, EXECUTORS, RESTORING, SERVING, Startup
 from ray_sched.ingress.store_journal import StoreJournal
 from ray_sched.journal.record_file import PendingRecords
@@ -80,8 +78,6 @@ _port_of: Final = itemgetter(1)
 
 class Outside(JobOutside, Protocol):
     """The operations that need sockets, threads or other actors."""
-
-    links: LinkedFiles
 
     def request_state(self, now: float) -> None:
         """Request the executors and DAGs that are not known, for `learn` and `learn_executors`."""
@@ -134,27 +130,14 @@ class Files(NamedTuple):
 
 class CallHandler:
     def __init__(
-        self,
-        config: Config,
-        outside: Outside,
-        files: Files,
-        out: ExecutorSender,
-        events: EventForwarding,
-        counts: Counts,
-        rng: random.Random,
-        now: float,
-        in_loop: InLoop | None = None,
+        self, config: Config, outside: Outside, outlets: Outlets, files: Files, rng: random.Random, now: float
     ) -> None:
-        """`in_loop` lets other threads call a function in the loop.
-
-        Without it, the handler waits for the disk.
-        """
         self._config = config
         self._outside = outside
         self._files = files
-        self._out = out
-        self._events = events
-        self._counts = counts
+        self._out = outlets.executors
+        self._events = outlets.policy
+        self._counts = counts = outlets.counts
         self.table = ExecutorTable(config, places_calls=True)
         self.members: tuple[str, ...] = (config.address,)
         """The addresses of the live members, including this one. Any thread may replace it."""
@@ -191,21 +174,11 @@ class CallHandler:
         self._functions = owner.known
         for kind in config.kinds if config.ray_address else config.executor.kinds:
             self.table.to_add[kind] = ""  # until the Policy reports the supply
-        self.jobs = JobHandler(config, owner, files.jobs, outside, counts, out.send_typed, in_loop, self.work)
+        self.jobs = JobHandler(config, owner, files.jobs, outside, outlets, self.work)
         self._ledger = self.jobs.ledger
         self._journal = JournalWriter(files.journal, owner.table, self.work, counts.warn)
-        self.requests = CallRequests(
-            owner,
-            self.jobs,
-            self.programs,
-            self.work,
-            config.constants.max_name_bytes,
-            counts,
-            outside.reply,
-            outside.links.add,
-            config.join,
-        )
-        self.executors = ExecutorUpdates(config, self.table, owner, self.startup, out, events, counts)
+        self.requests = CallRequests(config, owner, self.jobs, self.programs, outside, counts)
+        self.executors = ExecutorUpdates(config, self.table, owner, self.startup, outlets)
         self._effects = effects = owner.effects
         self._callers = owner.results.callers
         self._waiting = owner.dispatcher.waiting

@@ -30,8 +30,10 @@ from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.limits.limits import ALL_JOBS, MAX_LIMITS, LimitSettings
 from ray_sched.core.slices import LongWork
 from ray_sched.errors import BadMessageError, InvalidArgumentError, KvsError, NoResourcesError, RaySchedError
+from ray_sched.ingress.forwarding import InLoop, Outlets
 from ray_sched.ingress.job_file import JobFile
-from ray_sched.ingress.request_ports import AnyReply, Counts, Peer
+from ray_sched.ingress.linked_files import LinkedFiles
+from ray_sched.ingress.request_ports import AnyReply, Peer
 from ray_sched.observe.logs import fields
 from ray_sched.observe.metrics import Sample
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -48,13 +50,14 @@ SETTLE_S: Final = 2.0
 """The longest time that a request waits for the store to take the results of jobs that have ended."""
 USES_PERIOD_S: Final = 3600.0
 
-InLoop = Callable[[Callable[[float], Any]], None]
 Waiter = Callable[[RaySchedError | None, float], None]
 """A callback for a commit. It gets the commit's error or None, and the time."""
 Message = tuple[Address, bytes, bytes]
 
 
 class JobOutside(Protocol):
+    links: LinkedFiles
+
     def reply(self, peer: Peer, reply: Reply) -> None: ...
 
     def remove_results(self, keys: Sequence[str], then: Callable[[float], None]) -> None:
@@ -95,9 +98,14 @@ class JobHandler:
     """
 
     def __init__(
-        self, config: Config, owner: CallOwner, file: JobFile, outside: JobOutside, counts: Counts,
-        send: Callable[[Address, bytes, bytes], None], in_loop: InLoop | None, work: LongWork,
-    ) -> None:  # fmt: skip
+        self,
+        config: Config,
+        owner: CallOwner,
+        file: JobFile,
+        outside: JobOutside,
+        outlets: Outlets,
+        work: LongWork,
+    ) -> None:
         self.file = file
         self.ledger = Ledger(config, owner, file)
         self.schedules = Schedules(self.ledger)
@@ -107,10 +115,11 @@ class JobHandler:
         self._max_name_bytes = config.constants.max_name_bytes
         self._owner = owner
         self._outside = outside
-        self._counts = counts
-        self._send = send
-        self._work = work
-        self._commits, self._lists = DiskThread("job-commits", in_loop), DiskThread("job-lists", in_loop)
+        self._counts = outlets.counts
+        self._send = outlets.executors.send_typed
+        self.work = work
+        self._commits = DiskThread("job-commits", outlets.in_loop)
+        self._lists = DiskThread("job-lists", outlets.in_loop)
         self._waiters: list[Waiter] = []
         """The callbacks that wait for the next commit."""
         self._committing: list[Waiter] | None = None
@@ -455,7 +464,7 @@ class JobHandler:
         if name not in paused and len(paused) >= MAX_LIMITS:
             raise BadMessageError(f"the limit of {MAX_LIMITS} pauses is reached: resume some")
         self.ledger.set_paused(name, is_paused=True)
-        self._work.start(self._owner.apply_pauses(now), now, lambda _: self._await_recalls(peer))
+        self.work.start(self._owner.apply_pauses(now), now, lambda _: self._await_recalls(peer))
         return None
 
     def _can_pause(self, name: str) -> bool:

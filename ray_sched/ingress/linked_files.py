@@ -23,7 +23,7 @@ from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.values.blob_names import STORED_S
 from ray_sched.errors import RaySchedError
-from ray_sched.ingress.job_handler import InLoop
+from ray_sched.ingress.forwarding import InLoop
 from ray_sched.kvs.client import KvsClient
 from ray_sched.wire import cloudburst_pb2 as cb
 

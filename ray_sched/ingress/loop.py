@@ -38,7 +38,7 @@ from ray_sched.core.calls.programs import Program
 from ray_sched.core.executors.executor import Address
 from ray_sched.errors import BadMessageError, RaySchedError
 from ray_sched.ingress.executor_sender import LINGER_MS, ExecutorSender
-from ray_sched.ingress.forwarding import EventForwarding, ReportForwarding, RequestForwarding
+from ray_sched.ingress.forwarding import EventForwarding, Outlets, ReportForwarding, RequestForwarding
 from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.held_requests import Handle, HeldRequests
 from ray_sched.ingress.linked_files import LinkedFiles
@@ -159,17 +159,8 @@ class IngressLoop:
                 remove_store(self._files.jobs.path)
             if config.paused and not is_restart:
                 self._files.start_paused.touch()
-            self.calls = calls = CallHandler(
-                config,
-                self,
-                self._files,
-                self.out,
-                self._events,
-                self.counts,
-                random.SystemRandom(),
-                now,
-                self.mailbox.put,
-            )
+            outlets = Outlets(self.out, self._events, self.counts, self.mailbox.put)
+            self.calls = calls = CallHandler(config, self, outlets, self._files, random.SystemRandom(), now)
             self._writer = ResultWriter(config, self.mailbox.put, calls.owner.results.on_written)
             self._key_watch = KeyWatch(
                 self._writer.kvs, lambda keys: self.mailbox.put(partial(calls.owner.on_stored, keys))

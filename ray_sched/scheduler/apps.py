@@ -22,7 +22,7 @@ import logging
 import re
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from ray_sched.cluster import actor_runtime
@@ -30,10 +30,22 @@ from ray_sched.cluster.messages import ReleaseSupply, WantedRelease
 from ray_sched.code.requirements import package_names
 from ray_sched.config import Config
 from ray_sched.core.catalog import releases
-from ray_sched.core.catalog.releases import DRAINING, SERVING, STARTING, ReleaseTable, kind_of
+from ray_sched.core.catalog.releases import (
+    DRAINING,
+    FAILED,
+    LISTS,
+    SERVING,
+    STARTING,
+    UPLOADS,
+    ReleaseTable,
+    kind_of,
+    pieces_prefix,
+)
+from ray_sched.core.slices import in_slices
 from ray_sched.errors import (
     BadMessageError,
     InvalidArgumentError,
+    KvsError,
     LatticeMismatchError,
     NoResourcesError,
     RaySchedError,
@@ -43,14 +55,68 @@ from ray_sched.kvs.lattices import LWW
 from ray_sched.observe.logs import RateLimitedWarnings
 from ray_sched.scheduler.catalog import Catalog
 from ray_sched.scheduler.function_catalog import FunctionCatalog
-from ray_sched.scheduler.release_store import ReleaseStore
 from ray_sched.wire import kinds
-from ray_sched.wire.apps_pb2 import AppRelease, AppReleases, AppRequest, DeployedFunction, DjangoProject
+from ray_sched.wire.apps_pb2 import (
+    AppRelease,
+    AppReleases,
+    AppRequest,
+    DeployedFunction,
+    DjangoProject,
+    ReleaseFiles,
+)
+from ray_sched.wire.codec import parse
 
+REMOVED_AT_ONCE: Final = 200
 log = logging.getLogger(__name__)
 
 STARTING_PERIOD_S: Final = 0.03
 """Time between two questions to the Policy while a release starts."""
+
+
+class ReleaseStore:
+    """Stores and removes the files of releases. Not thread-safe.
+
+    Methods wait for the store, and raise its errors.
+
+    Each release has a list of its files. The list names *pieces* (chunks of files) by their hashes, and
+    releases share them. A client *offers* a list, writes the pieces that the store lacks, and then deploys
+    the list. A piece is removed when no release and no offer has it.
+
+    Earlier versions stored each release as one ZIP archive, and their clients still send one.
+    """
+
+    def __init__(self, kvs: KvsClient, table_key: str) -> None:
+        self._kvs = kvs
+        self.prefix = pieces_prefix(table_key)
+
+    def take_upload(self, request: str, key: str) -> None:
+        """Copy what a client has uploaded for a request to a store key that does not expire."""
+        uploaded = self._kvs.get_bytes(UPLOADS + request)
+        if uploaded is None:
+            raise KvsError("the key-value store does not have the release's files: deploy them again")
+        if key.startswith(LISTS):
+            parse(ReleaseFiles, uploaded)
+        self._kvs.put_bytes(key, uploaded)
+
+    def stored(self, table: ReleaseTable, key: str) -> bytes:
+        """Return a byte for each piece of a list: 1 if a release has the piece, and otherwise 0."""
+        known = {*self._pieces(each.files for each in table.all if each.state != FAILED)}
+        return bytes(piece in known for piece in self._pieces([key]))
+
+    def remove(self, keys: list[str], table: ReleaseTable) -> None:
+        """Remove lists and archives, and the pieces that no list of the table has. May be repeated."""
+        unused = [*{*self._pieces(keys)}.difference(self._pieces(table.files()))]
+        for some in in_slices(unused, REMOVED_AT_ONCE):
+            for removal in [self._kvs.remove_future(self.prefix + piece.hex()) for piece in some]:
+                removal.result()
+        for key in keys:
+            self._kvs.remove(key)
+
+    def _pieces(self, keys: Iterable[str]) -> Iterable[bytes]:
+        for key in dict.fromkeys(keys):
+            if key.startswith(LISTS):
+                for file in parse(ReleaseFiles, self._kvs.get_bytes(key) or b"").files:
+                    yield from file.pieces
 
 
 class Apps:

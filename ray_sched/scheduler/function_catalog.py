@@ -6,7 +6,7 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from ray_sched.client.options import by_name
@@ -38,7 +38,6 @@ from ray_sched.errors import (
 from ray_sched.kvs.client import KvsClient
 from ray_sched.scheduler.catalog import Catalog
 from ray_sched.scheduler.catalog_versions import FUNCTION, Item
-from ray_sched.scheduler.held_code import HeldCode
 from ray_sched.scheduler.setups import Setups
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
@@ -47,9 +46,53 @@ from ray_sched.wire.apps_pb2 import DeployedFunction
 from ray_sched.wire.codec import check_names
 from ray_sched.wire.internal_pb2 import FunctionRecord
 
+MAX_BYTES: Final = 256 << 20
+"""Beyond this size, the oldest code is dropped. Its client sends it again if an executor needs it."""
 log = logging.getLogger(__name__)
 
 _NO_RECORD: Final = FunctionRecord()
+
+
+class HeldCode:
+    """Keeps function code in memory while the store is down, in a joined group. Bounded and thread-safe.
+
+    Clients register new functions without a public name, and resend code that an executor lacks. Executors
+    read both from here (`executor/code/stored_code.py`).
+    """
+
+    def __init__(self) -> None:
+        self._functions: dict[str, cb.Function] = {}
+        self._bytes = 0
+        self._lock = threading.RLock()
+
+    def __bool__(self) -> bool:
+        return bool(self._functions)
+
+    def add(self, function: cb.Function) -> None:
+        with self._lock:
+            if (earlier := self.remove(function.name)) is not None:
+                function.expires |= earlier.expires
+            self._functions[function.name] = function
+            self._bytes += function.ByteSize()
+            while self._bytes > MAX_BYTES:
+                self.remove(next(iter(self._functions)))
+
+    def remove(self, name: str) -> cb.Function | None:
+        with self._lock:
+            if (function := self._functions.pop(name, None)) is not None:
+                self._bytes -= function.ByteSize()
+            return function
+
+    def body_of(self, name: str) -> bytes | None:
+        function = self._functions.get(name)
+        return None if function is None else function.body
+
+    def empty_into(self, store: Callable[[str, bytes], None]) -> None:
+        """Pass each newly registered function to `store`, and drop all code. Raises what `store` raises."""
+        for name, function in self._functions.copy().items():
+            if function.expires:
+                store(name, function.body)
+            self.remove(name)
 
 
 class FunctionCatalog:
@@ -128,7 +171,7 @@ class FunctionCatalog:
         self._catalog.note(function.name, "function {} is registered")
 
     def hold(self, function: cb.Function) -> None:
-        """Keep a function's code in memory while the store is down: see `held_code.py`.
+        """Keep a function's code in memory while the store is down: see `HeldCode`.
 
         Raises StoreDownError if the code may differ from what the store has under that name.
         """

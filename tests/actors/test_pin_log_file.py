@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ray_sched.cluster.pin_log_file import PinLog
+from ray_sched.actors.policy import PinLog
 
 A, B = ("10.0.0.1", 0), ("10.0.0.2", 1)
 

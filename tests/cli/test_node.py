@@ -9,7 +9,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from ray_sched.cli.node import autoscaling, commands, definition, ray_command, running, systemd
+from ray_sched.cli.node import commands, definition, ray_command, running, systemd
 from ray_sched.cli.node.definition import Node, node_file
 from ray_sched.cli.node.ray_command import RayCommand
 from ray_sched.config import Config
@@ -82,7 +82,7 @@ def test_a_hostname_on_loopback_is_replaced_by_the_address_that_workers_reach(
     head = RayCommand(["ray", "start", "--head", f"--autoscaling-config={file}"])
     worker = RayCommand(["ray", "start", "--address=192.0.2.2", "--node-ip-address=own"])
     assert head.own_ip() == worker.own_ip() == "192.0.2.1"
-    autoscaling.write_copy(str(file), copy, Config(host=head.own_ip()))
+    running._copy_cluster_file(str(file), copy, Config(host=head.own_ip()))
     assert yaml.safe_load(copy.read_text())["provider"]["head_ip"] == "192.0.2.1"
 
     monkeypatch.setattr("ray.util.get_node_ip_address", lambda: "127.0.1.1")

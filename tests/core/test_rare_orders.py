@@ -21,7 +21,7 @@ from ray_sched.core.executors.executor import Status
 from ray_sched.core.executors.executor_table import NO_EXECUTOR_S
 from ray_sched.core.lifecycle.attempts import NO_EXECUTOR_DELAY_S, PROGRAM_GONE
 from ray_sched.core.values.blob_names import COPY, REVOKED
-from ray_sched.core.values.machines import AWAY_S
+from ray_sched.core.values.blobs import AWAY_S
 from ray_sched.errors import RaySchedError
 from ray_sched.wire import answer_forms, jobs_pb2
 from ray_sched.wire import calls_pb2 as pb

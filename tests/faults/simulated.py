@@ -26,7 +26,6 @@ from unittest import mock
 from ray_sched.client import streams
 from ray_sched.client.calls import answer_reader, answer_stream, sender
 from ray_sched.client.options import Options
-from ray_sched.client.values import stored_results
 from ray_sched.config import Config
 from ray_sched.core import backoff, clock
 from ray_sched.core.calls.destination import ONCE
@@ -170,7 +169,7 @@ class Simulation:
     def _simulated_modules(self) -> Iterator[None]:
         with contextlib.ExitStack() as patches:
             for module, name, stand_in in (
-                *((each, "time", self.world) for each in (handler, sender, answer_stream, stored_results)),
+                *((each, "time", self.world) for each in (handler, sender, answer_stream, answer_reader)),
                 *((each, "random", self.rng) for each in (sender, answer_reader)),
                 *simulated_arguments.STAND_INS,
                 *(STAND_INS if self.pipelines else ()),

@@ -14,7 +14,7 @@ from ray_sched.core.calls.effects import Sends, Write
 from ray_sched.core.calls.programs import Program
 from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.executors.executor import Address
-from ray_sched.core.values.machines import AWAY_S
+from ray_sched.core.values.blobs import AWAY_S
 from ray_sched.errors import RaySchedError
 from ray_sched.ingress.request_ports import Peer
 from ray_sched.ingress.startup import EXECUTORS

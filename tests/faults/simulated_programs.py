@@ -259,8 +259,9 @@ class Program(Process):
         self.calls = Calls(
             Contact(itself, store, Peer(is_durable=bool(world.jobs))), ClientSide(program=self.id)
         )
-        self.calls.large_arguments.files.in_files = world.rng.random() < 0.7
-        self.calls.large_arguments.files.access = "linked" if world.features.has_links and not world.jobs else "local"
+        files = self.calls.large_arguments.files
+        files.in_files = world.rng.random() < 0.7
+        files.access = "linked" if world.features.has_links and not world.jobs else "local"
         self.calls.channel.answers._presence = itself
         world.callers[self.reply_to] = self
         self.start()

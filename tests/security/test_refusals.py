@@ -13,7 +13,7 @@ from click.testing import CliRunner
 import ray_sched
 from ray_sched.cli import key_files
 from ray_sched.cli.main import main
-from ray_sched.client import connecting, default_keys
+from ray_sched.client import connecting
 from ray_sched.cloudburst import CloudburstConnection
 from ray_sched.config import Config
 from ray_sched.errors import AccessDeniedError, ConfigError, NotRunningError, TimedOutError
@@ -39,7 +39,7 @@ def program(actors: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def elsewhere(program: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """This program is not on the group's machine."""
-    monkeypatch.setattr(default_keys, "keys_folder_at", lambda address: None)
+    monkeypatch.setattr(connecting, "keys_folder_at", lambda address: None)
 
 
 @each_route
@@ -118,9 +118,9 @@ DJANGO = """
 import contextlib, django, pytest, ray_sched
 from django.core.management import call_command
 from django.db import transaction
-from ray_sched.client import default_keys
+from ray_sched.client import connecting
 
-default_keys.keys_folder_at = lambda address: None  # not on the group's machine
+connecting.keys_folder_at = lambda address: None  # not on the group's machine
 django.setup()
 call_command("migrate", verbosity=0)
 from ray_sched.django.models import OutboxRow

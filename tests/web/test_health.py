@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from ray_sched.web import health
+from ray_sched.web.app import Health
 from ray_sched.web.app_health import AppHealth
 from ray_sched.wire.apps_pb2 import AppRelease
 
@@ -28,12 +28,12 @@ def answer(app: str | None, *, has_store: bool = True, silent: str = "", unserve
     calls: Any = SimpleNamespace(
         kvs=SimpleNamespace(get_future=lambda key: read), apps=AppHealth(lambda: [SHOP])
     )
-    return asyncio.run(health.Health(view, calls).answer(app))
+    return asyncio.run(Health(view, calls).answer(app))
 
 
 @pytest.mark.parametrize("app", [None, "shop"])
 def test_a_group_without_its_store_is_unhealthy(monkeypatch: pytest.MonkeyPatch, app: str | None) -> None:
-    monkeypatch.setattr(health, "STORE_S", 0.01)
+    monkeypatch.setattr("ray_sched.web.app.STORE_S", 0.01)
     assert answer(app) == {"takes_calls": True}
     assert answer(app, has_store=False) == {
         "takes_calls": False,

@@ -14,9 +14,8 @@ from ray_sched.code.signatures import signature_of
 from ray_sched.core.runs.run_log import ALL, RunLog
 from ray_sched.ingress.call_reports import CallReport
 from ray_sched.web import recent_calls
-from ray_sched.web.live import Live
+from ray_sched.web.live import Live, Window, percentile
 from ray_sched.web.openapi import describe, signature_in
-from ray_sched.web.statistics import Window, percentile
 
 EXECUTOR = "executor-127.0.0.1-0"
 

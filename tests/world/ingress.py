@@ -18,6 +18,7 @@ from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.catalog.updates import Update
 from ray_sched.core.executors.executor import Address, Status
 from ray_sched.ingress import handler
+from ray_sched.ingress.forwarding import Outlets
 from ray_sched.ingress.handler import CallHandler, Files
 from ray_sched.ingress.port_watch import OPEN, PortState
 from ray_sched.ingress.request_ports import Counts
@@ -114,7 +115,7 @@ class HandlerHarness:
         self.counts, self.ports = Counts(), PlayedPorts()
         with mock.patch.multiple(handler, time=clock):
             self.handler = CallHandler(
-                self.config, around, self.files, sender, around, self.counts, rng, clock.monotonic()
+                self.config, around, Outlets(sender, around, self.counts), self.files, rng, clock.monotonic()
             )
         self.owner, self.table = self.handler.owner, self.handler.table
         self.dispatcher, self.calls = self.owner.dispatcher, self.owner.table.calls

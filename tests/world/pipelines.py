@@ -6,7 +6,7 @@ from typing import Any
 
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.values.blob_names import blob_name
-from ray_sched.core.values.machines import AWAY_S
+from ray_sched.core.values.blobs import AWAY_S
 from ray_sched.wire import answer_forms, kinds
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb

@@ -9,6 +9,7 @@ import contextlib
 import fcntl
 import os
 import secrets
+import shlex
 import subprocess
 import threading
 import time
@@ -16,13 +17,15 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+import yaml
+
 from ray_sched.cli import starting
-from ray_sched.cli.node import autoscaling, leftovers
+from ray_sched.cli.node import leftovers
 from ray_sched.cli.node.definition import Node, node_file
 from ray_sched.cli.node.progress import report
 from ray_sched.cli.node.ray_command import RayCommand, is_loopback_name, ray_program
 from ray_sched.cli.stopping import drain_lines
-from ray_sched.cluster import ray_environment, ray_sessions
+from ray_sched.cluster import node_labels, ray_environment, ray_sessions
 from ray_sched.cluster.launch import processes, running_groups
 from ray_sched.cluster.launch.ray_cluster import write_once
 from ray_sched.cluster.launch.supervisor import INTERRUPTED, exit_code
@@ -118,7 +121,7 @@ def _run_head(ray: RayCommand, config: Config) -> int:
     copy = None
     if ray.cluster_file:
         copy = node_file("cluster.yaml")
-        os.environ.update(autoscaling.write_copy(ray.cluster_file, copy, config))
+        os.environ.update(_copy_cluster_file(ray.cluster_file, copy, config))
     os.environ.update(ray_environment.with_node_seed(os.environ))
     _start_ray(ray, config.host, copy)
     return starting.start(config, detach=False, on_event=_HeadEvents(config, token).show)
@@ -195,3 +198,38 @@ def _drain_worker(ray: RayCommand, needed: tuple[str, ...], drain_s: float) -> N
                 time.sleep(_CHECK_S / 4)
         finally:
             request.kill()
+
+
+def _copy_cluster_file(original: str, copy: Path, config: Config) -> dict[str, str]:
+    """Write the file for the autoscaler, and return the variables that go with it. Raises ConfigError.
+
+    The autoscaler rereads its file every few seconds, and terminates the workers that no longer fit it, also
+    busy ones. `ray up` replaces the original before the group drains.
+    """
+    try:
+        cluster = yaml.safe_load(Path(original).expanduser().read_bytes())
+        provider = cluster["provider"]
+        if is_loopback_name(provider.get("head_ip", "")):  # workers would be told to join that address
+            provider["head_ip"] = config.host
+        # Ray gives the resources of a node type only to the machines that it has launched.
+        offered = set() if provider.get("type") == "local" else _add_label_resources(cluster, config)
+        copy.write_text(yaml.safe_dump(cluster, sort_keys=False))
+    except (OSError, yaml.YAMLError) as error:
+        raise ConfigError(f"{original}: cannot be copied to {copy}: {error}") from None
+    return {node_labels.OFFERED: " ".join(sorted(offered))}
+
+
+def _add_label_resources(cluster: dict[str, Any], config: Config) -> set[str]:
+    types = cluster.get("available_node_types", {})
+    added = [
+        (name, node_labels.resource_of(kind.labels))
+        for name, node_type in types.items()
+        if name != cluster.get("head_node_type")
+        for kind in config.kinds.values()
+        if kind.labels and node_labels.matches(node_type.get("labels", {}), kind.labels)
+    ]
+    for name, resource in added:
+        types[name]["resources"] = {**types[name].get("resources", {}), resource: 1}
+        # Ray restarts running workers if their commands have changed, but not for new resources.
+        cluster.setdefault("worker_setup_commands", []).append(shlex.join(["true", name, resource]))
+    return {resource for _, resource in added}

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import random
+import time
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -13,34 +16,94 @@ from ray_sched.client.calls.printed_lines import PrintedLines, show_notice
 from ray_sched.client.calls.sender import Sender, may_have_run
 from ray_sched.client.future import LargeResult
 from ray_sched.client.peers.contact import Contact
+from ray_sched.client.transport.connection import Connection
 from ray_sched.client.transport.replies import response_in
 from ray_sched.client.values.large_results import LargeResults
-from ray_sched.client.values.stored_results import StoredResults
-from ray_sched.core.backoff import retry_delay_s
-from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.backoff import Backoff, retry_delay_s
+from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.core.values.idempotency_keys import names_input
 from ray_sched.errors import (
     BadMessageError,
     ExecutionError,
     FunctionNotFoundError,
+    KvsError,
     RaySchedError,
     RefusedError,
     Retry,
     StoppingError,
     TimedOutError,
 )
-from ray_sched.kvs.lattices import Lattice
+from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.lattices import LWW, Lattice
 from ray_sched.kvs.objects import payload_of
 from ray_sched.runtime.remote_errors import error_of
 from ray_sched.serialization.values import error_in, may_be_error
 from ray_sched.wire import answer_forms, blocks
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.answer_forms import stored_key
 from ray_sched.wire.codec import parse
 from ray_sched.wire.message_types import ANSWERS
 
+STORE_WAIT_S: Final = 1.0
+"""The embedded store answers when there is a result, or after this time."""
+POLLS: Final = Backoff(0.0005, 0.02, factor=1.5)
+"""Anna answers at once, so the store is asked again at these intervals."""
 _ANSWERS: Final = ANSWERS.decode()
 _ORDERS: Final = answer_forms.KEEP, answer_forms.RESEND, answer_forms.FREE
+
+
+class StoredResults:
+    """Results that a client reads from the key-value store.
+
+    Kept results are there after they have left the scheduler's table. And Cloudburst executors, or any
+    executors behind a Cloudburst scheduler, store a result without sending an answer.
+    """
+
+    def __init__(self, connection: Connection, kvs: KvsClient) -> None:
+        self._connection = connection
+        self._kvs = kvs
+
+    def read(self, key: str) -> Lattice:
+        """Return the result at a store key. Raises KvsError, TimedOutError."""
+        lattice = self._kvs.get(key)
+        if lattice is None:
+            raise KvsError(f"the result at the store key {key!r} has expired or was deleted")
+        return lattice
+
+    def kept(self, name: str) -> Lattice | None:
+        """Return the kept result of a call by its id or idempotency key. Raises KvsError, TimedOutError."""
+        places = [RESULTS + name, ONCE + name, name]
+        found = self._kvs.get_many(places)
+        lattice = next((found[place] for place in places if found[place] is not None), None)
+        link = stored_key(lattice.value) if isinstance(lattice, LWW) else ""
+        return self._kvs.get(link) if link else lattice
+
+    def wait_for(
+        self,
+        key: str,
+        is_wanted: Callable[[], bool],
+        deliver: Callable[[Lattice | KvsError], None],
+        interval_s: float = POLLS.first_s,
+    ) -> None:
+        """Deliver the value of a store key as soon as it has one, for as long as it is wanted."""
+        sent_at = time.monotonic()
+
+        def on_read(read: concurrent.futures.Future[Lattice | None]) -> None:
+            result = None if read.exception() else read.result()
+            if result is not None:
+                deliver(result)
+            elif read.exception() is None and time.monotonic() - sent_at >= POLLS.longest_s:
+                self.wait_for(key, is_wanted, deliver)  # our store, which has waited itself
+            else:
+                again = partial(self.wait_for, key, is_wanted, deliver, POLLS.next_s(interval_s))
+                self._connection.call_later(interval_s, again)
+
+        try:
+            if is_wanted():
+                self._kvs.get_future(key, STORE_WAIT_S).add_done_callback(on_read)
+        except KvsError as error:  # its client is closed or overloaded
+            deliver(error)
 
 
 class AnswerReader:

@@ -5,7 +5,7 @@ registered again when they are used next.
 
 A client also keeps the code itself, for a member whose store is down. The executors of such a member cannot
 load a function. They name it in their error, and the client sends it to the member, which holds it until the
-store is back (`scheduler/held_code.py`).
+store is back (`scheduler/function_catalog.py`).
 """
 
 from __future__ import annotations

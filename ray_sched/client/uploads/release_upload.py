@@ -1,4 +1,4 @@
-"""Writes the files of a release to the store. `scheduler/release_store.py` has the Scheduler's side.
+"""Writes the files of a release to the store. `scheduler/apps.py` has the Scheduler's side.
 
 Files are stored as *pieces* that are named by their hashes (see `code/release_files.py`).
 """

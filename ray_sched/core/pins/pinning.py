@@ -8,7 +8,7 @@ What happens to a pin that is:
 - lost: its executor is gone, or restarted without the function. It is replaced in the same way, as long as
   its DAG exists. Lost pins get free executors before new DAGs do. If a Cloudburst executor restarts, its pins
   wait for it, unless another executor has none. Otherwise each unpin would pile them up on the others.
-- accepted too late: the executor gets an unpin message (`leftovers.py`).
+- accepted too late: the executor gets an unpin message (`Leftovers`).
 
 A deleted DAG keeps the pins that its pending calls need, under another name (`retire`). The next DAG of its
 name shares them, or waits for their executors if there are no others.
@@ -30,7 +30,6 @@ from ray_sched.config import PolicyConfig
 from ray_sched.core.executors.executor import Address, Pin
 from ray_sched.core.executors.executor_table import MAX_STALL_S, RESTART_S, ExecutorTable
 from ray_sched.core.pins.events import Effect, PinRequest, PinsDone, parse_answer_name
-from ray_sched.core.pins.leftovers import Leftovers
 from ray_sched.core.pins.placement import Placement
 from ray_sched.core.pins.states import (
     CANCELLED,
@@ -53,6 +52,12 @@ from ray_sched.core.scheduling.policies.guard import GuardedPolicy
 from ray_sched.core.scheduling.scaling import Needed
 from ray_sched.core.stats.history import REQUEST, Ring, serving
 
+UNPINS: Final = 4
+LATE_S: Final = 60.0
+"""How late an executor may still accept a pin."""
+GONE_KEPT_S: Final = 3600.0
+"""How long lost pins of executors that are gone are remembered."""
+LOST_KEPT: Final = 100_000
 REPAIR_DELAY_S: Final = 0.05
 """When a node dies, its executors are reported one after the other. Lost pins wait until all of them are."""
 RETRY_S: Final = 1.0
@@ -60,6 +65,82 @@ RETURN_S: Final = 5.0
 """How long pins wait for an executor that may restart."""
 REPORT_S: Final = 15.0
 """After a restart, how long a function waits for a silent executor that had it, before it is pinned again."""
+
+
+class Leftovers:
+    """Reuses or unpins leftover pins. For `settle_s` after an unpin, an arriving status may predate it.
+
+    These are the pins that no DAG needs, but that executors may still have: those that are LEAVING or LOST.
+
+    - If an executor reports such a function, a DAG that lacks it keeps it there: after a restart, say, or
+      when an executor was only cut off. Otherwise the executor gets an unpin message.
+    - That message may be lost, so it is repeated. After `UNPINS` times another scheduler must have pinned the
+      function there, too. What never was sent from here belongs to others anyway, and is left alone.
+    - An executor does not have the function if its status lacks it and an earlier one named it. Without the
+      earlier one, the status may be older than the pin.
+    """
+
+    def __init__(
+        self, pins: PinTable, executors: ExecutorTable, placement: Placement, settle_s: float
+    ) -> None:
+        self._pins = pins
+        self._executors = executors
+        self._placement = placement
+        self._settle_s = settle_s
+
+    def unpin(self, pin: TrackedPin, now: float) -> None:
+        """Send the executor an unpin message, unless another DAG holds it there."""
+        pin.due = now + self._settle_s
+        self._pins.move(pin, LEAVING, now)
+        if pin.state is LEAVING:
+            self._executors.unpinned(pin.address, pin.function)
+
+    def lose(self, pin: TrackedPin, now: float, trace: str = "") -> None:
+        pin.due = now
+        self._pins.move(pin, LOST, now, trace)
+
+    def keep(self, wanted: TrackedPin, address: Address, now: float) -> bool:
+        """Give a DAG a missing pin on an executor that already has the function, if there is capacity."""
+        if not self._placement.may_keep(wanted, address):
+            return False
+        self._pins.move(wanted, HELD, now, "has it already", address)
+        return True
+
+    def on_reported(self, pin: TrackedPin, now: float) -> None:
+        for wanted in self._pins.of(WANTED):
+            if wanted.function == pin.function and wanted.creation is None:
+                self.keep(wanted, pin.address, now)
+        if any(p.function == pin.function and p.state in PLACED for p in self._pins.of(pin.address)):
+            return
+        if pin.unpins < UNPINS:
+            self.unpin(pin, now)
+        else:
+            self._pins.move(pin, ENDED, now)
+
+    def on_not_reported(self, pin: TrackedPin, now: float) -> None:
+        if pin.reported:
+            self._pins.move(pin, ENDED, now, "no longer has it")
+        elif pin.state is not LOST:
+            self.lose(pin, now)
+
+    def on_accepted(self, address: Address, function: str, now: float) -> None:
+        """An executor accepted a pin whose answer is not awaited any more."""
+        pins = [pin for pin in self._pins.of(address) if pin.function == function]
+        if not pins and address in self._executors.executors:
+            pins = [self._pins.add_lost(address, function, now)]
+        for pin in pins:
+            if pin.state is LOST:
+                self.on_reported(pin, now)
+
+    def review(self, now: float) -> None:
+        """Unpin what executors still have, and forget what they cannot have any more."""
+        lost = self._pins.of(LOST)
+        for number, pin in enumerate(lost, LOST_KEPT - len(lost)):
+            executor = self._executors.executors.get(pin.address)
+            if executor is not None and pin.function in executor.functions:
+                self.on_reported(pin, now)
+            elif number < 0 or now - pin.due >= (GONE_KEPT_S if executor is None else LATE_S):
+                self._pins.move(pin, ENDED, now)
 
 
 class Pinning:

@@ -1,6 +1,6 @@
 """Reads functions, source archives and large variables from the store.
 
-While the store is down, it falls back to the Scheduler's copies in memory (`scheduler/held_code.py`).
+While the store is down, it falls back to the Scheduler's copies in memory (`scheduler/function_catalog.py`).
 """
 
 from __future__ import annotations

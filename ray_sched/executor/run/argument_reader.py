@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain, repeat
 from typing import Any, Final
@@ -16,7 +16,6 @@ from ray_sched.core.runs.requests import RunRequest
 from ray_sched.core.runs.run_log import CANCELLED
 from ray_sched.errors import ExecutionError, KvsError, RaySchedError, TimedOutError
 from ray_sched.executor.base import ExecutorBase
-from ray_sched.executor.cloudburst.causal_dependencies import Dependencies
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.run.invocation import Failed, Prepared, StoppedError, arguments_for_next, spread
@@ -25,11 +24,12 @@ from ray_sched.executor.state.loaded_objects import LoadedObjects
 from ray_sched.executor.state.machine_blobs import MachineBlobs
 from ray_sched.executor.state.value_cache import CachedValue, ValueCache, clock_of
 from ray_sched.kvs.client import KvsClient
+from ray_sched.kvs.vector_clock import VectorClock
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import shared_value_gone
 from ray_sched.serialization.values import as_error, from_content, from_value, loads
-from ray_sched.wire import answer_forms
+from ray_sched.wire import answer_forms, shared_pb2
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -38,6 +38,40 @@ logger = logging.getLogger(__name__)
 HASHES_TTL_S: Final = 7 * 86_400
 """How long argument hashes are stored from the start of their call, in addition to its `key_ttl_s`."""
 _MAY_REFER: Final = repeat((CloudburstReference, list))
+
+
+class Dependencies:
+    """The key versions that one call has read, for Cloudburst's causal consistency.
+
+    `versions` are those from the preceding functions of its DAG.
+    """
+
+    def __init__(self, versions: Iterable[shared_pb2.KeyVersion] = ()) -> None:
+        self._clocks: dict[str, VectorClock] = {}
+        for version in versions:
+            self.read(version.key, version.vector_clock)
+
+    def read(self, key: str, clock: Mapping[str, int]) -> None:
+        """Note that this version of a key was read. Versions without a clock are not causal, and are
+        ignored."""
+        if clock:
+            seen = VectorClock(clock)
+            self._clocks[key] = seen.merge(self._clocks.get(key, seen))
+
+    def versions(self) -> list[shared_pb2.KeyVersion]:
+        """Return the dependencies for the next function."""
+        return [
+            shared_pb2.KeyVersion(key=key, vector_clock=dict(clock)) for key, clock in self._clocks.items()
+        ]
+
+    def of_write(self, key: str, writer: str) -> tuple[VectorClock, dict[str, VectorClock]]:
+        """Return the clock for a write, and the versions of other keys that it depends on.
+
+        The clock is later than those of all versions of the key that were read.
+        """
+        others = {name: clock for name, clock in self._clocks.items() if name != key}
+        seen = self._clocks.get(key, VectorClock({}))
+        return seen.merge(VectorClock({writer: seen.get(writer, 0) + 1})), others
 
 
 class NotSharedError(Exception):

@@ -23,6 +23,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
+from queue import SimpleQueue
 from typing import Any, Final, cast
 
 from ray_sched.core.executors.executor import NO_CALLS
@@ -32,7 +33,6 @@ from ray_sched.executor.base import ExecutorBase
 from ray_sched.executor.process.asgiref_internals import adopt_locals
 from ray_sched.executor.process.thread_settings import separate_context
 from ray_sched.executor.run.call_stack import Abandoned, RunningFunction
-from ray_sched.executor.run.call_threads import CallThread, CallThreads
 from ray_sched.executor.run.endings import Endings
 from ray_sched.executor.run.event_loop import EventLoop
 from ray_sched.executor.run.invocation import Failed
@@ -48,6 +48,69 @@ WHOLE: Final = 2**60
 """The sum of the shares that fill an executor. Shares are integers, so that their sums are exact."""
 EVERY_DEPTH: Final = NO_CALLS - 2
 """A depth above that of any call. It is below `NO_CALLS`, which tells the Ingress that the process ends."""
+
+
+class CallThread(threading.Thread):
+    """Calls the functions that it is given, one after the other."""
+
+    def __init__(self) -> None:
+        super().__init__(name="executor-call", daemon=True)
+        self._work = SimpleQueue[Callable[[], None] | None]()
+
+    def submit(self, work: Callable[[], None]) -> None:
+        self._work.put(work)
+
+    def close(self) -> None:
+        """Let the thread exit after its work."""
+        self._work.put(None)
+
+    def run(self) -> None:
+        while (work := self._work.get()) is not None:
+            work()
+            del work  # it refers to the call's arguments
+
+
+class CallThreads:
+    """The pool for calls with the option `threads`. It grows on demand. Each new thread calls `prepare`.
+
+    A thread serves call after call, so that a session in a `threading.local` stays open. These are daemon
+    threads, unlike those of a `ThreadPoolExecutor`: a blocked call of a local group must not hang its
+    program.
+    """
+
+    def __init__(self, prepare: Callable[[], None]) -> None:
+        self._prepare = prepare
+        self._idle: list[CallThread] = []
+        self._all: set[CallThread] = set()
+
+    def acquire(self) -> CallThread:
+        """Return an idle thread. Raises RuntimeError if the system allows no further one."""
+        if self._idle:
+            return self._idle.pop()
+        thread = CallThread()
+        thread.submit(self._prepare)
+        thread.start()
+        self._all.add(thread)
+        return thread
+
+    def release(self, thread: CallThread) -> None:
+        if thread in self._all:
+            self._idle.append(thread)
+
+    def run_in_idle(self, work: Callable[[], None]) -> None:
+        """Let each idle thread call a function."""
+        for thread in self._idle:
+            thread.submit(work)
+
+    def discard(self, thread: CallThread) -> None:
+        self._all.discard(thread)
+        thread.close()
+
+    def clear(self) -> None:
+        """Let all threads exit after their present calls. Later calls get new ones."""
+        self._idle.clear()
+        for thread in self._all.copy():
+            self.discard(thread)
 
 
 @dataclass(eq=False, kw_only=True)

@@ -24,7 +24,7 @@ def test_the_journal_has_the_depth_when_the_reply_leaves() -> None:
 
 def test_a_client_repeats_the_depth_until_it_has_a_reply() -> None:
     channel, connection = Channel.__new__(Channel), mock.Mock()
-    channel._connection = connection
+    channel.connection = connection
     replies = [TimedOutError("lost"), [b"", b"it is starting"], [b"", b""]]
     connection.send_request.side_effect = lambda *arguments: arguments[-1](replies.pop(0))
     connection.call_later.side_effect = lambda delay_s, act: act()

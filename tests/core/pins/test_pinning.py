@@ -20,8 +20,7 @@ from ray_sched.core.pins.events import (
     answer_name,
     parse_answer_name,
 )
-from ray_sched.core.pins.leftovers import LATE_S
-from ray_sched.core.pins.pinning import Pinning
+from ray_sched.core.pins.pinning import LATE_S, Pinning
 from ray_sched.core.stats.history import serving
 from tests.core.tables import config_of
 

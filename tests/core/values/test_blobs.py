@@ -3,11 +3,9 @@ from __future__ import annotations
 import pytest
 
 from ray_sched.core.values.blob_names import BLOBS, blob_name
-from ray_sched.core.values.blobs import REFUSED_S, REPEAT_S
-from ray_sched.core.values.held_futures import CLAIM_S, FUTURES_S
+from ray_sched.core.values.blobs import AWAY_S, REFUSED_S, REPEAT_S, RESTART_S
 from ray_sched.core.values.inputs import LOST, UNKNOWN
-from ray_sched.core.values.machines import AWAY_S, RESTART_S
-from ray_sched.core.values.results import RESTORED_S
+from ray_sched.core.values.results import CLAIM_S, FUTURES_S, RESTORED_S
 from ray_sched.errors import NoResourcesError
 from ray_sched.wire import answer_forms
 from tests.world.messages import ADDRESS, CLIENT, error_of, ids, value

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from ray_sched.executor.cloudburst.causal_dependencies import Dependencies
+from ray_sched.executor.run.argument_reader import Dependencies
 from ray_sched.wire import shared_pb2 as shared
 
 

@@ -14,9 +14,9 @@ import zmq
 from ray_sched.config import Config
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.runs.requests import CloudburstRequest
+from ray_sched.executor.base import Outbox
 from ray_sched.executor.cloudburst import cloudburst_answers
 from ray_sched.executor.cloudburst.cloudburst_answers import CloudburstAnswers
-from ray_sched.executor.io.outbox import Outbox
 from ray_sched.executor.run.call_history import History
 from ray_sched.journal.record_file import PendingRecords
 from ray_sched.kvs.client import KvsClient

@@ -13,7 +13,7 @@ import pytest
 import ray_sched
 from ray_sched.core.executors.executor import NO_CALLS
 from ray_sched.executor.run import time_limits
-from ray_sched.executor.run.call_threads import CallThread
+from ray_sched.executor.run.async_calls import CallThread
 from ray_sched.runtime import nesting
 from ray_sched.wire import calls_pb2 as pb
 from tests.executor.bench import Bench, failure
