@@ -16,6 +16,7 @@ MAY_UNPICKLE = {
     "client/": "reads a client's results and keys",
     "code/": "sends functions from clients to executors",
     "runtime/": "raises remote errors in clients",
+    "anna_client.py": "reads values for Cloudburst's clients and functions",
     "kvs/objects.py": "reads values for clients and functions",
     "cli/": "runs as a client",
     "testing.py": "reads the arguments of a test's own jobs, as a client",
