@@ -93,8 +93,7 @@ class WorkingGroup(Group):
         self._then: dict[str, Callable[[], None]] = {}
         self._changed: dict[Worker, None] = {}
         for tid, kind in enumerate(kinds):
-            self.join(tid, kind=kind)
-            self.workers[tid] = Worker(tid)
+            self.add_worker(tid, kind)
         self.after(HEARTBEAT_S, self._heartbeat)
 
     # --- programs ---
@@ -163,23 +162,20 @@ class WorkingGroup(Group):
         self.on_heartbeat()
         self.owner.tick(self.now)
         self.handler.jobs.tick(self.now)
-        self._changed.update(dict.fromkeys(self.workers.values()))
+        self._changed = dict.fromkeys(self.workers.values())
         self.after(HEARTBEAT_S, self._heartbeat)
 
     # --- executors ---
 
+    def add_worker(self, tid: int, kind: str) -> None:
+        self.workers[tid] = Worker(tid, counted_at=self.now)
+        self.join(tid, kind=kind)
+
     def send_typed(self, address: Address, body: bytes, message_type: bytes) -> None:
-        runs = self.nodes[address[1]].receive(body, message_type, self.now)
-        if runs:
-            worker = self.workers[address[1]]
+        worker = self.workers.get(address[1])
+        if worker is not None and (runs := self.nodes[worker.tid].receive(body, message_type, self.now)):
             worker.queue += runs
             self._changed[worker] = None
-
-    def report(self, tid: int, **load: Any) -> list[RunRequest]:
-        if tid not in self.workers:
-            return super().report(tid, **load)
-        self._changed[self.workers[tid]] = None
-        return []
 
     def _report(self, worker: Worker) -> None:
         load, node = worker.load, self.nodes[worker.tid]

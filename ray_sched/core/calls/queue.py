@@ -192,6 +192,14 @@ class CallQueue:
         for _, priorities in sorted(self._order.items(), reverse=True):
             yield from (line[0] for line in priorities.searched())
 
+    def put_first(self, call: Call) -> None:
+        """Move a waiting call to the front of its line, by a search."""
+        line = self.line_of(call)
+        line.remove(call)
+        line.appendleft(call)
+        while not line[-1].queue:
+            line.pop()
+
     def drop_entry(self, call: Call) -> None:
         """Remove a call from its line, by a search.
 

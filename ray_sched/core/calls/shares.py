@@ -136,6 +136,10 @@ class Account(Node):
                 node.set_rank(node.rank[0] + charged_us, node.rank[1])
         self._shares.count(self.priority, self.of_priority, charged_us)
 
+    def give_turn_to(self, other: Account) -> None:
+        """Note that another function of its graph runs in its place. Otherwise it would keep its turn."""
+        self.set_rank(max(self.rank[0], other.rank[0]), next(_serials))
+
     def on_used(self, used_us: int) -> None:
         """Advance the virtual time after an account's first run.
 

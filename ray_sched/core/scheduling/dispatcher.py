@@ -21,6 +21,7 @@ from ray_sched.core.scheduling import release_switch
 from ray_sched.core.scheduling.handover import Handover
 from ray_sched.core.scheduling.health import ExecutorHealth
 from ray_sched.core.scheduling.order import Offer
+from ray_sched.core.scheduling.paths import LongestPaths
 from ray_sched.core.scheduling.policies import Rng
 from ray_sched.core.scheduling.policies.guard import GuardedPolicy
 from ray_sched.core.scheduling.preferences import Preferences
@@ -54,6 +55,7 @@ class Dispatcher:
         self.steps = steps = Steps(
             config, data.table, executors, data.sessions, data.plans, sender, self.preferences, policy, rng
         )
+        self._paths = LongestPaths(data, executors)
         self.waiting = steps.waiting
         self.splitter = steps.splitter
         self.functions = functions = steps.functions
@@ -78,6 +80,7 @@ class Dispatcher:
         self.handover.forget_ways()
         self.handover.awaited.forget_ended_waits()
         self.health.tick(now)
+        self._paths.tick()
         self.steps.tick(now)
 
     # --- into the queue ---
@@ -125,6 +128,8 @@ class Dispatcher:
         elif call.inputs and self._inputs.large(call):
             queue = self.waiting.lanes[queue.kind].consumers
         self.waiting.add(queue, calls, first)
+        if call.inputs or header.is_step:
+            self._paths.on_queued(call)
 
     def _can_skip_queue(self, header: Header, queue: CallQueue) -> object:
         """Return whether a new call may go straight to a native executor, because no other call waits."""
@@ -185,6 +190,8 @@ class Dispatcher:
         offer = steps.order.next(now)  # 1. order, and 2. filter: the first call that has free candidates
         if offer is None:
             return False
+        if self._inputs.of or self._paths.heaps:
+            offer = self._on_longest_path(offer, now)
         try:
             is_producer = self._is_producer(offer, now)
             if resolved := self._prepare(offer, is_producer, now):
@@ -197,6 +204,14 @@ class Dispatcher:
             self.waiting.remove(offer.call)
             self._notices.append(Unsendable(offer.call, error))
         return True
+
+    def _on_longest_path(self, offer: Offer, now: float) -> Offer:
+        queue, call = offer.queue, self._paths.instead_of(offer.call, now)
+        if call is offer.call or not (free := self.steps.filters.free(queue, call, now)):
+            return offer
+        queue.line_of(offer.call).account.give_turn_to(queue.line_of(call).account)
+        queue.put_first(call)
+        return Offer(queue, call, free)
 
     def _follow_releases(self, now: float) -> None:
         self.functions.known.has_other_kinds = False

@@ -25,6 +25,10 @@ from ray_sched.core.stats.tallies import Logged, Tallies, count_in
 from ray_sched.wire.calls_pb2 import Outcome
 
 _HAS_RETURNED = Outcome.DONE, Outcome.INVALID
+MAX_TIMED: Final = 16
+"""One update takes the run times of this many calls of each function."""
+MEAN_RUNS: Final = 200
+"""A mean run time follows about this many of the latest runs."""
 
 
 class CallStats:
@@ -36,6 +40,8 @@ class CallStats:
         self._tallies = Tallies()
         self._arrivals = Arrivals()
         self._counts = CallCounts()
+        self._means = BoundedDict[str, tuple[float, int]](MAX_FUNCTIONS)
+        """The mean run time of each function or chain in seconds, and the number of runs in it."""
 
     @property
     def tallies(self) -> Tallies:
@@ -73,6 +79,7 @@ class CallStats:
             elif event == RETRY:
                 self._tallies.on_retried(target, logged)
             elif event == END:
+                self._note_run_times(target.name, logged[-MAX_TIMED:])
                 for (before, kind), count in _ends_in(logged).items():
                     self._tallies.on_ended(target, before, kind, count)
                     if before is Sent and kind in _HAS_RETURNED:
@@ -81,6 +88,23 @@ class CallStats:
         for name, times in dag_calls.items():
             functions = self._plans[name].names if name in self._plans else ()
             self._arrivals.on_dag(name, functions, *sorted(times))
+
+    def _note_run_times(self, name: str, ended: list[Logged]) -> None:
+        mean_s, runs = self._means.get(name, (0.0, 0))
+        for entry, _, count in ended:
+            if entry.before is not None and entry.before.event == SEND and count == 1:
+                runs = min(runs + 1, MEAN_RUNS)
+                mean_s += (entry.at - entry.before.at - mean_s) / runs
+        if runs:
+            self._means[name] = mean_s, runs
+            self._means.move_to_end(name)
+
+    def mean_s(self, name: str) -> float:
+        """Return a function's mean run time at the last `update`; 0 if it has never run.
+
+        The times that executors report do not serve for this, because they end at a second.
+        """
+        return self._means.get(name, (0.0, 0))[0]
 
     def on_returned(self, target: Target, count: int) -> None:
         """Count runs in which a function, or each function of a chain, has returned."""
