@@ -78,9 +78,9 @@ class IngressActor:
         self._loop.mailbox.put(lambda now: self._loop.executors.died(address, will_restart, pid, now))
 
     @ray.method(concurrency_group="events")
-    def retire(self, address: Address) -> bool:
+    def retire(self, address: Address, yields: bool) -> bool:
         """From the Policy: send an idle executor no further calls. Returns False if it cannot leave now."""
-        return self._in_loop(lambda now: self._loop.executors.retire(address, now))
+        return self._in_loop(lambda now: self._loop.executors.retire(address, now, yields=yields))
 
     @ray.method(concurrency_group="events")
     def supply(self, supply: Supply) -> None:

@@ -143,7 +143,7 @@ class PolicyActor:
         self._reservations = Reservations(config, self._placed_pins)
         self._executors = Executors(
             config,
-            retire=lambda address: self._ingress.ask("retire", address),
+            retire=lambda address, yields: self._ingress.ask("retire", address, yields),
             on_started=self._on_started,
             on_died=self._on_died,
             on_supply=self._on_supply,

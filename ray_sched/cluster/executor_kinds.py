@@ -150,6 +150,6 @@ def state_of_release(config: Config, name: str, wanted: WantedRelease, before: K
     has_spare = before is not None and before.settings == settings
     is_new = has_packages and wanted.is_starting and not has_spare
     if (is_new or (environment and not environment.is_built)) and not to_add:
-        nodes = ray_nodes.suitable_nodes(settings, not config.ray_address) if is_new else []
+        nodes = [*ray_nodes.suitable_nodes(settings, not config.ray_address)] if is_new else []
         state.installation = Installation(settings, wanted.requirements, environment, nodes)
     return state

@@ -45,6 +45,7 @@ from ray_sched.core.backoff import Backoff
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.executors.executor import Address
 from ray_sched.core.runs.load import CACHE_COUNTS
+from ray_sched.core.scheduling.kind_turns import KindTurns, Starved, Tenant
 from ray_sched.core.scheduling.partners import needed_with_releases
 from ray_sched.core.scheduling.scaling import Change, Needed, Placed
 from ray_sched.errors import RaySchedError
@@ -105,7 +106,7 @@ class Executors:
         self,
         config: Config,
         *,
-        retire: Callable[[Address], Future[bool]],
+        retire: Callable[[Address, bool], Future[bool]],
         on_started: Callable[[ExecutorInfo], None],
         on_died: Callable[[Address, bool, int], None],
         on_supply: Callable[[Supply], None],
@@ -113,6 +114,7 @@ class Executors:
         """The thread of this object calls the four functions.
 
         - `retire` asks the Ingress to send an executor no further calls. The answer is False if it has work.
+          Its second argument is True if the executor has to yield to another kind.
         - `on_started` is called when an executor's process has started.
         - `on_died` is called when the process has ended, with True if Ray starts another one.
         - `on_supply` gets each change in the numbers of executors.
@@ -125,6 +127,7 @@ class Executors:
         self._kinds = {name: state_of_kind(config, name) for name in config.kinds}
         self._most = max(0, executor.max_count - hosted) if executor.max_count else math.inf
         """How many executors of all kinds Ray may place."""
+        self._turns = KindTurns()
         self._supply: Supply | None = None
         self._releases: Mapping[str, WantedRelease] | None = None
         """The releases that need executors; None until the Scheduler has named them."""
@@ -226,6 +229,7 @@ class Executors:
         if (releases := self._releases) is not None:
             self._update_kinds(releases)
             self._follow(releases, now)
+        self._take_turns(now)
         new: Supply = {}
         # Nameless releases come first, because they need executors of the other kinds as partners.
         apps_first = sorted(filterfalse(is_nameless, self._kinds), key=is_release, reverse=True)
@@ -331,15 +335,64 @@ class Executors:
         restarting = [each for each in self._watched.values() if not each.is_placed and each.info is None]
         return sum(now - each.since < START_S and each.kind == kind for each in restarting)
 
+    def _starved(self, now: float) -> list[str]:
+        """Return the kinds that have no executor, and no capacity for one."""
+        return [
+            kind
+            for kind, supply in (self._supply or {}).items()
+            if kind in self._kinds and not is_nameless(kind)
+            if supply.wanted and not supply.there and self._lacks_capacity(kind, now)
+        ]
+
     def _must_free_capacity(self, kind: str, now: float) -> bool:
-        """Return whether another kind has no executor, and no capacity for one."""
-        return not is_nameless(kind) and any(
-            other != kind and supply.wanted and not supply.there and self._lacks_capacity(other, now)
-            for other, supply in (self._supply or {}).items()
-            if other in self._kinds and not is_nameless(other)
-        )
+        return not is_nameless(kind) and any(other != kind for other in self._starved(now))
+
+    def _take_turns(self, now: float) -> None:
+        """Let busy executors leave for a starved kind: see `core/scheduling/kind_turns.py`."""
+        supply, is_own_cluster = self._supply or {}, not self._config.ray_address
+        wanted = [kind for kind, each in supply.items() if each.wanted and not is_nameless(kind)]
+        self._turns.charge(wanted, [kind for kind, each in supply.items() if each.there], now)
+        kinds = self._starved(now)
+        if not (kinds or self._turns.claimant) or not (tenants := self._tenants()):
+            return
+        starved = [
+            Starved(
+                kind,
+                ray_nodes.needs_of(state.settings, is_own_cluster),
+                ray_nodes.suitable_nodes(state.settings, is_own_cluster),
+                self._places_for(kind) <= 0,
+            )
+            for kind in kinds
+            if not ((state := self._kinds[kind]).is_spare or state.awaits_packages or state.error)
+        ]
+        least = {kind: state.least for kind, state in self._kinds.items()}
+        for name in self._turns.to_leave(starved, tenants, least, now):
+            watched = self._watched[name]
+            if not watched.is_leaving and now - watched.asked_at >= SCALE_S / 4:
+                watched.asked_at = now
+                self._leave(watched, yields=True)
+
+    def _tenants(self) -> list[Tenant]:
+        partners, is_own_cluster = self._watched.partners(), not self._config.ray_address
+        return [
+            Tenant(
+                name,
+                each.kind,
+                each.info.node,
+                ray_nodes.needs_of(self._kinds[each.kind].settings, is_own_cluster),
+                bool(each.info.idle_s),
+                name not in partners and each.info.address not in self._demand.holders,
+            )
+            for name, each in self._watched.items()
+            if each.reserves and each.info and each.kind in self._kinds
+        ]
 
     def _carry_out(self, kind: str, change: Change, now: float) -> None:
+        if self._turns.claimant not in ("", kind) and not is_nameless(kind):
+            # Ray places waiting actors in any order, so they would take the capacity that becomes free.
+            own = {name: each for name, each in self._watched.items() if each.reserves and each.kind == kind}
+            unplaced = tuple([name for name, each in own.items() if each.address is None])
+            change = change._replace(start=0, withdraw=unplaced)
         state = self._kinds[kind]
         if change.start and self._yields_to_app(kind, now):
             has_one = any(each.reserves and each.kind == kind for each in self._watched.values())
@@ -559,17 +612,17 @@ class Executors:
         else:
             self._watch(name, Watched(handle, True, kind, now, partner=partner, is_extra=is_extra))
 
-    def _leave(self, watched: Watched) -> None:
-        """End an idle executor, unless it has got a call in the meantime."""
+    def _leave(self, watched: Watched, *, yields: bool = False) -> None:
+        """End an executor if it is idle."""
         assert watched.address is not None
-        watched.is_leaving = True
+        watched.is_leaving = not yields  # one that yields may work for long, and counts until then
 
         def on_retired(done: Future[bool]) -> None:
             watched.is_leaving = done.exception() is None and done.result()
             if watched.is_leaving:
                 watched.handle.depart.remote(True)
 
-        self._then(self._retire(watched.address), on_retired)
+        self._then(self._retire(watched.address, yields), on_retired)
 
     def _then(self, answer: Future[Any], act: Callable[[Future[Any]], None]) -> None:
         """Call `act` with the finished future in this object's thread.

@@ -86,25 +86,26 @@ def options_beside(kind: KindConfig, node: str) -> dict[str, Any]:
     return {**environment, "scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=False)}
 
 
-def _needs(kind: KindConfig, is_own_cluster: bool) -> dict[str, float]:
+def needs_of(kind: KindConfig, is_own_cluster: bool) -> dict[str, float]:
+    """Return the resources that one executor reserves."""
     wanted = {"CPU": 0 if is_own_cluster else kind.num_cpus, "GPU": kind.num_gpus, "memory": kind.memory}
     return {name: amount for name, amount in wanted.items() if amount}
 
 
 def may_be_full(kind: KindConfig, is_own_cluster: bool) -> bool:
     """Return whether an executor needs anything that others can have taken."""
-    return bool(_needs(kind, is_own_cluster))
+    return bool(needs_of(kind, is_own_cluster))
 
 
-def suitable_nodes(kind: KindConfig, is_own_cluster: bool) -> list[str]:
-    """Return the ids of the nodes that have a kind's labels, and are large enough for one executor."""
-    needs = _needs(kind, is_own_cluster)
-    return [
-        node["NodeID"]
+def suitable_nodes(kind: KindConfig, is_own_cluster: bool) -> dict[str, dict[str, float]]:
+    """Return the nodes that have a kind's labels and are large enough for it: their resources, by id."""
+    needs = needs_of(kind, is_own_cluster)
+    return {
+        node["NodeID"]: node["Resources"]
         for node in living_nodes()
         if node_labels.matches(node["Labels"], kind.labels)
         and all(node["Resources"].get(name, 0) >= amount for name, amount in needs.items())
-    ]
+    }
 
 
 def to_add(kind: KindConfig, is_own_cluster: bool) -> str:
@@ -114,7 +115,7 @@ def to_add(kind: KindConfig, is_own_cluster: bool) -> str:
     """
     if suitable_nodes(kind, is_own_cluster):
         return ""
-    needs = _needs(kind, is_own_cluster)
+    needs = needs_of(kind, is_own_cluster)
     if not is_own_cluster and ray_internals.may_add_nodes(needs):
         return ""
     described = [

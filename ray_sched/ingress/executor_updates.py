@@ -490,14 +490,18 @@ class ExecutorUpdates:
             if self._table.on_busy(address, now):
                 self._events.add(SendsBlocked(address))  # it would not answer a pin
 
-    def retire(self, address: Address, now: float) -> bool:
+    def retire(self, address: Address, now: float, *, yields: bool = False) -> bool:
         """Send an executor no further calls before it leaves.
 
         Return False if it has work, or if its machine has results that would be lost. Also return False if
         its first status may be on the way, because that status would make it count as staying.
+
+        An executor that `yields` to another kind gets no new work meanwhile, so a later request succeeds.
         """
         executor, owner = self._table.executors.get(address), self._owner
-        if executor is not None and (_open_runs(executor) or executor.least_depth):
+        if executor is not None and yields:
+            self._table.let_finish(executor, now)
+        if executor is not None and (_open_runs(executor) or executor.reported_depth):
             return False
         needed = (each for inputs in owner.inputs.of.values() for each in inputs)
         session = owner.sessions.by_address.get(address)

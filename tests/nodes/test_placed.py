@@ -223,3 +223,16 @@ def test_each_kind_runs_on_a_node_that_has_what_it_needs(ip: str, client: Client
     assert place.options(executor="wide")().result(START_S)[0] == ip
     hashed = client.function(lambda: hash("text"))
     assert len({hashed.options(executor=kind)().result(START_S) for kind in ("gpu", "wide")}) == 1
+
+
+def test_a_call_of_a_wide_kind_does_not_wait_for_the_end_of_a_backlog(client: Client) -> None:
+    """The node with 2 CPUs is from the test before."""
+    eventually(lambda: not executors(HOST), "all executors have left", START_S)
+    backlog = [client.submit(time.sleep, 1) for _ in range(2000)]
+    try:
+        eventually(lambda: not ray.available_resources().get("CPU"), "the backlog has all CPUs", START_S)
+        assert client.function(abs, executor="wide")(-1).result(START_S) == 1
+        assert not backlog[-1].done()
+    finally:
+        for call in reversed(backlog):
+            call.cancel()

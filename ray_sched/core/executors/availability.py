@@ -52,6 +52,9 @@ LONG_US: Final = 1_000_000
 """The longest run time that executors report, and the assumed run time of a function that never ran."""
 _UNKNOWN_US: Final = itertools.repeat(LONG_US)
 
+YIELD_S: Final = 5.0
+"""An executor takes all calls again if the Policy has not asked it to yield for this time."""
+
 MAX_ROUND_TRIP_US: Final = 100_000
 
 RUN_TIMES_KEPT: Final = 100_000
@@ -107,6 +110,8 @@ class Availability:
         self._period_began = 0.0
         self._backing_off: dict[Executor, float] = {}
         """Until when executors are left out because of their utilization."""
+        self._yielding: dict[Executor, float] = {}
+        """Until when executors get only nested calls, so that they can leave."""
         self.reported_at: dict[str, float] = {}
         """When an executor of each kind reported its load last."""
         self.ahead: Final[list[tuple[float, int, Executor]]] = []
@@ -140,7 +145,8 @@ class Availability:
             self.reporting[executor.kind].add(executor)
             self.nodes[executor.kind].setdefault(executor.ip, []).append(executor)
         executor.reports = True
-        executor.least_depth, executor.takes_any = status.least_depth, status.takes_any
+        executor.reported_depth, executor.takes_any = status.least_depth, status.takes_any
+        executor.least_depth = status.least_depth or int(executor in self._yielding)
         executor.is_late, executor.utilization = status.is_late, status.busy
         executor.foreign_runs = status.foreign_runs
         self._set_occupancy(executor, status.occupancy)
@@ -222,6 +228,12 @@ class Availability:
         executor.is_reserved = is_reserved
         self._update_capacity(executor)
 
+    def let_finish(self, executor: Executor, now: float) -> None:
+        """Send an executor only nested calls for a while. Its functions may need these to end."""
+        self._yielding[executor] = now + YIELD_S
+        executor.least_depth = executor.reported_depth or 1
+        self._update_capacity(executor)
+
     def close(self, executor: Executor, below_depth: int) -> None:
         """Send an executor no calls whose nesting depth is below `below_depth`."""
         executor.closed_below = below_depth
@@ -269,6 +281,7 @@ class Availability:
         executor.reports = executor.is_ahead = executor.is_late = executor.was_idle = False
         executor.left_us = executor.others = executor.least_depth = executor.batch_runs = 0
         executor.takes_any, executor.foreign_runs = False, 0
+        executor.reported_depth = 0
         executor.runs.clear()
         self._set_occupancy(executor, 0)
         self._update_capacity(executor)
@@ -357,6 +370,10 @@ class Availability:
                 self._update_overloaded(executor)
         for executor in [e for e, until in self._backing_off.items() if now >= until]:
             self._end_backoff(executor)
+        for executor in [e for e, until in self._yielding.items() if now >= until]:
+            del self._yielding[executor]
+            executor.least_depth = executor.reported_depth
+            self._update_capacity(executor)
 
     def _back_off(self, executor: Executor, now: float) -> bool:
         """Leave a busy executor out for `policy.window_s`.

@@ -154,6 +154,8 @@ class Executor:
     """
     least_depth: int = 0
     """The executor runs only calls of this depth or deeper, because a function there waits for a call."""
+    reported_depth: int = 0
+    """The `least_depth` of its status. The two differ while the executor yields to another kind."""
     takes_any: bool = False
     """True if only blocked generators wait there.
 

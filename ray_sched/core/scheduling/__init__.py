@@ -2,7 +2,7 @@
 
 | step | question | rules |
 | --- | --- | --- |
-| `order` | Whose call is next? | depth, priority, fair share |
+| `order` | Whose call is next? | the account of executor time, depth, the longest path |
 | `filters` | Which executors may run it? | kind, isolation, pins, the reservation for short calls |
 | `rank` | Which of them is best, and is it worth waiting for? | the policy |
 | `batch` | How many calls go in this message? | run time, `chunksize`, `batch_size` |
@@ -16,6 +16,7 @@ The filters keep the guarantees, so a policy cannot override them. `steps` conne
 | | `function_queues`, `release_switch` | the queues of functions with batches or state, and of releases |
 | | `shortage` | when calls fail because no executor can run them |
 | order | `meter` | how much executor time calls have used |
+| | `paths` | which call of a graph is next |
 | filters | `reserve`, `displaced_calls` | the executor for short calls; calls that cannot share a process |
 | rank | `preferences` | what a policy knows of a call: its inputs, its affinity and its failures |
 | | `health` | the executors and nodes on which a function fails or is slow |
@@ -24,5 +25,6 @@ The filters keep the guarantees, so a policy cannot override them. `steps` conne
 | batch | `blocks` | how a block of a map is cut into smaller blocks and single calls |
 | after | `run_sender`, `handover` | send calls to native executors, and to Cloudburst ones |
 
-`scaling` and `partners` decide how many executors are needed, and which ones share their resources.
+`scaling` decides how many executors are needed, `partners` which ones share their resources, and `kind_turns`
+which ones yield their node to another kind.
 """
