@@ -288,7 +288,7 @@ class PolicyActor:
                 "executors": executors,
                 "missing_pins": self._missing_pins(),
                 "reservations": self._reservations.status(),
-                "supply": {kinds.label(kind): of_kind._asdict() for kind, of_kind in self._supply.items()},
+                "supply": {kinds.label(kind): of_kind.shown() for kind, of_kind in self._supply.items()},
                 "late_pin_answers": self._pinning.late_answers,
                 "cached_keys": len(self._table.cached_keys),
             }

@@ -11,6 +11,7 @@ from ray_sched.cli.common import table_lines
 from ray_sched.cluster import names
 from ray_sched.cluster.launch import ray_cluster, running_groups
 from ray_sched.config import Config
+from ray_sched.config.sizes import size_text
 from ray_sched.core.calls.programs import DETACHED
 from ray_sched.core.limits.limits import ALL_JOBS
 from ray_sched.errors import NotRunningError
@@ -68,7 +69,10 @@ def of_group(group: Group | RemoteGroup) -> dict[str, Any]:
             "held": ingress.get("held_calls", 0),
         },
         "retries": ingress.get("retries", []),
-        **{name: ingress.get(name, []) for name in ("results", "pauses", "limits", "locks", "outliers")},
+        **{
+            name: ingress.get(name, [])
+            for name in ("results", "pauses", "limits", "locks", "outliers", "nodes")
+        },
         "caches": node_caches(answers.values()),
         "programs": _programs(ingress),
         "dags": [{"name": name, **dag} for name, dag in scheduler.get("dags", {}).items()],
@@ -161,6 +165,15 @@ def as_tables(state: dict[str, Any]) -> str:
     ]
     limits = [(limit["name"], limit["use"], str(limit["waiting"])) for limit in state["limits"]]
     locks = [(lock["name"], lock["first"], str(lock["calls"])) for lock in state["locks"]]
+    nodes = [
+        (
+            each["node"],
+            f"{each['cpus_in_use']:g} of {each['cpus']:g}",
+            f"{size_text(each['memory_in_use'])} of {size_text(each['memory'])}",
+            each["reserved_for"] or "-",
+        )
+        for each in state["nodes"]
+    ]
     outliers = [
         (f"{each['scope']} {each['name']}", each["function"], each["reason"]) for each in state["outliers"]
     ]
@@ -186,6 +199,7 @@ def as_tables(state: dict[str, Any]) -> str:
         (("MEMBER", "ROLE", "STATE"), members if len(members) > 1 else []),
         (("ACTOR", "STATE"), actors),
         (("EXECUTOR", "TYPE", "PINNED", "UTILIZATION", "RUNNING"), executors),
+        (("NODE", "CPUS HELD", "MEMORY HELD", "RESERVED FOR"), nodes),
         (("PROGRAM", "NAME", "WAITING", "RUNNING"), programs),
         (("CALL", "FUNCTION", "FAILED ATTEMPTS", "NEXT ATTEMPT"), retries),
         (("LIMIT", "IN USE", "WAITING"), limits),

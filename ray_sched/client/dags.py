@@ -49,8 +49,8 @@ class _Parts(NamedTuple):
     """The functions of a traced DAG, and how they are connected."""
 
     functions: list[cb.Function]
-    kinds: dict[str, str | None]
-    """The kind of executor for each function."""
+    needs: dict[str, dict[str, Any]]
+    """The `TracedCall.needs` of each function."""
     links: list[tuple[str, str]]
     inputs: dict[str, list[int]]
     """For each function that gets arguments of the DAG, their positions."""
@@ -148,7 +148,8 @@ class _Registration:
                 names[served] = self._callee(remote, served)
                 kinds[names[served]] = remote.executor or ""
             options = replace(DEFAULTS, executor=remote.executor)
-            nested = nested_call(RemoteFunction(client, names[served], options=options))
+            sized = replace(options, **remote.call_options.size)
+            nested = nested_call(RemoteFunction(client, names[served], options=sized))
             call.function = RemoteFunction(client, names[served], options=options, function=nested)
         return {name: kinds[name] for name in sorted(kinds) if is_private(name)}
 
@@ -168,7 +169,7 @@ class _Registration:
         for group in tracing.in_functions(calls):
             message = self._function_for(group, calls, gets_inputs=not source)
             parts.functions.append(message)
-            parts.kinds[message.name] = group[min(group)].kind
+            parts.needs[message.name] = group[min(group)].needs
             function_of.update(dict.fromkeys(group, message.name))
             positions = tracing.inputs_of(group.values())
             if source and positions:
@@ -217,7 +218,7 @@ class _Registration:
         for message in parts.functions:
             if message not in later:
                 self._client.register_message(message)
-        names = [DagFunction(each.name, executor=parts.kinds.get(each.name)) for each in parts.functions]
+        names = [DagFunction(each.name, **parts.needs.get(each.name, {})) for each in parts.functions]
         content = hashlib.sha256(repr((names, parts.links)).encode()).hexdigest()[:12]
         name = self._public_name or f"{self.title}{GENERATED_MARK}{content}"
         dag = build_dag(name, names, parts.links)

@@ -88,6 +88,10 @@ def nested_call(remote: RemoteFunction[..., Any]) -> Callable[..., Any]:
             call = remote.options(time_limit_s=of_dag.time_limit_ms / 1000 or None, priority=of_dag.priority)
             if of_dag.affinity:
                 call = call.options(affinity=of_dag.affinity)
+            own = remote.call_options
+            call = call.options(
+                num_cpus=own.num_cpus or of_dag.num_cpus or None, memory=own.memory or of_dag.memory or None
+            )
         return call(*args, **keywords).result()
 
     return by_value(ray_sched_nested, nested_call, remote)
@@ -263,8 +267,8 @@ class RemoteFunction(HasFunction, Generic[P, R]):
 
     @property
     def has_options(self) -> bool:
-        """Whether the function has other options than `executor`."""
-        return replace(self._options.values, executor=None) != DEFAULTS
+        """Whether the function has other options than `executor`, `num_cpus` and `memory`."""
+        return replace(self._options.values, executor=None, num_cpus=None, memory=None) != DEFAULTS
 
     @property
     def call_options(self) -> Options:

@@ -13,11 +13,21 @@ from datetime import datetime
 from functools import cached_property
 from typing import Any, Final, NamedTuple, TypedDict, TypeVar
 
-from ray_sched.client.calls.option_values import Errors, Flag, Handlers, Name, Number, Span, Time, Values
+from ray_sched.client.calls.option_values import (
+    Bytes,
+    Errors,
+    Flag,
+    Handlers,
+    Name,
+    Number,
+    Span,
+    Time,
+    Values,
+)
 from ray_sched.errors import InvalidArgumentError, InvalidDagError
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import is_too_long, parse, too_long
-from ray_sched.wire.sizes import MAX_CALL_KEY_BYTES, MAX_CALL_THREADS, MAX_NAME_BYTES
+from ray_sched.wire.sizes import MAX_CALL_CPUS, MAX_CALL_KEY_BYTES, MAX_CALL_THREADS, MAX_NAME_BYTES
 
 T = TypeVar("T")
 
@@ -73,6 +83,8 @@ class Changes(TypedDict, total=False):
     max_waiting: int | None
     affinity: str | None
     threads: int | None
+    num_cpus: float | None
+    memory: int | str | None
 
 
 @dataclass(frozen=True)
@@ -219,6 +231,22 @@ class Options:
         "The number of these calls that an executor runs at once, each in a [thread](executors.md#threads). "
         "Default: 1, or the app's `--threads`.",
     )
+    num_cpus: float | None = _option(
+        None,
+        Number(0.001, MAX_CALL_CPUS, f"a number from 0.001 to {MAX_CALL_CPUS}"),
+        "num_cpus",
+        Where.ALL,
+        "The number of CPUs that the call holds on one node. See [Call sizes](scheduling.md#call-sizes). "
+        "Default: those of one executor.",
+    )
+    memory: int | str | None = _option(
+        None,
+        Bytes(),
+        "memory",
+        Where.ALL,
+        'The memory that is reserved for the call: bytes, or a size such as `"8GB"`. It is no limit. See '
+        "[Call sizes](scheduling.md#call-sizes).",
+    )
     declared: tuple[str, ...] = ()
     """Internal: the options that come from a decorator, so that a release may replace them."""
     cleared: tuple[str, ...] = ()
@@ -238,12 +266,21 @@ class Options:
             raise too_long("the affinity value", self.affinity, MAX_NAME_BYTES)
         if self.at is not None and self.delay_s is not None:
             raise InvalidArgumentError("delay_s and at are mutually exclusive")
+        if (self.threads or 1) > 1 and self.size:
+            raise InvalidArgumentError(
+                "a call with num_cpus or memory has its executor to itself, so it cannot have threads"
+            )
         if self.is_delayed:
             object.__setattr__(self, "detached", True)
 
     @property
     def is_delayed(self) -> bool:
         return self.delay_s is not None or self.at is not None
+
+    @property
+    def size(self) -> dict[str, Any]:
+        """The options `num_cpus` and `memory`, as far as they are set."""
+        return {name: value for name in ("num_cpus", "memory") if (value := getattr(self, name))}
 
     @cached_property
     def of_job(self) -> Options:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from ray_sched.blobs.own_files import Sharing
+from ray_sched.client.options import Options
 from ray_sched.client.values.arguments import ArgumentDependencies, add_arguments
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of, is_private
 from ray_sched.errors import InvalidArgumentError, InvalidDagError
@@ -31,6 +32,8 @@ class DagFunction:
         multiexec: Run it once for each upstream result, until it returns a valid result.
         invalid_results: With `multiexec`, the return values that count as invalid.
         executor: The [kind](kinds.md) (executor pool) that runs it. `gpu=True` means "gpu".
+        num_cpus: The [CPUs](scheduling.md#call-sizes) that it holds while it runs.
+        memory: The memory that is reserved for it: bytes, or a size such as `"8GB"`.
 
     Example:
         ```python
@@ -44,6 +47,8 @@ class DagFunction:
     multiexec: bool = False
     invalid_results: tuple[Any, ...] = ()
     executor: str | None = None
+    num_cpus: float | None = None
+    memory: int | str | None = None
 
 
 @dataclass(frozen=True)
@@ -235,4 +240,5 @@ def _function_reference(dag: str, function: str | DagFunction) -> cb.Dag.Functio
         gpu=function.gpu or function.executor == kinds.GPU,
         kind=None if function.executor == kinds.GPU else function.executor,
         batching=function.batching,
+        **Options(num_cpus=function.num_cpus, memory=function.memory).size,
     )

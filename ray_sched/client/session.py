@@ -337,6 +337,9 @@ class Session:
         name = dag.name
         if any(function.kind for function in dag.functions):
             self.peer.require(Feature.KINDS, f"DAG {name!r}", InvalidDagError)
+        for function in dag.functions:
+            size = Options(num_cpus=function.num_cpus or None, memory=function.memory or None)
+            self.peer.check_options(name, size)
         dag.replace, dag.num_replicas = replace, check_replicas(name, num_replicas)
         if GENERATED_MARK in name:
             dag.program = (

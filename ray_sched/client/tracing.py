@@ -102,8 +102,11 @@ class TracedCall:
     """What it checks of its own result."""
 
     @property
-    def kind(self) -> str | None:
-        return None if self.function is None else self.function.executor
+    def needs(self) -> dict[str, Any]:
+        """The kind of executor and the size, as keywords of `DagFunction`."""
+        if self.function is None:
+            return {"executor": None}
+        return {"executor": self.function.executor, **self.function.call_options.size}
 
 
 class Trace:
@@ -394,7 +397,7 @@ def in_functions(calls: Sequence[TracedCall]) -> list[dict[int, TracedCall]]:
 
     Calls have functions of their own, which are pinned and measured one by one. In a large DAG this would
     take long. So there, calls that can only run one after the other share a function, and so do parallel
-    calls if there are very many. A function has one kind of executor.
+    calls if there are very many. A function has one kind of executor, and one size.
     """
     if len(calls) <= MOST_ALONE:
         return [{number: call} for number, call in enumerate(calls)]
@@ -429,5 +432,5 @@ def in_functions(calls: Sequence[TracedCall]) -> list[dict[int, TracedCall]]:
     return [
         {number: calls[number] for number in of_kind}
         for numbers in functions
-        for _, of_kind in itertools.groupby(sorted(numbers), lambda number: calls[number].kind)
+        for _, of_kind in itertools.groupby(sorted(numbers), lambda number: calls[number].needs)
     ]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -42,6 +43,8 @@ class KindState:
     most: float
     """How many executors Ray may place."""
     to_add: str = "add executors"
+    places: Mapping[str, float] | None = None
+    """How many executors fit on each node, by IP address; None if further nodes may come."""
     error: str = ""
     """Why the latest executor could not start."""
     is_broken: bool = False

@@ -44,6 +44,7 @@ from ray_sched.config import Config
 from ray_sched.core.backoff import Backoff
 from ray_sched.core.catalog.releases import ReleaseLoad, ReleasePhase
 from ray_sched.core.executors.executor import Address
+from ray_sched.core.executors.executor_table import Growth
 from ray_sched.core.runs.load import CACHE_COUNTS
 from ray_sched.core.scheduling.kind_turns import KindTurns, Starved, Tenant
 from ray_sched.core.scheduling.partners import needed_with_releases
@@ -224,6 +225,7 @@ class Executors:
         for state in self._kinds.values():
             if state.most and self._most and (self._supply is None or not is_own_cluster):
                 state.to_add = ray_nodes.to_add(state.settings, is_own_cluster)
+                state.places = None if is_own_cluster else ray_nodes.places_of(state.settings)
 
     def _scale(self, now: float) -> None:
         if (releases := self._releases) is not None:
@@ -289,7 +291,15 @@ class Executors:
             len(starting),
             self._why(kind, starting, now),
             "" if returning else self._to_add(kind, present, change.wanted, most),
+            self._growth_of(kind),
         )
+
+    def _growth_of(self, kind: str) -> Growth:
+        state = self._kinds[kind]
+        places = state.places if self._config.ray_address else {self._config.host: math.inf}
+        most = min(state.most, self._most, MAX_THREADS)
+        executors = None if places is None else {ip: int(min(count, most)) for ip, count in places.items()}
+        return Growth(state.settings.num_cpus, executors)
 
     def _most_of(self, kind: str) -> float:
         """Return how many executors of a kind may run now."""

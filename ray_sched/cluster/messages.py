@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from ray_sched.core.catalog.releases import ReleaseLoad
 from ray_sched.core.executors.executor import Address, Pin, Status
-from ray_sched.core.executors.executor_table import ToAdd
+from ray_sched.core.executors.executor_table import Growth, ToAdd
 from ray_sched.core.scheduling.scaling import Needed
 
 Known = tuple[list[tuple[Status, float]], dict[str, list[str]]]
@@ -94,6 +94,11 @@ class SupplyOfKind(NamedTuple):
     """Why the executors are wanted, and what delays them."""
     to_add: str = ""
     """What the user has to add to get more executors; empty if they start by themselves."""
+    growth: Growth = Growth()
+
+    def shown(self) -> dict[str, object]:
+        """Return the fields that `ray-sched status` shows."""
+        return {name: value for name, value in self._asdict().items() if name != "growth"}
 
 
 Supply = dict[str, SupplyOfKind]

@@ -108,6 +108,18 @@ def suitable_nodes(kind: KindConfig, is_own_cluster: bool) -> dict[str, dict[str
     }
 
 
+def places_of(kind: KindConfig) -> dict[str, float] | None:
+    """Return how many executors fit on each node of a Ray cluster; None if Ray may add nodes."""
+    needs, suitable = needs_of(kind, False), suitable_nodes(kind, False)
+    if ray_internals.may_add_nodes(needs):
+        return None
+    return {
+        node["NodeManagerAddress"]: min(node["Resources"][name] // amount for name, amount in needs.items())
+        for node in living_nodes()
+        if node["NodeID"] in suitable
+    }
+
+
 def to_add(kind: KindConfig, is_own_cluster: bool) -> str:
     """Return what the user has to add for an executor to start.
 

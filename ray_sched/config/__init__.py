@@ -258,6 +258,13 @@ class ExecutorConfig:
         "Whether functions from Cloudburst clients receive a copy of a referenced value in each call. If "
         "false, all their references behave as with `copy=False`.",
     )
+    call_memory_bytes: int = setting(
+        0,
+        "The memory of a node that its calls may [reserve](scheduling.md#call-sizes) together. 0 means the "
+        "node's memory, without a reserve and the group's own needs.",
+        minimum=0,
+        kind="size",
+    )
     result_memory_bytes: int = setting(
         0,
         "[Large results](pipelines.md#memory) spill to disk while this much shared memory is in use on "

@@ -253,6 +253,7 @@ class DagRun:
                 False,
                 plan.functions[position].kind,
             )
+            fields.options.MergeFrom(pb.CallOptions(num_cpus=function.num_cpus, memory=function.memory))
             invalid = function.invalid_results if function.type == cb.MULTIEXEC else ()
             step = pb.Step(
                 dag=plan.name, has_next=has_next, batching=function.batching, invalid_results=invalid,

@@ -27,7 +27,7 @@ from ray_sched.django.results import Note, add_error, as_in_project, fail, succe
 from ray_sched.django.running import function_of
 from ray_sched.errors import AccessDeniedError, BadMessageError, CallCancelledError, ExecutionError
 
-OF_CALLS: Final = ("retries", "retry_delay_s", "time_limit_s", "affinity", "threads")
+OF_CALLS: Final = ("retries", "retry_delay_s", "time_limit_s", "affinity", "threads", "num_cpus", "memory")
 OF_LIMITS: Final = ("concurrency", "rate")
 
 _limits: dict[tuple[Client, str], dict[str, Any]] = {}

@@ -9,6 +9,7 @@ import time
 from typing import Final
 
 from ray_sched.config import Config
+from ray_sched.config.cores import usable_cores
 from ray_sched.core.calls.destination import Destination
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.core.runs.events import Event
@@ -28,6 +29,7 @@ from ray_sched.executor.io.receiver import Receiver
 from ray_sched.executor.io.reports import Reports
 from ray_sched.executor.process import alarm, memory_guard, previous_process
 from ray_sched.executor.process.allocator import Allocator
+from ray_sched.executor.process.call_cores import CallCores
 from ray_sched.executor.process.exit_hooks import ExitHooks
 from ray_sched.executor.process.thread_settings import ThreadSettings
 from ray_sched.executor.run.argument_reader import ArgumentReader
@@ -115,6 +117,8 @@ class Components(ExecutorBase):
         self.previous_end = DIED
         """The outcome of the runs that the previous process had started."""
         self.exit_hooks = ExitHooks()
+        self.reports.memory_bytes = executor.call_memory_bytes or memory_guard.spare_memory(usable_cores())
+        self.cores = CallCores() if owns_process else None
         self.allocator = Allocator.tuned() if owns_process else None
         if owns_process:
             self.exit_hooks.install(is_app=isinstance(release, LoadedRelease))

@@ -35,6 +35,7 @@ from ray_sched.core.calls.states import (
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.limits.limits import NamedLimit
+from ray_sched.core.scheduling.oversized import described
 from ray_sched.core.slices import Work, in_slices
 from ray_sched.core.stats.history import MAX_FOUND, Ring, TraceLine
 from ray_sched.core.values.pacing import Unread
@@ -129,6 +130,7 @@ def status(owner: CallOwner, now: float) -> dict[str, Any]:
             {"name": name, "first": lock.first.id, "calls": len(lock.calls)}
             for name, lock in owner.rules.locks.longest(MAX_LOCKS_SHOWN).items()
         ],
+        "nodes": [each._asdict() for each in owner.dispatcher.sizes.by_node()],
         "outliers": [each._asdict() for each in owner.dispatcher.health.outliers()],
         "calls_by_function": owner.stats.counts.by_function(waiting),
         "waiting_by_program": dict(Counter(waiting.by_program) + Counter(held.by_program)),
@@ -412,7 +414,9 @@ def _current(owner: CallOwner, call: Call, now: float) -> str:
 def _why_in_state(owner: CallOwner, call: Call, now: float) -> str:
     match call.state:
         case Queued():
-            waited = f"it has waited for {_awaited(call)} for {now - call.came_at:.3f} s"
+            waited = (
+                f"it has waited for {_awaited(call)}{_for_size(owner, call)} for {now - call.came_at:.3f} s"
+            )
             return f"{waited}; {owner.dispatcher.waiting.count} calls are queued in total"
         case Sent():
             return f"{_executors_of(call)[0]} has had it for {now - (call.sent_at() or now):.3f} s"
@@ -437,6 +441,15 @@ def _awaited(call: Call) -> str:
     names = sorted(each.name for each in queue.executors)
     more = f" or {len(names) - MAX_EXECUTORS_SHOWN} more" * (len(names) > MAX_EXECUTORS_SHOWN)
     return f"{' or '.join(names[:MAX_EXECUTORS_SHOWN])}{more}{_rule(queue.reason)}"
+
+
+def _for_size(owner: CallOwner, call: Call) -> str:
+    """Return what a queued call lacks because of its size, or that of others."""
+    sizes = owner.dispatcher.sizes
+    if call.header.size is None:
+        return f" that no larger call holds or has reserved{_rule('size')}" if sizes.is_active else ""
+    reserved = "".join(f", and has reserved {e.ip}" for e in sizes.reservations.values() if e.call is call)
+    return f" on a node with {described(call.header.size)} to spare{reserved}{_rule('size')}"
 
 
 def _rule(name: str) -> str:

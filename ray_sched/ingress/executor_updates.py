@@ -503,6 +503,8 @@ class ExecutorUpdates:
             self._table.let_finish(executor, now)
         if executor is not None and (_open_runs(executor) or executor.reported_depth):
             return False
+        if owner.dispatcher.sizes.is_concerned(address[0]):  # a large call may hold it idle
+            return False
         needed = (each for inputs in owner.inputs.of.values() for each in inputs)
         session = owner.sessions.by_address.get(address)
         if session is None:

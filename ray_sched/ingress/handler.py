@@ -45,7 +45,7 @@ from ray_sched.core.limits.limits import ALL_JOBS
 from ray_sched.core.scheduling import release_switch
 from ray_sched.core.scheduling.health import Outlier
 from ray_sched.core.scheduling.policies import load_policy
-from ray_sched.core.scheduling.scaling import Needed, needed_by_calls
+from ray_sched.core.scheduling.scaling import Needed
 from ray_sched.core.slices import SLICE, LongWork, Work, in_slices
 from ray_sched.core.stats.history import Ring
 from ray_sched.errors import RaySchedError
@@ -404,8 +404,7 @@ class CallHandler:
 
     def _report_needed(self, now: float, *, repeats: bool = True) -> None:
         """Send the Policy how many executors the calls can use, for as long as there are calls."""
-        needed = needed_by_calls(self._waiting, self.table, self.owner.plans, now)
-        needed = {**needed, **self._dispatcher.displaced.needed()}
+        needed = self._dispatcher.needed(self.owner.plans, now)
         self._sent_before = self.owner.sender.sent
         if needed != self._reported or (needed and repeats):
             self._events.add(CallsWaiting(needed), urgent=not self._reported)
@@ -429,6 +428,7 @@ class CallHandler:
         """Note the Policy's report of how many executors there are, and whether further ones may start."""
         self._supply = supply
         self.table.to_add = to_add_of(supply)
+        self.table.growth = {kind: each.growth for kind, each in supply.items()}
 
     # --- requests ---
 

@@ -1,4 +1,4 @@
-"""The default policy, `locality`. Its rules, in order: health, earlier failures, data, affinity, code, load.
+"""The default policy, `locality`. Its rules, in order: health, earlier failures, data, affinity, size, load.
 
 Under a backlog only one executor is free at a time, so a choice among free executors would be no choice. A
 call therefore waits for a better executor for as long as a worse one would cost (delay scheduling).
@@ -80,6 +80,7 @@ class Policy:
             self._near_data(call, candidates)
             or self._by_affinity(call, candidates)
             or self._beside_caller(call, candidates)
+            or self._by_size(call, candidates)
             or self._by_code_and_load(call, candidates)
         )
 
@@ -193,6 +194,14 @@ class Policy:
         """Prefer the executor of a nested call's function. It can run nothing else while that waits."""
         caller = call.caller_on
         return Prefer([caller], CALLER_WAIT_S, "caller") if caller and caller in candidates else None
+
+    def _by_size(self, call: CallView, candidates: Candidates) -> Prefer | None:
+        """Prefer the node with the fewest spare CPUs (best fit), so that large gaps stay for large calls."""
+        if not call.options["num_cpus"] or len(candidates.nodes) == 1:
+            return None
+        node = min({each.node: each for each in candidates.free}.values(), key=attrgetter("spare_cpus")).node
+        loaded = call.loaded_on
+        return Prefer(sorted(candidates.on(node), key=lambda each: each not in loaded), reason="best fit")
 
     def _by_code_and_load(self, call: CallView, candidates: Candidates) -> Prefer:
         """Prefer an idle executor that has the code, and else one with little load."""

@@ -30,6 +30,14 @@ class ExecutorView(Protocol):
         """The expected run time of the executor's unfinished calls, and of those that wait for it."""
 
     @property
+    def spare_cpus(self) -> float:
+        """The CPUs of the node's executors of this kind that no call holds."""
+
+    @property
+    def spare_memory(self) -> int:
+        """The bytes of the node that calls may still reserve."""
+
+    @property
     def last_call_age_s(self) -> float:
         """The time since the executor was last sent a call."""
 
@@ -79,7 +87,8 @@ class CallView(Protocol):
 
     @property
     def options(self) -> Mapping[str, Any]:
-        """The options `affinity`, `key`, `kind`, `limit`, `lock`, `priority`, `retries` and `time_limit_s`.
+        """The options `affinity`, `key`, `kind`, `limit`, `lock`, `priority`, `retries` and `time_limit_s`,
+        and the size: `num_cpus`, and `memory` in bytes.
 
         `priority` and `retries` are 0 if they are not set. The others are None.
         """

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from ray_sched.config import Config, setting
 from ray_sched.errors import ConfigError
 
+NODE_MEMORY_BYTES = 16 * 10**9
 ANY_MANAGEMENT = "192.0.2.1"
 """A placeholder address for the management node. It turns cluster mode on, and gets no message."""
 
@@ -81,6 +82,10 @@ class Scenario:
     service_cv: float = setting(
         1.0, "Coefficient of variation of lognormal run times.", minimum=0.01, maximum=100
     )
+    max_cpus: int = setting(1, "Each call holds from 1 to this many CPUs, drawn at random.", minimum=1)
+    max_memory: float = setting(
+        0.0, "Each call reserves up to this share of a node's memory, drawn at random.", minimum=0, maximum=1
+    )
     references: int = setting(0, "Keys that the first function of each call reads.", minimum=0, maximum=100)
     keys: int = setting(1000, "Number of different keys.", minimum=1, maximum=1_000_000)
     skew: float = setting(
@@ -106,7 +111,8 @@ class Scenario:
     def rate(self) -> float:
         """Calls a second, if there is no trace."""
         functions = 1 if self.call == "one-shot" else self.functions
-        return self.rate_per_s or self.load * self.executors / (functions * self.service_ms / 1e3)
+        cpus = (1 + self.max_cpus) / 2
+        return self.rate_per_s or self.load * self.executors / (cpus * functions * self.service_ms / 1e3)
 
     @property
     def nodes(self) -> int:
@@ -147,6 +153,16 @@ class Scenario:
                 "node_start_s",
                 self.node_start_s > 0 and (self.mode, self.schedulers, self.reports) != ("local", 1, "load"),
                 "0, unless there is one scheduler in local mode and executors report their load",
+            ),
+            (
+                "max_cpus",
+                self.max_cpus > min(self.per_node, self.executors),
+                "at most the executors of a node",
+            ),
+            (
+                "reports",
+                self.reports != "load" and (self.max_cpus > 1 or self.max_memory),
+                "load for calls with a size",
             ),
             ("label", self.label and self.label.find("=") < 1, "NAME=VALUE"),
             ("label", self.label and self.reports != "load", "empty: Cloudburst executors have no labels"),

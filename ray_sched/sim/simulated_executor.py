@@ -19,6 +19,7 @@ from ray_sched.core.runs.requests import CloudburstRequest, DagRequest, RunReque
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.core.values.references import references_of
 from ray_sched.sim.clock import Clock
+from ray_sched.sim.scenario import NODE_MEMORY_BYTES
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.internal_pb2 import PinFunction, ThreadStatus
@@ -146,7 +147,7 @@ class SimulatedExecutor:
             for group in self._groups:
                 self._world.on_report(group, status, None)
             return
-        load = ThreadStatus(running=self.is_there, busy=utilization)
+        load = ThreadStatus(running=self.is_there, busy=utilization, memory_bytes=NODE_MEMORY_BYTES)
         self._load.fill_state(load)
         load.MergeFromString(
             self._load.take_runs(self._queue.queued + self._utilization.working, self._clock.now)

@@ -19,7 +19,6 @@ from ray_sched.core.executors.executor import Status
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.lifecycle.owner import CallOwner
 from ray_sched.core.scheduling.policies import load_policy
-from ray_sched.core.scheduling.scaling import needed_by_calls
 from ray_sched.sim.clock import Clock
 from ray_sched.sim.simulated_executor import Surroundings
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -70,8 +69,7 @@ class SimulatedGroup:
 
     def needed(self) -> int:
         """Return how many executors the calls can use."""
-        waiting = self._owner.dispatcher.waiting
-        return needed_by_calls(waiting, self.table, self._plans, self._clock.now).get(CPU, 0)
+        return self._owner.dispatcher.needed(self._plans, self._clock.now).get(CPU, 0)
 
     def submit(self, header: Header, id: str, arguments: bytes) -> None:
         if self._owner.submit(header, [id], [arguments], self._clock.now):

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from ray_sched.errors import ConfigError
-from ray_sched.sim.scenario import Scenario
+from ray_sched.sim.scenario import NODE_MEMORY_BYTES, Scenario
 from ray_sched.sim.traces import TraceRow, read_trace
 
 
@@ -24,6 +24,8 @@ class Arrival(NamedTuple):
     """The keys that its first function reads."""
     service_s: tuple[float, ...]
     """How long each of its functions runs if all keys are cached."""
+    num_cpus: int = 0
+    memory: int = 0
 
 
 def arrivals(scenario: Scenario) -> Iterator[Arrival]:
@@ -50,8 +52,8 @@ def _recorded(scenario: Scenario) -> Iterable[TraceRow]:
 
 
 def _fill_in(rows: Iterable[TraceRow], scenario: Scenario) -> Iterator[Arrival]:
-    for_dags, for_service, for_keys = (
-        random.Random(f"{scenario.seed}/{what}") for what in ("dags", "service", "keys")
+    for_dags, for_service, for_keys, for_sizes = (
+        random.Random(f"{scenario.seed}/{what}") for what in ("dags", "service", "keys", "sizes")
     )
     draw = DISTRIBUTIONS[scenario.service]
     keys = ZipfKeys(scenario.keys, scenario.skew)
@@ -69,6 +71,8 @@ def _fill_in(rows: Iterable[TraceRow], scenario: Scenario) -> Iterator[Arrival]:
                 else row.service_s
                 for _ in range(functions)
             ),
+            for_sizes.randint(1, scenario.max_cpus) if scenario.max_cpus > 1 else 0,
+            int(for_sizes.random() * scenario.max_memory * NODE_MEMORY_BYTES),
         )
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import cache, partial
 
 from ray_sched.config import Config
-from ray_sched.core.calls.call import Header
+from ray_sched.core.calls.call import Header, header_of
 from ray_sched.core.executors.executor import Address, Status
 from ray_sched.reference import CloudburstReference
 from ray_sched.serialization.values import to_value
@@ -144,8 +144,15 @@ class World:
         self._calls[id] = arrival
         group = self._groups[int(self._rng.random() * len(self._groups))]
         cost_us = self._scenario.call_cost_us + self._scenario.function_cost_us * len(arrival.service_s)
-        call = self._headers[arrival.dag], id, self._arguments(arrival) if arrival.keys else b""
+        call = self._header(arrival), id, self._arguments(arrival) if arrival.keys else b""
         self._clock.after(self._network_s, group.work, cost_us / 1e6, group.submit, *call)
+
+    def _header(self, arrival: Arrival) -> Header:
+        header = self._headers[arrival.dag]
+        if not (arrival.num_cpus or arrival.memory):
+            return header
+        size = pb.CallHeader(options=pb.CallOptions(num_cpus=arrival.num_cpus, memory=arrival.memory))
+        return header_of(header.raw + size.SerializeToString())
 
     def _arguments(self, arrival: Arrival) -> bytes:
         arguments = cb.Arguments(values=[self._reference_to(key) for key in arrival.keys])

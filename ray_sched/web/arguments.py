@@ -24,7 +24,15 @@ from ray_sched.serialization.json_bodies import BodyError, Place
 from ray_sched.web import forms
 from ray_sched.web.http_calls import Call, HttpCalls
 from ray_sched.web.large_bodies import APART_BYTES, PIECE_BYTES, is_blank, joined
-from ray_sched.web.openapi import AFFINITY, FORM, MULTIPART, NAMED, OWN_PARAMETERS, Signature, own_parameters
+from ray_sched.web.openapi import (
+    FORM,
+    LATER_OPTIONS,
+    MULTIPART,
+    NAMED,
+    OWN_PARAMETERS,
+    Signature,
+    own_parameters,
+)
 from ray_sched.web.problems import ProblemError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import LENGTH_DELIMITED, varint
@@ -69,7 +77,7 @@ class CallReader:
 
     async def _query_fields(self, query: bytes) -> list[forms.Field]:
         fields = await forms.encoded_fields(query)
-        if any(name == AFFINITY for name, _ in fields):
+        if any(name in LATER_OPTIONS for name, _ in fields):
             self.own_parameters = own_parameters(await self._signature())
         fields = [each for each in fields if each[0] not in self.own_parameters]
         signature = await self._signature() if fields else {}

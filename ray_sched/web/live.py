@@ -209,7 +209,7 @@ class Live:
                 "oldest_s": ingress.get("oldest_waiting_s", 0.0),
                 "retrying": ingress.get("retrying_calls", 0),
             },
-            **{name: ingress.get(name, []) for name in ("maps", "results", "outliers")},
+            **{name: ingress.get(name, []) for name in ("maps", "results", "outliers", "nodes")},
             **{name: primary.get(names.INGRESS, {}).get(name, []) for name in ("pauses", "limits", "locks")},
             "caches": node_caches(status.values()),
             "rates": self._all.rates(now, self._since),

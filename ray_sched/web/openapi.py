@@ -99,8 +99,8 @@ CALL_OPTIONS: Final = {
 """The schemas of the parameters that are options of a call, by their names in `Options`."""
 OWN_PARAMETERS: Final = ("wait", "timeout_s", *CALL_OPTIONS, "token")
 """The names in a query that are no arguments."""
-AFFINITY: Final = "affinity"
-"""This name is an argument if the function takes it, as it was before the option existed."""
+LATER_OPTIONS: Final = ("affinity", "num_cpus", "memory")
+"""These names are arguments if the function takes them, as they were before the options existed."""
 _OPTIONS: Final = (
     {
         "name": "wait",
@@ -287,10 +287,11 @@ def _function(name: str, signature: Signature) -> dict[str, Any]:
 
 def own_parameters(signature: Signature) -> tuple[str, ...]:
     """Return the query parameters that the HTTP API reads itself, and does not pass to this function."""
-    for each in signature.get("parameters", ()):
-        if each["kind"] == "VAR_KEYWORD" or (each["kind"] in NAMED and each["name"] == AFFINITY):
-            return tuple(name for name in OWN_PARAMETERS if name != AFFINITY)
-    return OWN_PARAMETERS
+    parameters = signature.get("parameters", ())
+    takes_all = any(each["kind"] == "VAR_KEYWORD" for each in parameters)
+    named = {each["name"] for each in parameters if each["kind"] in NAMED}
+    arguments = {name for name in LATER_OPTIONS if takes_all or name in named}
+    return tuple(name for name in OWN_PARAMETERS if name not in arguments)
 
 
 def _result(signature: Signature) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class CallOptions(_message.Message):
-    __slots__ = ("retries", "retry_on", "time_limit_ms", "priority", "key", "detached", "kind", "delay_s", "at_unix_s", "limit", "lock", "retry_delay_s", "on_failure", "key_ttl_s", "max_waiting", "affinity", "threads")
+    __slots__ = ("retries", "retry_on", "time_limit_ms", "priority", "key", "detached", "kind", "delay_s", "at_unix_s", "limit", "lock", "retry_delay_s", "on_failure", "key_ttl_s", "max_waiting", "affinity", "threads", "num_cpus", "memory")
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     RETRY_ON_FIELD_NUMBER: _ClassVar[int]
     TIME_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
@@ -26,6 +26,8 @@ class CallOptions(_message.Message):
     MAX_WAITING_FIELD_NUMBER: _ClassVar[int]
     AFFINITY_FIELD_NUMBER: _ClassVar[int]
     THREADS_FIELD_NUMBER: _ClassVar[int]
+    NUM_CPUS_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_FIELD_NUMBER: _ClassVar[int]
     retries: int
     retry_on: _containers.RepeatedScalarFieldContainer[str]
     time_limit_ms: int
@@ -43,7 +45,9 @@ class CallOptions(_message.Message):
     max_waiting: int
     affinity: str
     threads: int
-    def __init__(self, retries: _Optional[int] = ..., retry_on: _Optional[_Iterable[str]] = ..., time_limit_ms: _Optional[int] = ..., priority: _Optional[int] = ..., key: _Optional[str] = ..., detached: bool = ..., kind: _Optional[str] = ..., delay_s: _Optional[float] = ..., at_unix_s: _Optional[float] = ..., limit: _Optional[str] = ..., lock: _Optional[str] = ..., retry_delay_s: _Optional[_Iterable[float]] = ..., on_failure: _Optional[_Union[FailureHandler, _Mapping]] = ..., key_ttl_s: _Optional[float] = ..., max_waiting: _Optional[int] = ..., affinity: _Optional[str] = ..., threads: _Optional[int] = ...) -> None: ...
+    num_cpus: float
+    memory: int
+    def __init__(self, retries: _Optional[int] = ..., retry_on: _Optional[_Iterable[str]] = ..., time_limit_ms: _Optional[int] = ..., priority: _Optional[int] = ..., key: _Optional[str] = ..., detached: bool = ..., kind: _Optional[str] = ..., delay_s: _Optional[float] = ..., at_unix_s: _Optional[float] = ..., limit: _Optional[str] = ..., lock: _Optional[str] = ..., retry_delay_s: _Optional[_Iterable[float]] = ..., on_failure: _Optional[_Union[FailureHandler, _Mapping]] = ..., key_ttl_s: _Optional[float] = ..., max_waiting: _Optional[int] = ..., affinity: _Optional[str] = ..., threads: _Optional[int] = ..., num_cpus: _Optional[float] = ..., memory: _Optional[int] = ...) -> None: ...
 
 class FailureHandler(_message.Message):
     __slots__ = ("function", "options")

@@ -421,20 +421,24 @@ class WorkDone(_message.Message):
 class Dag(_message.Message):
     __slots__ = ("name", "functions", "connections", "colocated", "callees", "callee_kinds", "traced", "replace", "num_replicas", "program", "generation")
     class FunctionReference(_message.Message):
-        __slots__ = ("name", "type", "invalid_results", "gpu", "batching", "kind")
+        __slots__ = ("name", "type", "invalid_results", "gpu", "batching", "kind", "num_cpus", "memory")
         NAME_FIELD_NUMBER: _ClassVar[int]
         TYPE_FIELD_NUMBER: _ClassVar[int]
         INVALID_RESULTS_FIELD_NUMBER: _ClassVar[int]
         GPU_FIELD_NUMBER: _ClassVar[int]
         BATCHING_FIELD_NUMBER: _ClassVar[int]
         KIND_FIELD_NUMBER: _ClassVar[int]
+        NUM_CPUS_FIELD_NUMBER: _ClassVar[int]
+        MEMORY_FIELD_NUMBER: _ClassVar[int]
         name: str
         type: ExecutionType
         invalid_results: _containers.RepeatedScalarFieldContainer[bytes]
         gpu: bool
         batching: bool
         kind: str
-        def __init__(self, name: _Optional[str] = ..., type: _Optional[_Union[ExecutionType, str]] = ..., invalid_results: _Optional[_Iterable[bytes]] = ..., gpu: bool = ..., batching: bool = ..., kind: _Optional[str] = ...) -> None: ...
+        num_cpus: float
+        memory: int
+        def __init__(self, name: _Optional[str] = ..., type: _Optional[_Union[ExecutionType, str]] = ..., invalid_results: _Optional[_Iterable[bytes]] = ..., gpu: bool = ..., batching: bool = ..., kind: _Optional[str] = ..., num_cpus: _Optional[float] = ..., memory: _Optional[int] = ...) -> None: ...
     class Link(_message.Message):
         __slots__ = ("source", "sink")
         SOURCE_FIELD_NUMBER: _ClassVar[int]

@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from ray_sched.wire import calls_pb2 as ray__sched_dot_wire_dot_calls__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dray_sched/wire/internal.proto\x12\x0eray_sched.wire\x1a\x1aray_sched/wire/calls.proto\"\xbe\x08\n\x0cThreadStatus\x12\n\n\x02ip\x18\x01 \x01(\t\x12\x0b\n\x03tid\x18\x02 \x01(\r\x12\x11\n\tfunctions\x18\x03 \x03(\t\x12\x13\n\x0butilization\x18\x04 \x01(\x01\x12\x0f\n\x07running\x18\x05 \x01(\x08\x12*\n\x04type\x18\x06 \x01(\x0e\x32\x1c.ray_sched.wire.ExecutorType\x12\x0f\n\x07process\x18\x64 \x01(\x06\x12\x0c\n\x04kind\x18m \x01(\t\x12\x13\n\x0bserves_ours\x18r \x01(\x08\x12\x0f\n\x07session\x18s \x01(\x06\x12\x0b\n\x03pid\x18t \x01(\r\x12\x15\n\x0cstate_number\x18\x92\x01 \x01(\x06\x12\x0c\n\x04open\x18h \x01(\r\x12\x13\n\x0bleast_depth\x18i \x01(\r\x12\x12\n\ttakes_any\x18\xa0\x01 \x01(\x08\x12\x0f\n\x07is_late\x18u \x01(\x08\x12*\n\trun_times\x18j \x03(\x0b\x32\x17.ray_sched.wire.RunTime\x12\x0c\n\x04\x62usy\x18k \x01(\x01\x12\x10\n\x08last_run\x18v \x01(\x04\x12\x17\n\x0flast_run_age_us\x18w \x01(\r\x12\'\n\x07reports\x18x \x03(\x0b\x32\x16.ray_sched.wire.Report\x12\x15\n\roldest_report\x18y \x01(\x04\x12\x15\n\rwants_receipt\x18z \x01(\x08\x12\x0f\n\x06origin\x18\x8c\x01 \x01(\t\x12\x15\n\x0cis_departing\x18\x8d\x01 \x01(\x08\x12\x0e\n\x05\x62lobs\x18\x8e\x01 \x03(\t\x12\'\n\x04kept\x18\x8f\x01 \x03(\x0b\x32\x18.ray_sched.wire.KeptBlob\x12\x1f\n\x16reads_stored_arguments\x18\x91\x01 \x01(\x08\x12\x12\n\tis_ending\x18\x90\x01 \x01(\x08\x12\x16\n\rstopping_runs\x18\x94\x01 \x03(\x04\x12?\n\tstateless\x18\x93\x01 \x03(\x0b\x32+.ray_sched.wire.ThreadStatus.StatelessEntry\x12)\n\x05store\x18\xa1\x01 \x01(\x0b\x32\x19.ray_sched.wire.StoreName\x12\x15\n\x0c\x66oreign_runs\x18\xa2\x01 \x01(\r\x12\x12\n\toccupancy\x18\xa3\x01 \x01(\r\x12\x11\n\x08is_extra\x18\xa4\x01 \x01(\x08\x12\x39\n\x06labels\x18\xa5\x01 \x03(\x0b\x32(.ray_sched.wire.ThreadStatus.LabelsEntry\x12\x31\n\x0c\x63\x61\x63he_events\x18\xa6\x01 \x03(\x0b\x32\x1a.ray_sched.wire.CacheEvent\x1a\x30\n\x0eStatelessEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01J\x04\x08\x65\x10hJ\x04\x08l\x10mJ\x04\x08n\x10rJ\x04\x08{\x10|J\x04\x08|\x10}\"P\n\nCacheEvent\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x11\n\tis_cached\x18\x02 \x01(\x08\x12\x15\n\x08\x66\x65tch_us\x18\x03 \x01(\rH\x00\x88\x01\x01\x42\x0b\n\t_fetch_us\"I\n\x07RunTime\x12\x10\n\x08\x66unction\x18\x01 \x01(\t\x12\x14\n\x0cmicroseconds\x18\x02 \x01(\r\x12\x10\n\x08is_first\x18\x03 \x01(\x08J\x04\x08\x04\x10\x05\"\xae\x02\n\x0fSchedulerStatus\x12\x0c\n\x04\x64\x61gs\x18\x01 \x03(\t\x12L\n\x12\x66unction_locations\x18\x02 \x03(\x0b\x32\x30.ray_sched.wire.SchedulerStatus.FunctionLocation\x12\x11\n\tmore_dags\x18\x64 \x03(\t\x12H\n\x0emore_locations\x18\x65 \x03(\x0b\x32\x30.ray_sched.wire.SchedulerStatus.FunctionLocation\x12\'\n\x06sender\x18\xa0\x01 \x01(\x0b\x32\x16.ray_sched.wire.Sender\x1a\x39\n\x10\x46unctionLocation\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\n\n\x02ip\x18\x02 \x01(\t\x12\x0b\n\x03tid\x18\x03 \x01(\r\"\xa6\x01\n\x06Sender\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12(\n\x05store\x18\x03 \x01(\x0b\x32\x19.ray_sched.wire.StoreName\x12\x17\n\x0f\x63\x61talog_version\x18\x04 \x01(\r\x12\x11\n\tis_joined\x18\x05 \x01(\x08\x12\x16\n\x0ejoins_receiver\x18\x06 \x01(\x08\x12\x0f\n\x07members\x18\x07 \x03(\t\".\n\tStoreName\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x10\n\x08identity\x18\x02 \x01(\t\"@\n\tDagRecord\x12\x12\n\ngeneration\x18\x01 \x01(\r\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x10\n\x08replicas\x18\x03 \x01(\r\"\x8e\x01\n\x0e\x46unctionRecord\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x12\n\nbatch_size\x18\x03 \x01(\r\x12\x14\n\x0c\x62\x61tch_wait_s\x18\x04 \x01(\x01\x12\x10\n\x08replicas\x18\x05 \x01(\r\x12\x13\n\x0b\x64\x65ployed_at\x18\x06 \x01(\t\x12\r\n\x05owner\x18\x07 \x01(\t\"\xc2\x02\n\x12\x45xecutorStatistics\x12H\n\tfunctions\x18\x01 \x03(\x0b\x32\x35.ray_sched.wire.ExecutorStatistics.FunctionStatistics\x12>\n\x04\x64\x61gs\x18\x02 \x03(\x0b\x32\x30.ray_sched.wire.ExecutorStatistics.DagStatistics\x1aG\n\x12\x46unctionStatistics\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\ncall_count\x18\x02 \x01(\r\x12\x0f\n\x07runtime\x18\x03 \x03(\x01\x1aY\n\rDagStatistics\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08runtimes\x18\x02 \x03(\x01\x12\x14\n\x0cinterarrival\x18\x03 \x03(\x01\x12\x12\n\ncall_count\x18\x04 \x01(\r\"d\n\x0bPinFunction\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x18\n\x10response_address\x18\x02 \x01(\t\x12\x10\n\x08\x62\x61tching\x18\x03 \x01(\x08\x12\x0f\n\x07request\x18\x64 \x01(\tJ\x04\x08\x65\x10\x66J\x04\x08\x66\x10g* \n\x0c\x45xecutorType\x12\x07\n\x03\x43PU\x10\x00\x12\x07\n\x03GPU\x10\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dray_sched/wire/internal.proto\x12\x0eray_sched.wire\x1a\x1aray_sched/wire/calls.proto\"\xd5\x08\n\x0cThreadStatus\x12\n\n\x02ip\x18\x01 \x01(\t\x12\x0b\n\x03tid\x18\x02 \x01(\r\x12\x11\n\tfunctions\x18\x03 \x03(\t\x12\x13\n\x0butilization\x18\x04 \x01(\x01\x12\x0f\n\x07running\x18\x05 \x01(\x08\x12*\n\x04type\x18\x06 \x01(\x0e\x32\x1c.ray_sched.wire.ExecutorType\x12\x0f\n\x07process\x18\x64 \x01(\x06\x12\x0c\n\x04kind\x18m \x01(\t\x12\x13\n\x0bserves_ours\x18r \x01(\x08\x12\x0f\n\x07session\x18s \x01(\x06\x12\x0b\n\x03pid\x18t \x01(\r\x12\x15\n\x0cstate_number\x18\x92\x01 \x01(\x06\x12\x0c\n\x04open\x18h \x01(\r\x12\x13\n\x0bleast_depth\x18i \x01(\r\x12\x12\n\ttakes_any\x18\xa0\x01 \x01(\x08\x12\x0f\n\x07is_late\x18u \x01(\x08\x12*\n\trun_times\x18j \x03(\x0b\x32\x17.ray_sched.wire.RunTime\x12\x0c\n\x04\x62usy\x18k \x01(\x01\x12\x10\n\x08last_run\x18v \x01(\x04\x12\x17\n\x0flast_run_age_us\x18w \x01(\r\x12\'\n\x07reports\x18x \x03(\x0b\x32\x16.ray_sched.wire.Report\x12\x15\n\roldest_report\x18y \x01(\x04\x12\x15\n\rwants_receipt\x18z \x01(\x08\x12\x0f\n\x06origin\x18\x8c\x01 \x01(\t\x12\x15\n\x0cis_departing\x18\x8d\x01 \x01(\x08\x12\x0e\n\x05\x62lobs\x18\x8e\x01 \x03(\t\x12\'\n\x04kept\x18\x8f\x01 \x03(\x0b\x32\x18.ray_sched.wire.KeptBlob\x12\x1f\n\x16reads_stored_arguments\x18\x91\x01 \x01(\x08\x12\x12\n\tis_ending\x18\x90\x01 \x01(\x08\x12\x16\n\rstopping_runs\x18\x94\x01 \x03(\x04\x12?\n\tstateless\x18\x93\x01 \x03(\x0b\x32+.ray_sched.wire.ThreadStatus.StatelessEntry\x12)\n\x05store\x18\xa1\x01 \x01(\x0b\x32\x19.ray_sched.wire.StoreName\x12\x15\n\x0c\x66oreign_runs\x18\xa2\x01 \x01(\r\x12\x12\n\toccupancy\x18\xa3\x01 \x01(\r\x12\x11\n\x08is_extra\x18\xa4\x01 \x01(\x08\x12\x39\n\x06labels\x18\xa5\x01 \x03(\x0b\x32(.ray_sched.wire.ThreadStatus.LabelsEntry\x12\x15\n\x0cmemory_bytes\x18\xa7\x01 \x01(\x04\x12\x31\n\x0c\x63\x61\x63he_events\x18\xa6\x01 \x03(\x0b\x32\x1a.ray_sched.wire.CacheEvent\x1a\x30\n\x0eStatelessEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01J\x04\x08\x65\x10hJ\x04\x08l\x10mJ\x04\x08n\x10rJ\x04\x08{\x10|J\x04\x08|\x10}\"P\n\nCacheEvent\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x11\n\tis_cached\x18\x02 \x01(\x08\x12\x15\n\x08\x66\x65tch_us\x18\x03 \x01(\rH\x00\x88\x01\x01\x42\x0b\n\t_fetch_us\"I\n\x07RunTime\x12\x10\n\x08\x66unction\x18\x01 \x01(\t\x12\x14\n\x0cmicroseconds\x18\x02 \x01(\r\x12\x10\n\x08is_first\x18\x03 \x01(\x08J\x04\x08\x04\x10\x05\"\xae\x02\n\x0fSchedulerStatus\x12\x0c\n\x04\x64\x61gs\x18\x01 \x03(\t\x12L\n\x12\x66unction_locations\x18\x02 \x03(\x0b\x32\x30.ray_sched.wire.SchedulerStatus.FunctionLocation\x12\x11\n\tmore_dags\x18\x64 \x03(\t\x12H\n\x0emore_locations\x18\x65 \x03(\x0b\x32\x30.ray_sched.wire.SchedulerStatus.FunctionLocation\x12\'\n\x06sender\x18\xa0\x01 \x01(\x0b\x32\x16.ray_sched.wire.Sender\x1a\x39\n\x10\x46unctionLocation\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\n\n\x02ip\x18\x02 \x01(\t\x12\x0b\n\x03tid\x18\x03 \x01(\r\"\xa6\x01\n\x06Sender\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12(\n\x05store\x18\x03 \x01(\x0b\x32\x19.ray_sched.wire.StoreName\x12\x17\n\x0f\x63\x61talog_version\x18\x04 \x01(\r\x12\x11\n\tis_joined\x18\x05 \x01(\x08\x12\x16\n\x0ejoins_receiver\x18\x06 \x01(\x08\x12\x0f\n\x07members\x18\x07 \x03(\t\".\n\tStoreName\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x10\n\x08identity\x18\x02 \x01(\t\"@\n\tDagRecord\x12\x12\n\ngeneration\x18\x01 \x01(\r\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x10\n\x08replicas\x18\x03 \x01(\r\"\x8e\x01\n\x0e\x46unctionRecord\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x12\n\nbatch_size\x18\x03 \x01(\r\x12\x14\n\x0c\x62\x61tch_wait_s\x18\x04 \x01(\x01\x12\x10\n\x08replicas\x18\x05 \x01(\r\x12\x13\n\x0b\x64\x65ployed_at\x18\x06 \x01(\t\x12\r\n\x05owner\x18\x07 \x01(\t\"\xc2\x02\n\x12\x45xecutorStatistics\x12H\n\tfunctions\x18\x01 \x03(\x0b\x32\x35.ray_sched.wire.ExecutorStatistics.FunctionStatistics\x12>\n\x04\x64\x61gs\x18\x02 \x03(\x0b\x32\x30.ray_sched.wire.ExecutorStatistics.DagStatistics\x1aG\n\x12\x46unctionStatistics\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\ncall_count\x18\x02 \x01(\r\x12\x0f\n\x07runtime\x18\x03 \x03(\x01\x1aY\n\rDagStatistics\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08runtimes\x18\x02 \x03(\x01\x12\x14\n\x0cinterarrival\x18\x03 \x03(\x01\x12\x12\n\ncall_count\x18\x04 \x01(\r\"d\n\x0bPinFunction\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x18\n\x10response_address\x18\x02 \x01(\t\x12\x10\n\x08\x62\x61tching\x18\x03 \x01(\x08\x12\x0f\n\x07request\x18\x64 \x01(\tJ\x04\x08\x65\x10\x66J\x04\x08\x66\x10g* \n\x0c\x45xecutorType\x12\x07\n\x03\x43PU\x10\x00\x12\x07\n\x03GPU\x10\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -26,36 +26,36 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_THREADSTATUS_STATELESSENTRY']._serialized_options = b'8\001'
   _globals['_THREADSTATUS_LABELSENTRY']._options = None
   _globals['_THREADSTATUS_LABELSENTRY']._serialized_options = b'8\001'
-  _globals['_EXECUTORTYPE']._serialized_start=2483
-  _globals['_EXECUTORTYPE']._serialized_end=2515
+  _globals['_EXECUTORTYPE']._serialized_start=2506
+  _globals['_EXECUTORTYPE']._serialized_end=2538
   _globals['_THREADSTATUS']._serialized_start=78
-  _globals['_THREADSTATUS']._serialized_end=1164
-  _globals['_THREADSTATUS_STATELESSENTRY']._serialized_start=1039
-  _globals['_THREADSTATUS_STATELESSENTRY']._serialized_end=1087
-  _globals['_THREADSTATUS_LABELSENTRY']._serialized_start=1089
-  _globals['_THREADSTATUS_LABELSENTRY']._serialized_end=1134
-  _globals['_CACHEEVENT']._serialized_start=1166
-  _globals['_CACHEEVENT']._serialized_end=1246
-  _globals['_RUNTIME']._serialized_start=1248
-  _globals['_RUNTIME']._serialized_end=1321
-  _globals['_SCHEDULERSTATUS']._serialized_start=1324
-  _globals['_SCHEDULERSTATUS']._serialized_end=1626
-  _globals['_SCHEDULERSTATUS_FUNCTIONLOCATION']._serialized_start=1569
-  _globals['_SCHEDULERSTATUS_FUNCTIONLOCATION']._serialized_end=1626
-  _globals['_SENDER']._serialized_start=1629
-  _globals['_SENDER']._serialized_end=1795
-  _globals['_STORENAME']._serialized_start=1797
-  _globals['_STORENAME']._serialized_end=1843
-  _globals['_DAGRECORD']._serialized_start=1845
-  _globals['_DAGRECORD']._serialized_end=1909
-  _globals['_FUNCTIONRECORD']._serialized_start=1912
-  _globals['_FUNCTIONRECORD']._serialized_end=2054
-  _globals['_EXECUTORSTATISTICS']._serialized_start=2057
-  _globals['_EXECUTORSTATISTICS']._serialized_end=2379
-  _globals['_EXECUTORSTATISTICS_FUNCTIONSTATISTICS']._serialized_start=2217
-  _globals['_EXECUTORSTATISTICS_FUNCTIONSTATISTICS']._serialized_end=2288
-  _globals['_EXECUTORSTATISTICS_DAGSTATISTICS']._serialized_start=2290
-  _globals['_EXECUTORSTATISTICS_DAGSTATISTICS']._serialized_end=2379
-  _globals['_PINFUNCTION']._serialized_start=2381
-  _globals['_PINFUNCTION']._serialized_end=2481
+  _globals['_THREADSTATUS']._serialized_end=1187
+  _globals['_THREADSTATUS_STATELESSENTRY']._serialized_start=1062
+  _globals['_THREADSTATUS_STATELESSENTRY']._serialized_end=1110
+  _globals['_THREADSTATUS_LABELSENTRY']._serialized_start=1112
+  _globals['_THREADSTATUS_LABELSENTRY']._serialized_end=1157
+  _globals['_CACHEEVENT']._serialized_start=1189
+  _globals['_CACHEEVENT']._serialized_end=1269
+  _globals['_RUNTIME']._serialized_start=1271
+  _globals['_RUNTIME']._serialized_end=1344
+  _globals['_SCHEDULERSTATUS']._serialized_start=1347
+  _globals['_SCHEDULERSTATUS']._serialized_end=1649
+  _globals['_SCHEDULERSTATUS_FUNCTIONLOCATION']._serialized_start=1592
+  _globals['_SCHEDULERSTATUS_FUNCTIONLOCATION']._serialized_end=1649
+  _globals['_SENDER']._serialized_start=1652
+  _globals['_SENDER']._serialized_end=1818
+  _globals['_STORENAME']._serialized_start=1820
+  _globals['_STORENAME']._serialized_end=1866
+  _globals['_DAGRECORD']._serialized_start=1868
+  _globals['_DAGRECORD']._serialized_end=1932
+  _globals['_FUNCTIONRECORD']._serialized_start=1935
+  _globals['_FUNCTIONRECORD']._serialized_end=2077
+  _globals['_EXECUTORSTATISTICS']._serialized_start=2080
+  _globals['_EXECUTORSTATISTICS']._serialized_end=2402
+  _globals['_EXECUTORSTATISTICS_FUNCTIONSTATISTICS']._serialized_start=2240
+  _globals['_EXECUTORSTATISTICS_FUNCTIONSTATISTICS']._serialized_end=2311
+  _globals['_EXECUTORSTATISTICS_DAGSTATISTICS']._serialized_start=2313
+  _globals['_EXECUTORSTATISTICS_DAGSTATISTICS']._serialized_end=2402
+  _globals['_PINFUNCTION']._serialized_start=2404
+  _globals['_PINFUNCTION']._serialized_end=2504
 # @@protoc_insertion_point(module_scope)

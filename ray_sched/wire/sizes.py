@@ -21,5 +21,6 @@ MAX_VALUE_BYTES: Final = 1 << 29
 """The largest message with a result or a stored value. ZeroMQ disconnects a peer that sends more."""
 MAX_HTTP_HEAD_BYTES: Final = 1 << 18
 """The head of an HTTP request. Browsers send all cookies of a host, so h11's 16 KiB is too little."""
+MAX_CALL_CPUS: Final = 100_000
 MAX_CALL_THREADS: Final = 1000
 """The maximum of the option `threads`."""

@@ -4,7 +4,7 @@ A seed chooses a small group, calls with any options, and faults. When the fault
 end, and nothing of them may remain. `require` names each rule where it is checked. Half of the seeds also
 have calls with inputs, and large results; three in eight have limits and locks. Half have some of the
 `Features`: `kvs.path`, delays, steps of the clock, nested calls, batches, many streams, a fold, maps,
-functions that wait for calls from outside, and linked files. Pauses are a further feature.
+functions that wait for calls from outside, and linked files. Pauses and sizes are further features.
 
     python -m tests.faults.simulated FIRST_SEED SEEDS
 """
@@ -47,6 +47,7 @@ from tests.faults.simulated_maps import send_block
 from tests.faults.simulated_pauses import PauseOperator
 from tests.faults.simulated_pipelines import FOLD_PARTS, LATE_CALL_S, SMALL_BACKLOG, STAND_INS, Pipelines
 from tests.faults.simulated_programs import OVERWRITTEN, CloudburstProgram, Program, check_answer
+from tests.faults.simulated_sizes import with_size
 from tests.faults.simulated_world import BATCHED, DAGS, Features, Work, World, require
 
 CALLS: Final = 8
@@ -92,6 +93,8 @@ class Simulation:
         self.ingress = SimulatedIngress(world, config.replace(**DURABLE) if features.is_durable else config)
         has_pipelines = seed % 4 < 2
         machines = rng.choice(MACHINES) if has_pipelines else range(rng.randint(1, 3))
+        if features.has_sizes:
+            machines = [0, 0, *machines]
         self.executors = [Executor(world, number, rng.random() < 0.5) for number in machines]
         world.has_cloudburst = rng.random() < (0.1 if has_pipelines else 0.25) and not any(features)
         self.cloudburst_executors = [CloudburstExecutor(world, 9)] if world.has_cloudburst else []
@@ -225,6 +228,7 @@ class Simulation:
         options = Options(retries=rng.choice([0, 0, 1, 2]), time_limit_s=rng.choice([None, None, 5.0]))
         if self.world.limits and rng.random() < 0.3:
             options = dataclasses.replace(options, **self.world.limits.options())
+        options = with_size(self.world, options)
         large_share = rng.choice([0.1, 0.5, 1.0]) if self.pipelines else 0.0
         works = [
             self.world.new_work(
@@ -300,6 +304,8 @@ class Simulation:
             )
         if options.delay_s:
             options = dataclasses.replace(options, detached=True)
+        if not is_cloudburst:
+            options = with_size(self.world, options)
         is_plain = not (options.key or options.detached)
         result_key = f"result of {token}" if not options.key and rng.random() < 0.2 else ""
         is_stream = (
@@ -348,7 +354,7 @@ class Simulation:
                 world.at(at, executor.die)
             case 6:
                 world.at(at, lambda: executor.die(keeps_file=False))
-            case 7 if executor is not self.executors[0]:
+            case 7 if executor not in self.executors[: 1 + self.features.has_sizes]:
                 world.at(at, executor.vanish)
                 if rng.random() < 0.7:
                     world.at(

@@ -22,11 +22,21 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire.message_types import BLOB_ORDERS, CANCELLATION, RECALL, RUN
-from tests.faults import simulated_arguments
+from tests.faults import simulated_arguments, simulated_sizes
 from tests.faults.simulated_machines import Machine
 from tests.faults.simulated_nested import NestedCalls
 from tests.faults.simulated_programs import ITEMS
-from tests.faults.simulated_world import BATCH_SIZE, BATCHED, PINNED, Process, Work, World, require, result_of
+from tests.faults.simulated_world import (
+    BATCH_SIZE,
+    BATCHED,
+    NODE_MEMORY,
+    PINNED,
+    Process,
+    Work,
+    World,
+    require,
+    result_of,
+)
 
 PERIOD_S: Final = 1.0
 """Of statuses, and of the checks for cancelled and late runs."""
@@ -186,7 +196,7 @@ class Executor(_AnyExecutor):
         status = internal.ThreadStatus(
             ip=ip, tid=tid, running=running and not self.has_left, process=self._process, pid=self.pid,
             origin=self.origin, is_departing=self.is_departing, is_ending=self._is_ending,
-            reads_stored_arguments=True, **of_blobs,
+            reads_stored_arguments=True, memory_bytes=NODE_MEMORY, **of_blobs,
         )  # fmt: skip
         self._load.fill_state(status)
         if not of_blobs and self.pid % 3:  # some processes do without the number, as those of 0.3 do
@@ -344,6 +354,8 @@ class Executor(_AnyExecutor):
             self.world.jobs.on_begun(request, work)
         if self.world.pauses:
             self.world.pauses.on_begun(request, work)
+        if self.world.features.has_sizes:
+            simulated_sizes.on_begun(self.world, self.machine, request, work)
         if self.world.limits:
             self.world.limits.on_begun(request)
         if request.header.has_limit and not request.position:

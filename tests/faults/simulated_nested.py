@@ -7,6 +7,7 @@ from collections.abc import Callable
 from ray_sched.client.options import Options
 from ray_sched.core.runs.requests import RunRequest
 from tests.faults.simulated_programs import Future, Program
+from tests.faults.simulated_sizes import with_size
 from tests.faults.simulated_world import BATCHED, Work, World
 
 
@@ -68,7 +69,7 @@ class NestedCalls:
             rules.pop("lock", None)
         options = Options(retries=rng.randint(0, 1), detached=rng.random() < 0.2, **rules)
         return world.new_work(
-            name, options, rng.choice([0.0001, 0.02, 0.2]), parent=parent,
+            name, with_size(world, options), rng.choice([0.0001, 0.02, 0.2]), parent=parent,
             levels=parent.levels - 1 if name == "f" else 0,
             bad_function="f", failures=rng.choice([0, 0, 0, 1]), failure="KeyError",
         )  # fmt: skip

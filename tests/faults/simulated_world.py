@@ -25,6 +25,7 @@ DELAY_S: Final = 0.002
 """Mean time that a message takes."""
 LATE_S: Final = 1.5
 """How late a message may be. Later messages on the same connection wait behind it."""
+NODE_MEMORY: Final = 10
 RECONNECT_S: Final = 0.25
 INVALID: Final = b"invalid"
 
@@ -84,6 +85,8 @@ class Features(NamedTuple):
     """An operator pauses a name, and resumes it later."""
     has_erratic_policy: bool = False
     """The policy answers at random, and raises errors."""
+    has_sizes: bool = False
+    """Calls state CPUs and memory. The first machine has three executors, and two of them stay."""
 
     @classmethod
     def of(cls, seed: int) -> Features:

@@ -146,6 +146,13 @@ def test_the_guarantees_hold_with_a_policy_that_answers_at_random() -> None:
         simulate(seed, features=Features.of(seed)._replace(has_erratic_policy=True))
 
 
+def test_the_guarantees_hold_with_sizes() -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(SEED, SEED + SEEDS // 3):
+        seen += simulate(seed, features=Features.of(seed)._replace(has_sizes=True)).world.seen
+    assert SEEDS < USUAL_SEEDS or seen["calls with sizes fill a node"]
+
+
 def test_the_guarantees_hold_with_linked_files() -> None:
     seen: Counter[str] = Counter()
     for seed in range(SEED, SEED + SEEDS // 4):
@@ -193,6 +200,14 @@ BUGS = {
         "True",
         "lost its files",
         Features(has_links=True),
+    ),
+    "a restart forgets sizes": Bug(
+        Recovery,
+        "_executors",
+        "self._dispatcher.restore()",
+        "pass",
+        "overcommitted",
+        Features(has_sizes=True),
     ),
     "a restart forgets keys": Bug(
         Recovery, "_indexes", "if call.header.key and", "if False and", "runs more often|gets its answer"

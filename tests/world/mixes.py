@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ray_sched.core.calls.call import Call
@@ -13,6 +13,7 @@ from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.ingress.call_reports import _why_in_state
 from tests.world.messages import DIAMOND
+from tests.world.node import MEMORY_BYTES
 from tests.world.working import WorkingGroup
 
 KINDS = ("cpu",) * 4 + ("gpu",) * 2
@@ -30,6 +31,7 @@ class Plan(NamedTuple):
     seconds: float
     priority: int
     seed: int
+    size: Mapping[str, int] = {}
 
     @property
     def kind(self) -> str:
@@ -43,6 +45,18 @@ def draw(seed: int) -> list[Plan]:
         Plan(name, rng.choice(SHAPES), 0.1 * 20 ** rng.random(), rng.choice(priorities), rng.getrandbits(32))
         for name in "pqrs"[: rng.randint(2, 4)]
     ]
+
+
+def with_sizes(plans: Sequence[Plan]) -> list[Plan]:
+    """Give most programs a size, unless their calls overlap. No memory is worth more than the CPUs."""
+    sized = []
+    for plan in plans:
+        rng = random.Random(plan.seed)
+        cpus = rng.choice([1, 2, KINDS.count(plan.kind)])
+        size = {"num_cpus": cpus, "memory": rng.choice([0, MEMORY_BYTES // len(KINDS) * cpus])}
+        has_size = plan.shape not in ("threads", "tasks") and rng.random() < 0.7
+        sized.append(plan._replace(size=size) if has_size else plan)
+    return sized
 
 
 def due_shares(plans: Sequence[Plan]) -> dict[str, float]:
@@ -84,7 +98,7 @@ class Program:
             self._submit()
 
     def _start(self, name: str = "", items: int = 0, **fields: Any) -> str:
-        fields = {"then": self._again, "priority": self._plan.priority, **fields}
+        fields = {"then": self._again, "priority": self._plan.priority, **self._plan.size, **fields}
         return self._group.start(self._name, name or self._name, items, **fields)
 
     def plain(self) -> None:

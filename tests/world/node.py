@@ -16,6 +16,7 @@ from ray_sched.wire.internal_pb2 import CPU, GPU, ThreadStatus
 from ray_sched.wire.message_types import BLOB_ORDERS, CANCELLATION, RECALL, RUN
 from tests.world.messages import arguments, value
 
+MEMORY_BYTES = 16 * 10**9
 _sessions = itertools.count(1)
 
 
@@ -60,6 +61,7 @@ class Node:
                 kind="" if self.status.kind in kinds.BUILT_IN else self.status.kind,
                 type=GPU if self.status.kind == kinds.GPU else CPU,
                 pid=self.pid,
+                memory_bytes=MEMORY_BYTES,
                 origin=f"{ip}:{tid}",
                 is_departing=self.is_departing,
                 **{"open": len(self.open), **load},

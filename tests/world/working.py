@@ -23,6 +23,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.internal_pb2 import ThreadStatus
 from tests.world.group import Group
 from tests.world.messages import arguments, header
+from tests.world.node import MEMORY_BYTES
 
 HEARTBEAT_S = 0.5
 BEFORE_WAIT_S = 0.001
@@ -41,6 +42,7 @@ class Function:
     inner: str = ""
     """After its `seconds`, it maps this function over `items`, and waits."""
     items: int = 1
+    inner_size: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(eq=False)
@@ -77,10 +79,18 @@ class Worker:
         self.load.require_depth(self, is_full * (NO_CALLS - 1 if has_threads else 1))
 
 
-class WorkingGroup(Group):
-    """Programs are named by one letter. `kinds` has the kind of each executor."""
+def _held_by(tasks: Sequence[Task]) -> tuple[float, int]:
+    """Return the executors and the memory that the tasks of one executor state."""
+    stated = [task.runs[0].header.options for task in tasks]
+    return max([1, *(each.num_cpus for each in stated)]), sum(each.memory for each in stated)
 
-    def __init__(self, kinds: Sequence[str] = ("cpu",) * 4, *dags: cb.Dag, **settings: Any) -> None:
+
+class WorkingGroup(Group):
+    """Programs are named by one letter. `kinds` has the kind of each executor, and a node has `per_node`."""
+
+    def __init__(
+        self, kinds: Sequence[str] = ("cpu",) * 4, *dags: cb.Dag, per_node: int = 100, **settings: Any
+    ) -> None:
         self.workers: dict[int, Worker] = {}
         super().__init__(0, *dags, **settings)
         self.functions: dict[str, Function] = {}
@@ -93,7 +103,7 @@ class WorkingGroup(Group):
         self._then: dict[str, Callable[[], None]] = {}
         self._changed: dict[Worker, None] = {}
         for tid, kind in enumerate(kinds):
-            self.add_worker(tid, kind)
+            self.add_worker(tid, kind, f"10.0.0.{1 + tid // per_node}")
         self.after(HEARTBEAT_S, self._heartbeat)
 
     # --- programs ---
@@ -167,9 +177,9 @@ class WorkingGroup(Group):
 
     # --- executors ---
 
-    def add_worker(self, tid: int, kind: str) -> None:
+    def add_worker(self, tid: int, kind: str, ip: str = "10.0.0.1") -> None:
         self.workers[tid] = Worker(tid, counted_at=self.now)
-        self.join(tid, kind=kind)
+        self.join(tid, kind=kind, ip=ip)
 
     def send_typed(self, address: Address, body: bytes, message_type: bytes) -> None:
         worker = self.workers.get(address[1])
@@ -193,9 +203,22 @@ class WorkingGroup(Group):
 
     def _count_time(self, worker: Worker) -> None:
         programs = {run.id[0] for task in worker.tasks for run in task.runs}
+        width, memory = _held_by(worker.tasks)
+        weight = max(width, len(self._neighbours(worker, of_kind=True)) * memory / MEMORY_BYTES)
         for program in programs:
-            self.used_s[program] += (self.now - worker.counted_at) / len(programs)
+            self.used_s[program] += weight * (self.now - worker.counted_at) / len(programs)
         worker.counted_at = self.now
+
+    def _neighbours(self, worker: Worker, *, of_kind: bool) -> list[Worker]:
+        own = self.nodes[worker.tid].status
+        there = [tid for tid, node in self.nodes.items() if node.status.ip == own.ip]
+        return [self.workers[tid] for tid in there if not of_kind or self.nodes[tid].status.kind == own.kind]
+
+    def _check_node(self, worker: Worker) -> None:
+        """Fail if the functions that work on a node state more than it has."""
+        of_kind, every = (self._neighbours(worker, of_kind=each) for each in (True, False))
+        assert sum(_held_by([each.working])[0] for each in of_kind if each.working) <= len(of_kind)
+        assert sum(_held_by([each.working])[1] for each in every if each.working) <= MEMORY_BYTES
 
     def _start_next(self, worker: Worker) -> None:
         self._count_time(worker)
@@ -211,6 +234,7 @@ class WorkingGroup(Group):
                 worker.update_depth()
             else:
                 worker.working = task
+                self._check_node(worker)
                 late_s = worker.load.late_after_s(first.function, len(runs))
                 self.after(late_s, partial(self._on_late, worker, task))
             follows = self._call_inner if task.function.inner else self._end
@@ -228,11 +252,13 @@ class WorkingGroup(Group):
                 self.after(2 * BEFORE_WAIT_S, partial(self._end, worker, task))
 
         function, (run, *_) = task.function, task.runs
-        outer = pb.OuterCall(ip="10.0.0.1", tid=worker.tid, priority=run.header.priority)
+        outer = pb.OuterCall(
+            ip=self.nodes[worker.tid].status.ip, tid=worker.tid, priority=run.header.priority
+        )
         task.missing = function.items
         self.start(
             run.id[0], function.inner, function.items, then=on_item, depth=run.header.depth + 1, outer=outer,
-            reply_to=f"tcp://10.0.0.1:{worker.tid}",
+            reply_to=f"tcp://10.0.0.1:{worker.tid}", **function.inner_size,
         )  # fmt: skip
         self.after(BEFORE_WAIT_S, partial(self._begin_wait, worker, task))
 

@@ -105,6 +105,14 @@ export interface Live {
   /** Only a group of several members has more than one. */
   members?: { address: string; is_primary: boolean; is_live: boolean; silent_s: number }[];
   results: { machine: string; results: number; bytes: number }[];
+  nodes?: {
+    node: string;
+    cpus: number;
+    cpus_in_use: number;
+    memory: number;
+    memory_in_use: number;
+    reserved_for: string;
+  }[];
   outliers?: { scope: string; name: string; function: string; reason: string }[];
   caches?: { machine: string; cache_hits: number; cache_misses: number; fetched_bytes: number }[];
   rates: Rates;

@@ -66,6 +66,16 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
         </ul>
       </section>
       <Figures
+        title="Nodes"
+        head={["Node", "CPUs held", "GB held", "Reserved for"]}
+        rows={(live.nodes ?? []).map((each) => [
+          each.node,
+          `${each.cpus_in_use} of ${each.cpus}`,
+          `${(each.memory_in_use / 1e9).toFixed(1)} of ${(each.memory / 1e9).toFixed(1)}`,
+          each.reserved_for || "–",
+        ])}
+      />
+      <Figures
         title="Outliers"
         head={["Executor or node", "Function", "Reason"]}
         rows={(live.outliers ?? []).map((each) => [`${each.scope} ${each.name}`, each.function, each.reason])}

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime, timezone
 from typing import Any, Final, NamedTuple
 
+from ray_sched.config.sizes import bytes_in
 from ray_sched.wire import calls_pb2 as pb
 
 MAX_HTTP_NAME: Final = 255
@@ -91,6 +92,22 @@ class Name(Values):
 
     def allows(self, value: Any) -> bool:
         return isinstance(value, str) and value != ""
+
+    def schema(self) -> dict[str, Any]:
+        return {"type": "string", "minLength": 1, "maxLength": MAX_HTTP_NAME}
+
+
+class Bytes(Values):
+    expected = 'a number of bytes above 0, or a size such as "500MB" or "16GiB"'
+
+    def allows(self, value: Any) -> bool:
+        try:
+            return isinstance(value, (int, float, str)) and 0 < bytes_in(value) < 2**63
+        except ValueError:
+            return False
+
+    def normal(self, value: Any) -> Any:
+        return bytes_in(value)
 
     def schema(self) -> dict[str, Any]:
         return {"type": "string", "minLength": 1, "maxLength": MAX_HTTP_NAME}

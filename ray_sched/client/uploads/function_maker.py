@@ -18,6 +18,7 @@ from ray_sched.client.uploads.registration import Registration, qualified_name
 from ray_sched.code.around import Around, with_around
 from ray_sched.code.function_code import is_async
 from ray_sched.code.served import Served, with_settings
+from ray_sched.core.calls.option_rules import SIZE_OF_ASYNC
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.wire.codec import check_name
@@ -259,7 +260,9 @@ def check_keywords(keywords: Mapping[str, Any]) -> None:
 
 
 def check_threads(function: Any, options: Options) -> None:
-    """Raise InvalidArgumentError if a decorator's `threads` would have no effect."""
+    """Raise InvalidArgumentError if a decorator's `threads` or size does not suit its function."""
+    if options.size and is_async(function):
+        raise InvalidArgumentError(SIZE_OF_ASYNC)
     if options.threads is None:
         return
     if is_async(function):

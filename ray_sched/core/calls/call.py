@@ -6,8 +6,9 @@ executor. A *row* is the SQLite record of a job, which the *ledger* writes (`cor
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property, lru_cache
@@ -33,6 +34,8 @@ from ray_sched.wire.answer_forms import is_blob
 from ray_sched.wire.codec import parse
 
 MAX_CACHED_BYTES: Final = 10_000
+EXACT_UP_TO: Final = 16
+NO_SIZES: Final = "supports neither num_cpus nor memory"
 KEPT_PRINTS: Final = 50
 """How many of the last printed lines of a failed job are kept."""
 
@@ -138,6 +141,13 @@ class Target(NamedTuple):
     """The generation of the DAG, or of a step's DAG."""
 
 
+class Size(NamedTuple):
+    """What a call holds of its node: see `core/scheduling/sizes.py`. A value that is not stated is 0."""
+
+    cpus: float
+    memory: int
+
+
 class Header:
     """A parsed `CallHeader`.
 
@@ -155,6 +165,9 @@ class Header:
         is_stoppable = options.time_limit_ms  # by ending its process, which its caller should not share
         self.made_on = (fields.outer.ip, fields.outer.tid) if fields.outer.ip and not is_stoppable else None
         """The executor of the function that has made the calls, if they should run there."""
+        self.size = Size(options.num_cpus, options.memory) if options.num_cpus or options.memory else None
+        self.line: Hashable = self.name if self.size is None else (self.name, *map(_magnitude, self.size))
+        """A program's calls with equal values keep their order. Those of other sizes may fill the gaps."""
         self.retries, self.max_waiting = options.retries, options.max_waiting
         self.caller, self.reply_to = fields.caller, fields.reply_to
         self.result_key, self.has_locations = fields.result_key, bool(fields.locations)
@@ -248,7 +261,14 @@ class Header:
         return self.to._replace(call_id=call_id, key=self.key_of(call_id))
 
 
+def _magnitude(amount: float) -> float:
+    """Return small amounts as they are, and others so that those within a factor of two may be equal."""
+    return amount if amount <= EXACT_UP_TO else 2.0 ** math.frexp(amount)[1]
+
+
 def _promise_of(header: Header) -> str:
+    if header.size is not None:
+        return NO_SIZES
     if header.options.time_limit_ms:
         return "cannot enforce time limits"
     if header.is_ruled:

@@ -9,6 +9,10 @@ from __future__ import annotations
 from typing import Final, Protocol
 
 MAX_DELAY_S: Final = 100 * 365 * 86_400
+SIZE_OF_ASYNC: Final = (
+    "async calls share their executor, so they take neither num_cpus nor memory: use `limit`, or call "
+    "asyncio.run in a synchronous function"
+)
 
 
 class HasOptions(Protocol):

@@ -18,7 +18,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from ray_sched.core.calls.call import Call, CallerId, count_of
+from ray_sched.core.calls.call import Call, CallerId, Size, count_of
 from ray_sched.core.calls.programs import CountsByProgram
 from ray_sched.core.calls.shares import Account, FairOrder, Shares
 from ray_sched.core.executors.executor import Executor
@@ -30,8 +30,8 @@ MAX_SEARCHED: Final = 16
 """`heads` looks at this many of the highest priorities and at the default one, and at this many functions of
 each program."""
 
-LineKey = tuple[int, int, CallerId, str]
-"""The depth, the priority, the program and the name of the calls that wait in one line."""
+LineKey = tuple[int, int, CallerId, Hashable]
+"""The depth, the priority, the program and the `Header.line` of the calls that wait in one line."""
 IsAlike = Callable[[Call], bool] | None
 
 
@@ -237,7 +237,7 @@ class CallQueue:
             self._order = None
 
 
-line_key: Callable[[Call], LineKey] = attrgetter("header.depth", "header.priority", "turn", "header.name")
+line_key: Callable[[Call], LineKey] = attrgetter("header.depth", "header.priority", "turn", "header.line")
 
 
 def _take_following(line: Line, taken: list[Call], most: int, is_alike: IsAlike) -> None:
@@ -274,6 +274,7 @@ class FunctionKey(NamedTuple):
     consistency: int = 0
     is_for_cloudburst: bool = False
     """True if native executors cannot load the function."""
+    size: Size | None = None
 
 
 class FunctionQueue(CallQueue):

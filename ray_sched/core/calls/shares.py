@@ -171,8 +171,8 @@ class Shares(Node):
         """Return the account that pays for a call."""
         header = call.header
         program = self.child(header.priority).child(call.turn)
-        if (account := program.children.get(header.name)) is None:
-            account = program.children[header.name] = Account(self, header.priority, program)
+        if (account := program.children.get(header.line)) is None:
+            account = program.children[header.line] = Account(self, header.priority, program)
         assert isinstance(account, Account)
         return account
 

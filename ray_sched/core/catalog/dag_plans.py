@@ -20,6 +20,7 @@ from ray_sched.errors import FunctionNotFoundError, InvalidDagError
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
 from ray_sched.wire.codec import delimited, is_too_long
+from ray_sched.wire.sizes import MAX_CALL_CPUS
 
 BEGIN = "BEGIN"
 """The name of the scheduler as the trigger of the functions that begin a DAG."""
@@ -78,6 +79,8 @@ class Plan(NamedTuple):
     sinks: tuple[int, ...]
     dag: cb.Dag
     raw: bytes
+    has_sizes: bool
+    """Whether a function states `num_cpus` or `memory`."""
 
 
 def plan_of(dag: cb.Dag) -> Plan:
@@ -100,7 +103,9 @@ def plan_of(dag: cb.Dag) -> Plan:
     for position, sources in enumerate(preceding):
         for source in sources:
             following[source].append(position)
+    has_sizes = any(function.num_cpus or function.memory for function in dag.functions)
     return Plan(
+        has_sizes=has_sizes,
         chain=tuple(TopologicalSorter(upstream).static_order()),
         preceding=preceding,
         following=tuple(map(tuple, following)),
@@ -121,6 +126,7 @@ def plan_of(dag: cb.Dag) -> Plan:
             )
         ),
         is_chain=is_tree
+        and not has_sizes
         and not has_several_sinks(dag)
         and len({kinds.of_function(function) for function in dag.functions}) == 1
         and all(function.type == cb.REGULAR and not function.batching for function in dag.functions),
@@ -162,6 +168,8 @@ def _problems(dag: cb.Dag, names: list[str], limits: Limits) -> Iterator[str]:
         )
     for kind in (kind for kind in map(kinds.of_function, dag.functions) if kind not in limits.kinds):
         yield f"cannot run: {kinds.unknown(kind, limits.kinds)}"
+    for function in (each for each in dag.functions if not 0 <= each.num_cpus <= MAX_CALL_CPUS):
+        yield f"gives {function.name!r} {function.num_cpus:g} CPUs: the limit is {MAX_CALL_CPUS}"
     if "" in known:
         yield "has a function without a name"
     if BEGIN in known:

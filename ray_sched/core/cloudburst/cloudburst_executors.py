@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.call import NO_SIZES, Call, Header
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.function_settings import NATIVE_FUNCTION, Traits, traits_of
 from ray_sched.core.executors.executor import Executor
@@ -71,7 +71,7 @@ class CloudburstExecutors:
 
     def check_dag(self, header: Header, plan: Plan, now: float) -> None:
         """Raise BadMessageError if a new DAG call needs Cloudburst executors, and would lose a guarantee."""
-        promise = self._promise_of(header, plan.names)
+        promise = NO_SIZES if plan.has_sizes else self._promise_of(header, plan.names)
         if promise and self._has_cloudburst_holder(plan) and not self.runs_on_native(plan, now):
             raise BadMessageError(
                 f"DAG {plan.name!r} is pinned on a Cloudburst executor, which {promise}: create it again "

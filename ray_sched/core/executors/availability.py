@@ -148,7 +148,7 @@ class Availability:
         executor.reported_depth, executor.takes_any = status.least_depth, status.takes_any
         executor.least_depth = status.least_depth or int(executor in self._yielding)
         executor.is_late, executor.utilization = status.is_late, status.busy
-        executor.foreign_runs = status.foreign_runs
+        executor.foreign_runs, executor.memory_bytes = status.foreign_runs, status.memory_bytes
         self._set_occupancy(executor, status.occupancy)
         self.on_runs(executor, status, in_flight, now)
         self._update_capacity(executor)

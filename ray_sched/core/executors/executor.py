@@ -132,6 +132,8 @@ class Executor:
     was_idle: bool = False
     """True if the executor had no other run at `sent_at`."""
     round_trip_us: int = 0
+    memory_bytes: int = 0
+    """What the calls on its node may state together."""
     ahead_at: float = math.inf
     """When to send the next run, so that it arrives just before the present ones end."""
     is_ahead: bool = False

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from ray_sched.config import Config
 from ray_sched.core.bounded_dict import BoundedDict
@@ -29,7 +30,7 @@ from ray_sched.core.executors.availability import Availability
 from ray_sched.core.executors.cached_keys import CachedKeys
 from ray_sched.core.executors.executor import Address, Executor, Status
 from ray_sched.core.executors.executor_pool import ExecutorPool
-from ray_sched.wire.kinds import is_release
+from ray_sched.wire.kinds import is_release, without_nameless
 
 __all__ = ["DEPARTED_KEPT", "ExecutorPool", "ExecutorTable"]
 
@@ -62,6 +63,15 @@ class ToAdd(dict[str, str]):
         return "" if is_release(kind) else "add executors"
 
 
+class Growth(NamedTuple):
+    """How the executors of a kind add up."""
+
+    cpus: float = 1.0
+    """Of each executor."""
+    executors: Mapping[str, int] | None = None
+    """The most that each node can have, by IP address; None if further nodes may come."""
+
+
 class ExecutorTable(Availability):
     """All executors, the functions that they hold, and the store keys that are cached at their addresses."""
 
@@ -74,6 +84,9 @@ class ExecutorTable(Availability):
         self.cached_keys = CachedKeys()
         self.affinities = Affinities()
         self.to_add = ToAdd()
+        self.growth: Mapping[str, Growth] | None = None
+        """By kind; None until the Policy has reported."""
+        self._cpus = {name: kind.num_cpus for name, kind in config.kinds.items()}
         self.lost_at: dict[str, float] = {}
         """When functions have lost their last pin, because the process of a Cloudburst executor has ended."""
         self.retired: frozenset[tuple[Address, str]] = frozenset()
@@ -89,6 +102,14 @@ class ExecutorTable(Availability):
         That is so if executors start by themselves, or if one has reported lately: it usually restarts.
         """
         return not self.to_add[kind] or now - self.reported_at.get(kind, -math.inf) < NO_EXECUTOR_S
+
+    def cpus_of(self, kind: str) -> float:
+        """Return the CPUs of each executor of a kind."""
+        return self._cpus.get(without_nameless(kind)) or (self.growth or {}).get(kind, Growth()).cpus
+
+    def width_of(self, cpus: float, kind: str) -> int:
+        """Return how many executors of a kind have these CPUs together."""
+        return max(1, math.ceil(round(cpus / self.cpus_of(kind), 6)))
 
     # --- statuses ---
 

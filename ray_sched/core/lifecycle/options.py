@@ -15,6 +15,7 @@ from ray_sched.core.calls.call import Header, header_of
 from ray_sched.core.calls.option_rules import MAX_DELAY_S, is_delay
 from ray_sched.errors import InvalidArgumentError
 from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire.sizes import MAX_CALL_CPUS
 
 
 def check_options(options: pb.CallOptions) -> None:
@@ -35,6 +36,10 @@ def check_options(options: pb.CallOptions) -> None:
         )
     if not is_delay(options.key_ttl_s):
         raise InvalidArgumentError(f"key_ttl_s must be between 0 and 100 years, got {options.key_ttl_s:g}")
+    if not 0 <= options.num_cpus <= MAX_CALL_CPUS:
+        raise InvalidArgumentError(
+            f"num_cpus must be between 0 and {MAX_CALL_CPUS}, got {options.num_cpus:g}"
+        )
     if options.HasField("on_failure"):
         check_options(options.on_failure.options)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Final
 
 from ray_sched.config import Config
@@ -348,8 +349,11 @@ class CallOwner(CallData):
         self.mode.note_slow_calls(now)
         self._reports.tick(now)
         self._pass_on(now)
-        self.dispatcher.tick(now)
-        for call, error in self.dispatcher.shortage.take_expired(now):
+        dispatcher = self.dispatcher
+        dispatcher.tick(now)
+        for call, error in chain(
+            dispatcher.shortage.take_expired(now), dispatcher.oversized.take_expired(now)
+        ):
             self.attempts.on_unsendable(call, error, now)
             self._pass_on(now)
         self.delays.drop_outdated()
@@ -365,7 +369,7 @@ class CallOwner(CallData):
 
         No event of calls may happen before the end of this work.
         """
-        return self._passing_on(Recovery(self, self._admission).restore(now), now)
+        return self._passing_on(Recovery(self, self._admission, self.dispatcher).restore(now), now)
 
     def restore_rules(self, starts: Iterable[Start], now: float) -> None:
         """Restore the locks and limits.

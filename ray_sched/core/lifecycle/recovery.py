@@ -21,13 +21,15 @@ from ray_sched.core.calls.states import (
 )
 from ray_sched.core.dag_runs import has_blob_for_next, position_of
 from ray_sched.core.lifecycle.admission import Admission
+from ray_sched.core.scheduling.dispatcher import Dispatcher
 from ray_sched.core.slices import Work, in_slices
 from ray_sched.wire import answer_forms
 from ray_sched.wire.calls_pb2 import Outcome
 
 
 class Recovery:
-    def __init__(self, data: CallData, admission: Admission) -> None:
+    def __init__(self, data: CallData, admission: Admission, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
         self._data = data
         self._table = data.table
         self._admission = admission
@@ -76,6 +78,7 @@ class Recovery:
 
     def _executors(self, calls: list[Call], now: float) -> Work[None]:
         self._data.sessions.restore([call for call in calls if isinstance(call.state, Sent)], now)
+        self._dispatcher.restore()
         self._data.handed_over.restore([call for call in calls if isinstance(call.state, HandedOver)], now)
         yield len(calls)
 

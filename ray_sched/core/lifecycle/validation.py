@@ -12,7 +12,7 @@ from typing import Final
 
 from ray_sched.config import Config
 from ray_sched.core.call_data import CallData
-from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.call import Call, Header, Size
 from ray_sched.core.calls.states import (
     DONE,
     SENT,
@@ -48,6 +48,7 @@ class Validation:
         self._inputs = data.inputs
         self._delays = data.delays
         self._targets = dispatcher.targets
+        self._oversized = dispatcher.oversized
         self._queued = dispatcher.waiting
         self._selector = dispatcher.selector
         self._cloudburst = dispatcher.selector.cloudburst
@@ -62,6 +63,17 @@ class Validation:
             self._check_for_cloudburst(header, now)
         if header.is_followed:
             self._check_rules(header)
+        if header.size is not None or header.is_dag:
+            self._check_sizes(header, now)
+
+    def _check_sizes(self, header: Header, now: float) -> None:
+        """Raise NoResourcesError if the call, or a function of its DAG, fits no node."""
+        if not header.is_dag and header.size is not None:
+            self._oversized.check(header.name, header.size, self._targets[header.target].kind, now)
+        elif (plan := self._plans.get(header.name)) and (plan.has_sizes or header.size):
+            for function, options in ((each, header.options) for each in plan.dag.functions):
+                size = Size(function.num_cpus or options.num_cpus, function.memory or options.memory)
+                self._oversized.check(function.name, size, kinds.of_function(function), now)
 
     def _check_for_cloudburst(self, header: Header, now: float) -> None:
         """Raise BadMessageError if a call would go to Cloudburst executors, and lose a guarantee there.

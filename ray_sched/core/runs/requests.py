@@ -49,7 +49,10 @@ class RunHeader(Header):
         self.is_for_job = self.options.detached
         """True for a job, and for its steps."""
         self.time_limit_s = self.options.time_limit_ms / 1000
-        self.threads = min(self.options.threads, MAX_CALL_THREADS)
+        self.threads = 1 if self.size else min(self.options.threads, MAX_CALL_THREADS)
+        self.num_cpus = self.options.num_cpus
+        self.holds_places = self.is_ruled or self.size is not None
+        """True if other calls wait for what a request holds, also while its stopped function goes on."""
         self.is_causal = fields.consistency != cb.NORMAL
         self.has_next, self.batching = fields.step.has_next, fields.step.batching
         self.invalid_results = fields.step.invalid_results[:]
@@ -59,7 +62,9 @@ class RunHeader(Header):
             self.is_stored or self.is_kept or self.is_continued
         )
         """True if only the calling program reads the result. That program has its own modules and files."""
-        has_extras = self.is_causal or self.as_json or self.traceparent or self.has_limit or self.dag
+        has_extras = (
+            self.is_causal or self.as_json or self.traceparent or self.has_limit or self.dag or self.size
+        )
         self.is_plain_item = self.is_of_map and self.is_for_caller and not (has_extras or fields.stream)
         """True if the requests are items of a map that need nothing but their arguments."""
         self.stay_bytes = self._stay_bytes() if takes_blobs else 0

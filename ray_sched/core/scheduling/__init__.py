@@ -3,7 +3,7 @@
 | step | question | rules |
 | --- | --- | --- |
 | `order` | Whose call is next? | the account of executor time, depth, the longest path |
-| `filters` | Which executors may run it? | kind, isolation, pins, the reservation for short calls |
+| `filters` | Which executors may run it? | kind, size, isolation, pins, the reservation for short calls |
 | `rank` | Which of them is best, and is it worth waiting for? | the policy |
 | `batch` | How many calls go in this message? | run time, `chunksize`, `batch_size` |
 
@@ -18,6 +18,7 @@ The filters keep the guarantees, so a policy cannot override them. `steps` conne
 | order | `meter` | how much executor time calls have used |
 | | `paths` | which call of a graph is next |
 | filters | `reserve`, `displaced_calls` | the executor for short calls; calls that cannot share a process |
+| | `sizes`, `oversized` | what calls with `num_cpus` or `memory` hold; those that fit no node |
 | rank | `preferences` | what a policy knows of a call: its inputs, its affinity and its failures |
 | | `health` | the executors and nodes on which a function fails or is slow |
 | | `policies` | loads a policy, asks it, and checks its answer |

@@ -75,7 +75,7 @@ class Batcher:
         is_alike = None
         if most > 1 and offer.preferred is None and (assignment.depends_on_inputs or call.header.retries):
             is_alike = partial(self._preferences.are_alike, call, assignment.depends_on_inputs)
-        return self._take(queue, call, run_us, most, is_alike, has_competed=_takes_all(assignment))
+        return self._take(queue, call, run_us, most, is_alike, has_competed=_has_competed(offer, assignment))
 
     def _take(
         self, queue: CallQueue, call: Call, run_us: int, most: int = 1, is_alike: IsAlike = None, *,
@@ -95,7 +95,7 @@ class Batcher:
         waiting = queue.count if is_of_function else self._waiting.count
         if waiting == 1 or table.limits_calls or executor.least_depth or not executor.reports:
             return 1
-        if self._preferences.health.is_in_doubt(header.name, executor):
+        if header.size is not None or self._preferences.health.is_in_doubt(header.name, executor):
             return 1
         share = waiting // (len(table.reporting[executor.kind]) or 1)
         if is_of_function or not header.is_of_map:
@@ -112,7 +112,7 @@ class Batcher:
     ) -> list[Call]:
         """Take up to `size` calls that the function gets as one batch."""
         first = offer.call
-        calls = self._take(offer.queue, first, run_us, has_competed=_takes_all(assignment))
+        calls = self._take(offer.queue, first, run_us, has_competed=_has_competed(offer, assignment))
         left_bytes = self._max_bytes - self._bytes_of(first)
         for _ in range(size + MAX_SKIPPED):
             queue = offer.queue if offer.queue.count else offer.queue.home
@@ -139,6 +139,6 @@ class Batcher:
         return self._preferences.are_alike(first, assignment.depends_on_inputs or bool(offer.preferred), call)
 
 
-def _takes_all(assignment: Assignment) -> bool:
+def _has_competed(offer: Offer, assignment: Assignment) -> bool:
     """Return whether the calls of all programs could have had an executor."""
-    return not (assignment.executor.least_depth or assignment.executor.refused)
+    return offer.has_competed and not (assignment.executor.least_depth or assignment.executor.refused)

@@ -6,7 +6,7 @@ queue, and `_decide` takes a call through the four steps of `core/scheduling`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from ray_sched.config import Config
@@ -14,6 +14,7 @@ from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call, Header
 from ray_sched.core.calls.notices import Unsendable
 from ray_sched.core.calls.queue import CallQueue, FunctionQueue
+from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
@@ -21,6 +22,7 @@ from ray_sched.core.scheduling import release_switch
 from ray_sched.core.scheduling.handover import Handover
 from ray_sched.core.scheduling.health import ExecutorHealth
 from ray_sched.core.scheduling.order import Offer
+from ray_sched.core.scheduling.oversized import OversizedCalls
 from ray_sched.core.scheduling.paths import LongestPaths
 from ray_sched.core.scheduling.policies import Rng
 from ray_sched.core.scheduling.policies.guard import GuardedPolicy
@@ -28,6 +30,7 @@ from ray_sched.core.scheduling.preferences import Preferences
 from ray_sched.core.scheduling.queue_selector import QueueSelector
 from ray_sched.core.scheduling.rank import Assignment
 from ray_sched.core.scheduling.run_sender import RunSender
+from ray_sched.core.scheduling.scaling import Needed, needed_by_calls
 from ray_sched.core.scheduling.shortage import Shortage
 from ray_sched.core.scheduling.steps import Steps
 from ray_sched.core.scheduling.targets import ResolvedTarget, ResolvedTargets
@@ -53,13 +56,24 @@ class Dispatcher:
             executors, inputs, data.rules, data.dag_runs, health, sender.arguments_of
         )
         self.steps = steps = Steps(
-            config, data.table, executors, data.sessions, data.plans, sender, self.preferences, policy, rng
+            config,
+            data.table,
+            executors,
+            data.sessions,
+            data.plans,
+            sender,
+            self.preferences,
+            policy,
+            rng,
+            data.stats.mean_s,
         )
         self._paths = LongestPaths(data, executors)
         self.waiting = steps.waiting
         self.splitter = steps.splitter
         self.functions = functions = steps.functions
         self.displaced = steps.filters.displaced
+        self.sizes = steps.filters.sizes
+        self.oversized = OversizedCalls(executors, self.waiting, self.sizes)
         self._reserves = steps.filters.reserves
         self.targets = ResolvedTargets(data.plans, functions)
         cloudburst = CloudburstExecutors(executors, functions.known.traits, functions.has_settings)
@@ -82,6 +96,15 @@ class Dispatcher:
         self.health.tick(now)
         self._paths.tick()
         self.steps.tick(now)
+
+    def needed(self, plans: Mapping[str, Plan], now: float) -> Needed:
+        """Return how many executors the waiting and running calls can use."""
+        needed = self.oversized.with_sizes(needed_by_calls(self.waiting, self._executors, plans, now))
+        return {**needed, **self.displaced.needed()}
+
+    def restore(self) -> None:
+        """Note what the calls hold that an earlier Ingress has sent."""
+        self.sizes.restore(lambda call: self.targets[call.header.target].kind)
 
     # --- into the queue ---
 
@@ -119,6 +142,8 @@ class Dispatcher:
         run_us = self._executors.work_us(resolved.functions)
         if not header.depth:  # first, because this may reserve an executor, which then has no capacity
             self._reserves[resolved.kind].note(call.turn, run_us, now)
+        if header.size is not None:
+            self.sizes.is_active = True
         if may_send and len(calls) == 1 and self._can_skip_queue(header, queue):
             self._send_alone(queue, call, resolved, run_us, now)
             return
@@ -138,7 +163,7 @@ class Dispatcher:
             return False
         return (
             type(queue) is CallQueue
-            and not (header.is_of_map or header.affinity)
+            and not (header.is_of_map or header.affinity or self.sizes.is_active)
             and executors.with_capacity[queue.kind].available.items
         )
 
@@ -163,7 +188,7 @@ class Dispatcher:
 
     def due_at(self) -> float:
         """Return when a waiting call may be sent, even if no event comes."""
-        due_at = self.steps.order.batch_due_at
+        due_at = min(self.steps.order.batch_due_at, self.sizes.due_at)
         for heap in self._executors.ahead, self.steps.deferrals.timers:
             if heap and heap[0][0] < due_at:
                 due_at = heap[0][0]
@@ -174,7 +199,8 @@ class Dispatcher:
         if self.functions.known.has_other_kinds:
             self._follow_releases(now)
         if self._executors.ahead:
-            self._executors.look_ahead(now, self.waiting.count)
+            # A call with a size needs an idle executor, so it could not compete for a busy one.
+            self._executors.look_ahead(now, 0 if self.sizes.is_active else self.waiting.count)
         if self._executors.restricted and now >= self.displaced.due_at:
             self.displaced.review(now)
         if self.steps.deferrals.timers:
@@ -196,6 +222,8 @@ class Dispatcher:
             is_producer = self._is_producer(offer, now)
             if resolved := self._prepare(offer, is_producer, now):
                 assignment = steps.ranker.place(offer, resolved.functions[0], now)  # 3. rank
+                if self.sizes.reservations:
+                    self.sizes.on_turn(offer.call, offer.queue.kind)
                 if assignment is not None:
                     run_us = self._expected_us(resolved, assignment.executor, is_producer)
                     calls = steps.batcher.take(offer, assignment, run_us, now, alone=is_producer)  # 4. batch
@@ -211,7 +239,7 @@ class Dispatcher:
             return offer
         queue.line_of(offer.call).account.give_turn_to(queue.line_of(call).account)
         queue.put_first(call)
-        return Offer(queue, call, free)
+        return Offer(queue, call, free, has_competed=offer.has_competed)
 
     def _follow_releases(self, now: float) -> None:
         self.functions.known.has_other_kinds = False

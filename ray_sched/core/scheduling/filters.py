@@ -3,13 +3,17 @@
 A *candidate* has the call's kind, and the function's pin if the call needs one. It has not refused the call
 (`core/scheduling/displaced_calls.py`), and is not reserved for shorter calls (`core/scheduling/reserve.py`).
 
-A candidate is *free* if it has capacity (`core/executors/availability.py`). Some count as free only if no
+Its node is large enough for the call's size.
+
+A candidate is *free* if it has capacity (`core/executors/availability.py`), and the call fits beside those
+that have a size (`core/scheduling/sizes.py`). Some count as free only if no
 others are: first Cloudburst executors, then executors on which a function or a generator waits.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from ray_sched.config import Config
@@ -17,12 +21,14 @@ from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import CallQueue, FunctionQueue, WaitingCalls
 from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.catalog.plans import Plans
+from ray_sched.core.executors.availability import LONG_US
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_pool import ExecutorPool, by_node
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.displaced_calls import DisplacedCalls, refuses
 from ray_sched.core.scheduling.function_queues import FunctionQueues
 from ray_sched.core.scheduling.reserve import Reserves
+from ray_sched.core.scheduling.sizes import Sizes
 
 Free = ExecutorPool | Sequence[Executor]
 """Free candidates. They are usually a whole pool of the table, which is not copied."""
@@ -38,7 +44,9 @@ class Filters:
         sessions: Sessions,
         functions: FunctionQueues,
         plans: Plans,
+        mean_s: Callable[[str], float],
     ) -> None:
+        self.sizes = Sizes(executors, sessions, lambda call: mean_s(call.header.name) or self._short_s(call))
         self.reserves = Reserves(executors)
         self.displaced = DisplacedCalls(config, waiting, executors, sessions, self._may_use_reserved)
         self._uses_overloaded = config.policy.overload != "refuse"
@@ -59,7 +67,12 @@ class Filters:
             return call, free
         # A later call can pass only to an executor that takes some calls and not others.
         is_nested = queue.deepest > 0 and self._table.limited_capacity
-        if is_nested or self._table.restricted or self.reserves[queue.kind].has_capacity:
+        if (
+            is_nested
+            or self.sizes.is_active
+            or self._table.restricted
+            or self.reserves[queue.kind].has_capacity
+        ):
             for call in queue.heads():
                 if free := self.free(queue, call, now):
                     return call, free
@@ -67,6 +80,17 @@ class Filters:
 
     def free(self, queue: CallQueue, call: Call, now: float) -> Free:
         """Return the free candidates for a call."""
+        free = self._with_capacity(queue, call, now)
+        if call.header.size is not None:
+            self.sizes.is_active = True
+        if not (free and self.sizes.is_active):
+            return free
+        admitted = self.sizes.admitted(free, call, partial(self.allows, queue=queue, call=call))
+        if len(admitted) == len(free):
+            return free
+        return admitted or [each for each in self._table.limited_capacity if self.takes(each, queue, call)]
+
+    def _with_capacity(self, queue: CallQueue, call: Call, now: float) -> Free:
         table, kind = self._table, queue.kind
         if self._needs_cloudburst(queue):
             return [*table.free[kind].available]
@@ -102,6 +126,12 @@ class Filters:
 
     def takes(self, executor: Executor, queue: CallQueue, call: Call) -> bool:
         """Return whether an executor may get a call now, also if others count as free before it."""
+        if not self._has_capacity_for(executor, queue, call):
+            return False
+        allows = partial(self.allows, queue=queue, call=call)
+        return not self.sizes.is_active or bool(self.sizes.admitted([executor], call, allows))
+
+    def _has_capacity_for(self, executor: Executor, queue: CallQueue, call: Call) -> bool:
         table = self._table
         if executor.free:
             return self.allows(executor, queue, call)
@@ -121,6 +151,8 @@ class Filters:
             return is_allowed and executor in self._table.free_or_booked[queue.kind].available
         if not executor.reports or executor.kind != queue.kind:
             return False
+        if call.header.size is not None and not self.sizes.is_large_enough(executor, call.header.size):
+            return False
         if queue.is_pinned:
             return call.header.name in executor.functions
         if executor.is_reserved and not self._may_use_reserved(call, queue.kind):
@@ -138,7 +170,11 @@ class Filters:
         nodes = table.nodes[kind]
         if not nodes and isinstance(free, ExecutorPool):
             return cloudburst.by_ip
-        special = filter(None, [self.reserves[kind].executor, *table.restricted, *table.limited_capacity])
+        special: Iterable[Executor] = filter(
+            None, [self.reserves[kind].executor, *table.restricted, *table.limited_capacity]
+        )
+        if call.header.size is not None:
+            special = iter(table.reporting[kind])
         excluded = [each for each in special if each.kind == kind and not self.allows(each, queue, call)]
         added = []
         if free is not table.with_capacity[kind]:
@@ -168,6 +204,11 @@ class Filters:
             return self._table.usual_us(header.name)
         plan = self._plans.of(header.name, header.target.generation)
         return 0 if plan is None else self._table.work_us(plan.names)
+
+    def _short_s(self, call: Call) -> float:
+        """Return the run time that executors have reported; 0 if it is unknown, or too long for a report."""
+        work_us = self.work_us(call)
+        return work_us / 1e6 if work_us < LONG_US else 0.0
 
     def _may_use_reserved(self, call: Call, kind: str) -> bool:
         return call.header.depth > 0 or self.reserves[kind].admits(call.turn, self.work_us(call))

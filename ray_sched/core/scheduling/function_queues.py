@@ -4,7 +4,7 @@ Such a function has queues of its own. So its calls delay no others while a batc
 executors are busy.
 
 1. A batch has the calls that wait when an executor gets capacity, in the order of the queue. They may be of
-   any clients, but have one depth, one time limit and one consistency.
+   any clients, but have one depth, one size, one time limit and one consistency.
 2. A batch that is not full waits for `batch_wait_s`, and for an executor that has no other batch.
 3. A call is repeated in a batch of its own. So an item that has failed a whole batch does not fail it again.
 4. In a DAG, a function that keeps state goes only to executors on which it is pinned.
@@ -67,7 +67,9 @@ class FunctionQueues:
         if settings.batch_size or is_batching:
             is_alone = bool(call.failures or header.fields.repetition)
             limit_ms, consistency = header.options.time_limit_ms, header.fields.consistency
-            key = FunctionKey(header.name, kind, is_pinned, is_batching, is_alone, limit_ms, consistency)
+            key = FunctionKey(
+                header.name, kind, is_pinned, is_batching, is_alone, limit_ms, consistency, size=header.size
+            )
         return self._queue_at(key)
 
     def queue_for_cloudburst(self, function: str, kind: str) -> FunctionQueue:

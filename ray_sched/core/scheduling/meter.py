@@ -6,6 +6,8 @@ the calls that have ended.
 
 Some calls leave that order before they end: async calls, calls with `threads`, and functions that wait for
 other calls. They *overlap*. The accounts that occupy an executor together pay equal parts of its time.
+
+The time of a call with a size counts once for each executor that it holds, or that its memory is worth.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.shares import Account, Shares
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
+from ray_sched.core.scheduling.sizes import Sizes
 
 _NOBODY: Final = Shares().of(Call("", Header(b""), b"", 0.0))
 """Pays for the calls that have skipped the queue, because no other call waited."""
@@ -60,12 +63,15 @@ class _Unfinished:
     used_us: int = 0
     """The runs' part of the time since the first of them began."""
     overlapping: list[Account] = field(default_factory=list)
+    weight: float = 1.0
+    """How many executors its calls hold: see `Sizes.weight_at`."""
     runs: int = 0
     charges: deque[Charge] = field(default_factory=deque)
 
     def split(self, now: float) -> None:
         """Charge the overlapping calls for their part of the time until now."""
-        part_us = round((now - self.split_at) * 1e6) // (len(self.overlapping) + bool(self.runs) or 1)
+        held_us = round((now - self.split_at) * 1e6 * self.weight)
+        part_us = held_us // (len(self.overlapping) + bool(self.runs) or 1)
         self.split_at = now
         self.used_us = self.used_us + part_us if self.runs else 0
         for account in self.overlapping:
@@ -81,7 +87,7 @@ class _Unfinished:
             part.settle(used_us := round(weight * scale))
             part.account.on_used(used_us)
             if part.on_measured is not None:
-                part.on_measured(used_us / 1e6)
+                part.on_measured(used_us / 1e6 / self.weight)
 
     def charge_overrun(self) -> None:
         """Charge the first runs for the time by which they have exceeded their estimate."""
@@ -93,10 +99,11 @@ class _Unfinished:
 
 
 class Meter:
-    def __init__(self, waiting: WaitingCalls, table: ExecutorTable, sessions: Sessions) -> None:
+    def __init__(self, waiting: WaitingCalls, table: ExecutorTable, sessions: Sessions, sizes: Sizes) -> None:
         self._waiting = waiting
         self._table = table
         self._sessions = sessions
+        self._sizes = sizes
         self.executors: Final[dict[Executor, _Unfinished]] = {}
         """The executors with measured runs."""
 
@@ -104,6 +111,7 @@ class Meter:
         """Follow the latest runs of an executor."""
         unfinished = self.executors.get(executor) or self.executors.setdefault(executor, _Unfinished(now))
         unfinished.split(now)
+        unfinished.weight = self.weight_at(executor)
         runs = sum([each.runs for each in charges])
         if (earlier := len(executor.runs) - runs - unfinished.runs) > 0:  # they have skipped the queue
             charges = [Charge(_NOBODY, earlier, earlier * executor.runs[0]), *charges]
@@ -111,6 +119,9 @@ class Meter:
             charge.account.add(0, running_us=charge.charged_us)
             unfinished.charges.append(charge)
             unfinished.runs += charge.runs
+
+    def weight_at(self, executor: Executor) -> float:
+        return self._sizes.weight_at(executor) if self._sizes.is_active else 1.0
 
     def on_returned(self, executor: Executor, runs: int, oldest: Call | None) -> None:
         """Refund the last `runs` runs, which an executor has returned unstarted.
@@ -155,6 +166,7 @@ class Meter:
             unfinished.runs -= part.runs
         if ended:
             unfinished.settle(ended)
+        unfinished.weight = self.weight_at(executor)
         if executor.is_late:
             unfinished.charge_overrun()
         if not (unfinished.runs or unfinished.overlapping):

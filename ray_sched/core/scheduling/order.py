@@ -14,10 +14,12 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call
-from ray_sched.core.calls.queue import CallQueue, FunctionQueue, Lane, WaitingCalls, line_key
+from ray_sched.core.calls.queue import CallQueue, DeferredQueue, FunctionQueue, Lane, WaitingCalls, line_key
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.scheduling.deferral import Deferrals
 from ray_sched.core.scheduling.filters import Filters, Free
@@ -25,6 +27,9 @@ from ray_sched.core.scheduling.function_queues import FunctionQueues
 
 PRODUCER_TURN: Final = 63
 """Rule 2 is skipped once in this many turns, so that a stream of consumers starves no other call."""
+TOGETHER_S: Final = 1.0
+_cpus_of: Final = attrgetter("header.options.num_cpus")
+_origin_of: Final = attrgetter("turn", "header.name", "header.depth", "header.priority")
 
 
 class Offer(NamedTuple):
@@ -38,6 +43,8 @@ class Offer(NamedTuple):
     """Set if the call has waited for this executor. Then the policy has already chosen."""
     is_fallback: bool = False
     """True for the calls of rule 1."""
+    has_competed: bool = True
+    """False if the call goes out of its turn, because it fills a gap or has reserved a node."""
 
 
 class CallOrder:
@@ -49,6 +56,7 @@ class CallOrder:
         self._waiting = waiting
         self._functions = functions
         self._filters = filters
+        self._sizes = filters.sizes
         self._deferrals = deferrals
         self._turns = Counter[str]()
         """By kind: how often several offers were compared."""
@@ -56,10 +64,81 @@ class CallOrder:
     def next(self, now: float) -> Offer | None:
         """Return the call whose turn it is; None if no executor can take any."""
         self.batch_due_at = math.inf
+        if self._sizes.is_active:
+            self._sizes.update(now)
         for kind, lane in self._waiting.lanes.items():
-            if self._filters.has_capacity(kind) and (offers := self._offers(kind, lane, now)):
+            if not self._filters.has_capacity(kind):
+                continue
+            offers = self._offers(kind, lane, now)
+            if self._sizes.is_active:
+                if offer := self._with_sizes(offers, kind, lane, now):
+                    return offer
+            elif offers:
                 return offers[0] if len(offers) == 1 else self._best(offers, lane)
         return None
+
+    def _with_sizes(self, offers: list[Offer], kind: str, lane: Lane, now: float) -> Offer | None:
+        """Let a call that does not fit at its turn reserve a node. That call is next once it fits."""
+        best = self._best(offers, lane) if offers else None
+        ahead = self._blocked_ahead(best, kind, lane, now)
+        if (reservation := self._sizes.reservations.get(kind)) is not None:
+            free = self._filters.free(reservation.queue, reservation.call, now)
+            if any(each.ip == reservation.ip for each in free):
+                return Offer(reservation.queue, reservation.call, free, has_competed=False)
+        elif any(self._reserves(each, best) for each in ahead):
+            return self._with_sizes(self._offers(kind, lane, now), kind, lane, now)
+        return best and self._largest_like(best, now)._replace(has_competed=not ahead)
+
+    def _blocked_ahead(self, best: Offer | None, kind: str, lane: Lane, now: float) -> list[Offer]:
+        """Return the calls with a size that would go before the best offer if they fitted, in order."""
+        rank = partial(self._rank, lane)
+        if best is not None:
+            return sorted((each for each in self._blocked(kind, now) if rank(each) < rank(best)), key=rank)
+        blocked = self._blocked(kind, now) if self._sizes.shares_memory(kind) else ()  # another kind may pass
+        return sorted(
+            (e for e in blocked if e.call is e.queue.first() and e.call.header.options.memory), key=rank
+        )
+
+    def _reserves(self, blocked: Offer, passing: Offer | None) -> bool:
+        queue, call = blocked.queue, blocked.call
+        if passing is not None and self._sizes.lets_pass(call, passing.call):
+            return False
+        wanted = [each.ip for each in queue.executors] if isinstance(queue, DeferredQueue) else None
+        return self._sizes.reserve(call, queue, wanted, partial(self._filters.allows, queue=queue, call=call))
+
+    def _largest_like(self, offer: Offer, now: float) -> Offer:
+        """Return the largest call that fits, of those that a program has made of one function together.
+
+        Small calls then remain to fill the gaps beside large ones (first fit decreasing).
+        """
+        queue, call = offer.queue, offer.call
+        if queue is not queue.home or self._sizes.has_reserved(call):
+            return offer
+        larger = [
+            each
+            for each in dict.fromkeys(queue.heads())
+            if _cpus_of(each) > _cpus_of(call)
+            and _origin_of(each) == _origin_of(call)
+            and abs(each.came_at - call.came_at) <= TOGETHER_S
+        ]
+        for each in sorted(larger, key=_cpus_of, reverse=True):
+            if free := self._filters.free(queue, each, now):
+                return Offer(queue, each, free)
+        return offer
+
+    def _blocked(self, kind: str, now: float) -> Iterator[Offer]:
+        """Yield the first calls with a size for which no executor is free."""
+        for queue in self._waiting.queues:
+            if queue.kind != kind or not queue.count or not self._is_ready(queue, now):
+                continue
+            wanted = queue.executors if isinstance(queue, DeferredQueue) else ()
+            for call in dict.fromkeys(each for each in queue.heads() if each.header.size is not None):
+                if wanted:
+                    is_free = any(self._filters.takes(each, queue, call) for each in wanted)
+                else:
+                    is_free = bool(self._filters.free(queue, call, now))
+                if not is_free:
+                    yield Offer(queue, call, ())
 
     def _offers(self, kind: str, lane: Lane, now: float) -> list[Offer]:
         offers = []
@@ -90,19 +169,20 @@ class CallOrder:
         return False
 
     def _best(self, offers: list[Offer], lane: Lane) -> Offer:
-        turn = self._turns[lane.any.kind] = self._turns[lane.any.kind] + 1
+        self._turns[lane.any.kind] += 1
+        return min(offers, key=partial(self._rank, lane))
 
-        def rank(offer: Offer) -> tuple[object, ...]:
-            account = offer.queue.line_of(offer.call).account
-            is_producer = offer.queue.home is not lane.consumers and bool(turn % PRODUCER_TURN)
-            return (
-                lane.any.shares.place_of(account),
-                -offer.call.header.depth,
-                offer.is_fallback,
-                is_producer,
-                account.rank,
-                offer.queue is offer.queue.home,
-                offer.call.came_at,
-            )
-
-        return min(offers, key=rank)
+    def _rank(self, lane: Lane, offer: Offer) -> tuple[object, ...]:
+        account = offer.queue.line_of(offer.call).account
+        is_producer = offer.queue.home is not lane.consumers and bool(
+            self._turns[lane.any.kind] % PRODUCER_TURN
+        )
+        return (
+            lane.any.shares.place_of(account),
+            -offer.call.header.depth,
+            offer.is_fallback,
+            is_producer,
+            account.rank,
+            offer.queue is offer.queue.home,
+            offer.call.came_at,
+        )

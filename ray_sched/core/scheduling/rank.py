@@ -40,7 +40,7 @@ class Ranker:
         policy: GuardedPolicy,
         rng: Rng,
     ) -> None:
-        self.views = ExecutorViews(executors, waiting_s=deferrals.waiting_s)
+        self.views = ExecutorViews(executors, waiting_s=deferrals.waiting_s, spare=filters.sizes.spare)
         self._table = executors
         self._filters = filters
         self._deferrals = deferrals

@@ -43,11 +43,12 @@ class Steps:
         preferences: Preferences,
         policy: GuardedPolicy,
         rng: Rng,
+        mean_s: Callable[[str], float],
     ) -> None:
         self.waiting = waiting = WaitingCalls()
         self.splitter = splitter = BlockSplitter(table, waiting, sessions)
         self.functions = functions = FunctionQueues(config, waiting, executors)
-        self.filters = filters = Filters(config, executors, waiting, sessions, functions, plans)
+        self.filters = filters = Filters(config, executors, waiting, sessions, functions, plans, mean_s)
         self.deferrals = deferrals = Deferrals(executors, waiting, functions, filters)
         preferences.health.on_chance = deferrals.review_health
         self.order = CallOrder(waiting, functions, filters, deferrals)
@@ -55,7 +56,7 @@ class Steps:
         self.batcher = Batcher(
             config, executors, waiting, splitter, functions, ranker, preferences, sender.bytes_of
         )
-        self.meter = Meter(waiting, executors, sessions)
+        self.meter = Meter(waiting, executors, sessions, filters.sizes)
         self._executors = executors
         self._preferences = preferences
 
@@ -64,11 +65,17 @@ class Steps:
     ) -> None:
         """Note where the inputs and the state of queued calls are now, and begin to measure the calls."""
         charges = []
+        if calls[0].header.size is not None:
+            self.filters.sizes.on_sent(calls, executor.address, executor.kind)
         self._preferences.note_inputs(calls, function, executor, now)
         for _, (*alike,) in groupby(calls, _origin_of):  # only a batch has several
             call, runs = alike[0], count_of(alike)
             measure = self._note_affinity(call, function, executor) if call.header.affinity else None
-            charges.append(Charge(offer.queue.shares.of(call), runs, runs * run_us, measure))
+            charge = Charge(offer.queue.shares.of(call), runs, runs * run_us, measure)
+            if call.header.size is not None:  # the batcher has charged for one executor
+                charge.charged_us = round(runs * run_us * self.meter.weight_at(executor))
+                charge.account.add(charge.charged_us - runs * run_us)
+            charges.append(charge)
         self.meter.on_sent(executor, charges, now)
 
     def _note_affinity(self, call: Call, function: str, executor: Executor) -> Callable[[float], None]:

@@ -40,7 +40,7 @@ class ResolvedTarget(NamedTuple):
     is_usual: bool
     """True if the call waits in the shared queue of its kind, and one executor runs all of it."""
     has_settings: bool
-    """True if one of the `functions` has batches or `setup`, or is deployed."""
+    """True if one of the `functions` has batches or `setup`, is deployed, or has a size in its DAG."""
     has_cloudburst_functions: bool = False
     """True if the DAG has stateless functions of Cloudburst clients."""
     is_pinned: bool = False
@@ -96,7 +96,10 @@ class ResolvedTargets(dict[Target, ResolvedTarget]):
             DagId(name, target.generation) in self.plans.draining and arguments_of(name) in plan.names
         )
         is_whole = plan.is_chain and not needs_copy and not self.queues.needs_steps(others)
-        codes, has_settings = self._codes_of(plan.chain), any(map(self.queues.has_settings, plan.names))
+        codes, has_settings = (
+            self._codes_of(plan.chain),
+            plan.has_sizes or any(map(self.queues.has_settings, plan.names)),
+        )
         return ResolvedTarget(
             plan.kinds[0], plan.chain, codes, plan, is_whole, has_settings, len(others) < len(plan.names)
         )

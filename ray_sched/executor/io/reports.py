@@ -92,6 +92,7 @@ class Reports:
         self.origin, self.is_departing = "", False
         self.is_ending = self.is_extra = False
         self.labels: dict[str, str] = {}
+        self.memory_bytes = 0
         self.stopping_runs: tuple[int, ...] = ()
         self.on_blob_orders: Callable[[pb.BlobOrders], None] = lambda orders: None
         self.last_utilization = 0.0
@@ -444,6 +445,7 @@ class Reports:
             is_ending=self.is_ending,
             is_extra=self.is_extra,
             labels=self.labels,
+            memory_bytes=self.memory_bytes,
             stopping_runs=self.stopping_runs,
             reads_stored_arguments=True,
             stateless=self._stateless,

@@ -35,6 +35,8 @@ RAY_THRESHOLD = "0.95"
 """Ray's memory monitor ends processes if more than this part is in use. The guard has to come first."""
 SMALL_BYTES = 2**28
 """An executor that uses less is not the cause."""
+GROUP_BYTES, EXECUTOR_BYTES = 700_000_000, 100_000_000
+"""Estimates of what Ray and the actors of a group use on a node, and of what an idle executor does."""
 END_S = 10.0
 """The longest time that the kernel needs to free the memory of a killed process."""
 DYING_S = 1.0
@@ -87,10 +89,6 @@ class Guard:
         """By file: how much each executor of this control group used at the last check."""
         self._kernel_kills = _kernel_kills(root)
         self._awaits_end_until = 0.0
-        self._rays_part = 0.0
-        if os.environ.get("RAY_memory_monitor_refresh_ms") != "0":  # noqa: SIM112
-            threshold = os.environ.get("RAY_memory_usage_threshold") or RAY_THRESHOLD  # noqa: SIM112
-            self._rays_part = 1 - float(threshold)
 
     def run(self) -> None:
         """Work until there are no executors in this control group."""
@@ -115,10 +113,7 @@ class Guard:
                 sizes = _table(stat)
                 reclaimable = sum(sizes.get(name, 0) for name in cached)
                 found.append(FreeMemory(total - _number(used) + reclaimable, total, group))
-        usable = [
-            FreeMemory(free - total * self._rays_part - min(total * RESERVE, MAX_RESERVE), total, group)
-            for free, total, group in found
-        ]
+        usable = [FreeMemory(free - _reserve_of(total), total, group) for free, total, group in found]
         return min(usable, key=lambda each: each.left)
 
     def _executors(self) -> dict[str, int]:
@@ -239,6 +234,20 @@ def _limits(root: str) -> Iterator[tuple[ControlGroup, int, str, str, tuple[str,
 def usable_memory() -> int:
     """Return the bytes of the machine, or the lowest limit of this process's control groups."""
     return min([1024 * _table("/proc/meminfo")["MemTotal"], *(limit for _, limit, *_ in _limits("/"))])
+
+
+def spare_memory(cores: int) -> int:
+    """Return the bytes that calls can use on this node, unless other programs take them."""
+    total = usable_memory()
+    return max(SMALL_BYTES, int(total - _reserve_of(total)) - GROUP_BYTES - cores * EXECUTOR_BYTES)
+
+
+def _reserve_of(total: int) -> float:
+    """Return the bytes that stay free."""
+    rays_part = 0.0
+    if os.environ.get("RAY_memory_monitor_refresh_ms") != "0":  # noqa: SIM112
+        rays_part = 1 - float(os.environ.get("RAY_memory_usage_threshold") or RAY_THRESHOLD)  # noqa: SIM112
+    return total * rays_part + min(total * RESERVE, MAX_RESERVE)
 
 
 def _kernel_kills(root: str) -> int:

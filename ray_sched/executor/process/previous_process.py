@@ -41,6 +41,9 @@ SIGNALS: Final = {
 HELD_GIL: Final = (
     "the executor was terminated, because a function exceeded its time limit while holding the GIL"
 )
+STATE_MEMORY: Final = (
+    " at its peak; state at least that with the option `memory`, so that fewer calls run beside it"
+)
 _STACKS: Final = ("Thread 0x", "Current thread 0x")
 _FATAL: Final = re.compile(r"Fatal Python error: ((\w+).*)")
 _FRAME: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
@@ -85,7 +88,7 @@ def _parsed(text: str) -> ProcessEnd:
         return ProcessEnd(HELD_GIL, cb.RemoteError.TIME_LIMIT)
     fatal = _FATAL.match(text)
     if fatal is None:
-        return ProcessEnd(text, cb.RemoteError.OUT_OF_MEMORY)
+        return ProcessEnd(f"{text}{STATE_MEMORY}", cb.RemoteError.OUT_OF_MEMORY)
     cause = f"{SIGNALS.get(fatal[2], 'a signal')} ({fatal[1]})"
     frames = [
         traceback.FrameSummary(_unescaped(file), int(line), _unescaped(function))

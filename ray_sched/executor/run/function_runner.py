@@ -17,9 +17,10 @@ from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
+from ray_sched.core.calls.option_rules import SIZE_OF_ASYNC
 from ray_sched.core.runs.events import Run
 from ray_sched.core.runs.requests import RunRequest
-from ray_sched.errors import FunctionNotFoundError
+from ray_sched.errors import FunctionNotFoundError, InvalidArgumentError
 from ray_sched.executor.code.django_tasks import close_connections
 from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.code.stored_code import MissingCodeError
@@ -62,6 +63,12 @@ class FunctionRunner:
 
     def run(self, run: Run, running: RunningFunction) -> list[bool]:
         """Run a function, or the rest of a chain. Return whether each request is done (see `Finished`)."""
+        if (num_cpus := run.requests[0].header.num_cpus) and (cores := self._parts.cores) is not None:
+            with cores.used(num_cpus):
+                return self._run(run, running)
+        return self._run(run, running)
+
+    def _run(self, run: Run, running: RunningFunction) -> list[bool]:
         if run.batched:
             return self._run_batch(run, running)
         parts, [request], started = self._parts, run.requests, running.began
@@ -183,6 +190,8 @@ class FunctionRunner:
             function = parts.functions.get(request.function, header.codes[request.position], header.body)
         except (FunctionNotFoundError, MissingCodeError) as error:
             raise NotRegisteredError(str(error)) from error
+        if header.size is not None and _runs_in_loop(request, function):
+            raise InvalidArgumentError(SIZE_OF_ASYNC)
         if is_shared:
             is_async = _runs_in_loop(request, function) or self.threads_of(request, function) > 1
             parts.occupancy.check_start(request, is_async=is_async)

@@ -123,7 +123,7 @@ class TimeLimits:
                 return
             self._stack.abandon(function)
             nesting.disregard(requests)
-            if not any(request.header.is_ruled for request in requests):
+            if not any(request.header.holds_places for request in requests):
                 function.end_calls()
             self._check_abandoned(now)
             parts.reports.status()
@@ -141,7 +141,7 @@ class TimeLimits:
             self._exit()
             return
         going_on = [each for each in self._abandoned if self._goes_on(each)]
-        ruled = [request for each in going_on for request in each.requests if request.header.is_ruled]
+        ruled = [request for each in going_on for request in each.requests if request.header.holds_places]
         runs = tuple([request.number for request in ruled])
         has_news, parts.reports.stopping_runs = runs != parts.reports.stopping_runs, runs
         for each in self._abandoned:

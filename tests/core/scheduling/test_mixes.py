@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.world.mixes import draw, due_shares, shares_of
+from tests.world.mixes import draw, due_shares, shares_of, with_sizes
 
 SECONDS = 100.0
 NOISE = 0.02
@@ -10,8 +10,7 @@ NOISE = 0.02
 SEEDS_IN_CI = 2, 7, 16, 27
 
 
-def check(seed):
-    plans = draw(seed)
+def check(plans):
     shares, due = shares_of(plans, SECONDS), due_shares(plans)
     assert all(shares[name] >= 0.8 * due[name] for name in due), (plans, shares)
 
@@ -23,10 +22,22 @@ def check(seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS_IN_CI)
 def test_each_program_gets_its_share_and_no_less_with_a_higher_priority(seed):
-    check(seed)
+    check(draw(seed))
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(300))
 def test_many_mixes(seed):
-    check(seed)
+    check(draw(seed))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 4])
+def test_calls_with_sizes_get_their_share_and_overcommit_no_node(seed):
+    check(with_sizes(draw(seed)))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", range(40))
+def test_many_mixes_with_sizes(seed):
+    check(with_sizes(draw(seed)))

@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from ray_sched import policy
-from ray_sched.core.calls.call import Call, Header
+from ray_sched.core.calls.call import Call, Header, Size
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.executors.availability import load_us
 from ray_sched.core.executors.executor import Address, Executor
@@ -61,6 +61,14 @@ class ReadOnlyExecutor:
         return load_us(self._executor) / 1e6 + self._views.waiting_s(self._executor)
 
     @property
+    def spare_cpus(self) -> float:
+        return self._views.spare(self._executor).cpus
+
+    @property
+    def spare_memory(self) -> int:
+        return self._views.spare(self._executor).memory
+
+    @property
     def last_call_age_s(self) -> float:
         return max(0.0, self._views.now - self._executor.sent_at)
 
@@ -80,7 +88,8 @@ class ReadOnlyExecutor:
 class ExecutorViews(dict[Executor, ReadOnlyExecutor]):
     """The views of a table's executors. `now` is the time of the decision.
 
-    `waiting_s` returns the expected run time of the calls that wait for an executor.
+    `waiting_s` returns the expected run time of the calls that wait for an executor. `spare` returns what no
+    call holds of its node.
     """
 
     def __init__(
@@ -88,10 +97,12 @@ class ExecutorViews(dict[Executor, ReadOnlyExecutor]):
         table: ExecutorTable,
         functions_of: Callable[[Executor], Collection[str]] = _functions_of,
         waiting_s: Callable[[Executor], float] = lambda executor: 0.0,
+        spare: Callable[[Executor], Size] = lambda executor: Size(0.0, 0),
     ) -> None:
         self.table = table
         self.functions_of = functions_of
         self.waiting_s = waiting_s
+        self.spare = spare
         self.now = 0.0
 
     def __missing__(self, executor: Executor) -> ReadOnlyExecutor:
@@ -277,6 +288,9 @@ class ReadOnlyCall:
 @lru_cache(maxsize=256)
 def _options_of(header: Header) -> Mapping[str, Any]:
     options = header.options
-    names = {name: getattr(options, name) or None for name in ("affinity", "key", "kind", "limit", "lock")}
+    names = {
+        name: getattr(options, name) or None
+        for name in ("affinity", "key", "kind", "limit", "lock", "num_cpus", "memory")
+    }
     numbers = {"priority": options.priority, "retries": options.retries}
     return MappingProxyType({**names, **numbers, "time_limit_s": options.time_limit_ms / 1e3 or None})
