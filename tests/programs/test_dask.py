@@ -34,6 +34,7 @@ import ray_sched
 from ray_sched.client.graphs import computing, tasks
 from ray_sched.client.graphs.locks import JoinedLocks
 from ray_sched.errors import BadMessageError, ExecutorDiedError
+from ray_sched.runtime import nesting
 from tests.programs.conftest import CONNECT, HOST, PACKAGES, results_here
 from tests.waiting import eventually
 
@@ -528,3 +529,23 @@ def test_mistakes_are_named(client):
         client({"a": (id, queue.Queue())}, "a")
     with pytest.raises(BadMessageError, match="retries"):
         client({"a": 1}, "a", retries=-1)
+
+
+def test_annotations_are_options_of_their_tasks(client):
+    def options(*inputs):
+        header = nesting.current().requests[0].header
+        return [(header.priority, header.options.num_cpus, header.options.memory), *inputs]
+
+    with dask.annotate(priority=7, memory="10MB"):
+        first = dask.delayed(options)()
+    assert dask.delayed(options)(first).compute(scheduler=client, priority=1) == [(1, 0, 0), [(7, 0, 10**7)]]
+    with dask.annotate(priority=lambda key: key[1]):
+        blocks = da.ones(3, chunks=1).map_blocks(lambda block: block * options()[0][0], dtype=float)
+    assert (blocks + 1).compute(scheduler=client, optimize_graph=False).tolist() == [1, 2, 3]
+
+
+def test_other_annotations_give_a_warning(client):
+    with dask.annotate(resources={"GPU": 1}):
+        task = dask.delayed(abs)(-1)
+    with pytest.warns(UserWarning, match="ignores the Dask annotation 'resources'"):
+        assert task.compute(scheduler=client) == 1

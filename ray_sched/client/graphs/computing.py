@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import queue
 import sys
 import time
@@ -33,6 +34,7 @@ from ray_sched.client.session import Session
 from ray_sched.client.uploads.registration import Registration
 from ray_sched.errors import InvalidArgumentError, OtherPythonError
 from ray_sched.runtime import nesting
+from ray_sched.runtime.program_warnings import warn
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization import own_modules
 from ray_sched.wire import calls_pb2 as pb
@@ -40,6 +42,7 @@ from ray_sched.wire.codec import BATCH_CALLS
 
 OPTIONS: Final = tuple(options_in(Where.DASK))
 """The keywords of `compute` that are options of the calls. Others are meant for other schedulers."""
+ANNOTATIONS: Final = "priority", "num_cpus", "memory"
 AFTER_LOSSES: Final = DEFAULTS.changed({"retries": 3, "retry_on": ()})
 """The options if the user gives no `retries`: a task is repeated if its executor or result is lost."""
 MAX_OPEN_CALLS: Final = 4096
@@ -76,13 +79,26 @@ def compute(client: Session, collection: Any, keys: Any, keywords: Mapping[str, 
     with contextlib.ExitStack() as at_end:
         rewriting.make_shuffle_folders(graph, at_end)
         progress, on_page = GraphProgress(graph), client.calls.channel.answers.maps
-        calls = _GraphCalls(client, keywords, progress)
+        calls = _GraphCalls(client, keywords, _annotated(collection), progress)
         at_end.enter_context(progress.shown(bool(keywords.get("progress"))))
         on_page[id(progress)] = progress
         at_end.callback(on_page.pop, id(progress), None)
         at_end.callback(calls.cancel)
         take = _kept if _is_persist() else _value
         return _nested(keys, {key: take(key, source) for key, source in calls.run(graph, wanted).items()})
+
+
+def _annotated(collection: Any) -> dict[Key, dict[str, Any]]:
+    """Return the options that `dask.annotate` has given each task. Warn of the other annotations."""
+    options: dict[Key, dict[str, Any]] = {}
+    for name, by_key in dask_internals.annotations_of(collection).items():
+        if name not in ANNOTATIONS:
+            warn(f"ray_sched ignores the Dask annotation {name!r}: it takes {', '.join(ANNOTATIONS)}")
+            continue
+        for key, value in by_key.items():
+            is_fraction = name == "priority" and isinstance(value, float) and math.isfinite(value)
+            options.setdefault(key, {})[name] = round(value) if is_fraction else value
+    return options
 
 
 def _is_persist() -> bool:
@@ -121,7 +137,14 @@ def _needs_call(value: Any, is_shared: bool) -> bool:
 class _GraphCalls:
     """The calls for one graph."""
 
-    def __init__(self, client: Session, keywords: Mapping[str, Any], progress: GraphProgress) -> None:
+    def __init__(
+        self,
+        client: Session,
+        keywords: Mapping[str, Any],
+        annotated: Mapping[Key, Mapping[str, Any]],
+        progress: GraphProgress,
+    ) -> None:
+        self._annotated = annotated
         self._dask = dask_internals.task_spec()
         self._client = client
         self._progress = progress
@@ -133,7 +156,7 @@ class _GraphCalls:
         self._locks = JoinedLocks()
         self._names: set[str] = set()
         self._functions: dict[tuple[Any, ...], RemoteFunction[..., Any]] = {}
-        """By the tasks' name, `appends`, and the ids of their code. Each function keeps its code alive."""
+        """By the tasks' name, `appends`, annotations, and the ids of their code, which a function keeps."""
         self._sources: dict[Key, Any] = {}
         """For each key that is still needed: its future, or its `DataNode`."""
         self._batch: dict[Key, tuple[Any, ...]] = {}
@@ -248,11 +271,12 @@ class _GraphCalls:
                 self._names.add(name)
             else:
                 name = "task"
-        identity = name, task.appends, *map(id, task.code)
+        changes: Any = self._annotated.get(key, {})
+        identity = name, task.appends, repr(changes), *map(id, task.code)
         if (function := self._functions.get(identity)) is None:
             registration = Registration(self._client, task.runner(name), None, plain)
             options = self._options_to_append if task.appends else self._options
-            function = RemoteFunction(self._client, registration, options=options)
+            function = RemoteFunction(self._client, registration, options=options.changed(changes))
             self._functions[identity] = function
         return function
 

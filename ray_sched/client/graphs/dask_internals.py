@@ -4,7 +4,7 @@
 """
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from ray_sched.errors import RaySchedError
@@ -21,6 +21,12 @@ def task_spec() -> Any:
     if not all(hasattr(module, name) for name in _TASK_SPEC):
         raise RaySchedError("ray_sched does not support this version of Dask: pip install 'ray-sched[dask]'")
     return module
+
+
+def annotations_of(collection: Any) -> Mapping[str, Mapping[Any, Any]]:
+    """Return the values of `dask.annotate`, by name and by the key of the task. Fallback: none."""
+    found: Mapping[str, Mapping[Any, Any]] = getattr(collection, "__dask_annotations__", dict)()
+    return found
 
 
 def is_fused(node: Any) -> bool:
