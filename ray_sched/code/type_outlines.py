@@ -4,6 +4,9 @@ A program that registers a function should not have to import pydantic, and the 
 So a program without pydantic writes an outline of each type, and the web server builds a similar type from
 it. An outline is a list that begins with its sort. Classes with fields or members are in a table of their
 own, because they may contain themselves.
+
+The writer exists for speed: pydantic would add 80 ms to the first `register` of a program.
+Stored signatures have outlines, so the reader is needed in any case.
 """
 
 from __future__ import annotations

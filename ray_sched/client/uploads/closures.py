@@ -3,6 +3,8 @@
 That holds for `lambda: work(x)`, `lambda x=x: work(x)` and `partial(work, x)` in a loop. They are pickled and
 loaded once, and the scheduler learns their run time. The values must be small and of built-in types. All
 other closures are functions of their own, and so is one that is called again: it gets its own run time.
+
+This exists for speed: a loop that submits such lambdas is about 8 times as fast.
 """
 
 from __future__ import annotations

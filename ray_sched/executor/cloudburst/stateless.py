@@ -9,6 +9,8 @@ if in doubt, a function keeps state, and then runs only where it is pinned. A fu
 4. it assigns to no attribute and to no variable outside of its call,
 5. it uses no name of `IMPURE_NAMES`, and none that begins with an underscore, and
 6. it names no dictionary, list or set of a pure module.
+
+This exists for speed: one executor can run a whole chain of such functions, which is about 4 times as fast.
 """
 
 from __future__ import annotations
