@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import ray_sched
+from ray_sched.client.peers.contact import Contact
 from ray_sched.errors import ExecutionError
 from tests.commands import run
 from tests.programs.conftest import HOST, results_here
@@ -172,14 +173,14 @@ def test_a_closed_client_repeats_a_release_that_has_timed_out(group, monkeypatch
         future = client.submit(np.ones, 100_000)
         future.exception()
     assert results_here()
-    monkeypatch.setattr(client.calls.large_results, "_reconnect", time_out_once)
+    monkeypatch.setattr(Contact, "reopened", time_out_once)
     if is_read:
         future.result()
     else:
         del future
         gc.collect()
     eventually(lambda: not results_here(), "it is freed")
-    assert client.calls.large_results._reconnect is not time_out_once
+    assert Contact.reopened is not time_out_once
 
 
 def test_the_result_of_a_closed_client_is_an_argument_again_and_again(client, group):
