@@ -2,22 +2,25 @@
 
 Whoever reads a value from the key-value store may not have the program's modules, so stored values contain
 the code. Between a program and its own functions, which have its modules, names are enough. They are faster,
-and work for modules with locks, connections and other objects that cannot be pickled.
+and work for modules with locks, connections and other objects that cannot be pickled. For the definitions of
+a script, start at `code/definitions.py`.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import enum
 import functools
 import importlib
 import io
 import pickle
 import sys
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from operator import attrgetter, methodcaller
-from types import CodeType, FunctionType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, MappingProxyType, ModuleType
 from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 import cloudpickle
 
@@ -31,6 +34,8 @@ References = Mapping[int, tuple[str, str]]
 """By id: the objects that are variables of the program's modules, each with its module and name."""
 _CACHED: Final = type(functools.cache(len))
 _GENERIC: Final[Any] = functools.singledispatch(len)
+_OF_MEMBERS: Final = frozenset(("_name_", "_value_", "_sort_order_", "_inverted_", "__objclass__"))
+"""The attributes that Python gives to the members of an enum."""
 _WRAPPED: Final = ("", ".__wrapped__", ".function", ".function.__wrapped__")
 """Where a decorated function is, below its own name."""
 
@@ -39,10 +44,24 @@ SCRIPT_MARK: Final = f"{cloudpickle_internals.MAKE_SKELETON}of_script "
 
 It starts like the names of cloudpickle's class constructors, so that one fast search finds both.
 """
+NAMESPACE_MARK: Final = f"__{cloudpickle_internals.MAKE_SKELETON}of_script__"
+"""The key that marks the global variables of the script in a function or an argument."""
+IS_LOCAL: Final = "is_local"
+"""A key in the spare argument of cloudpickle's class constructors: the class's name does not identify it."""
+ENUM_MEMBERS: Final = "members"
+"""A key in the part of a class's state that cloudpickle ignores: the attributes of each member of an enum."""
 from_script: Final[WeakSet[FunctionType]] = WeakSet()
 """On an executor: the functions that were unpickled with `SCRIPT_MARK`, and their copies."""
 sent_classes: Final[WeakSet[type]] = WeakSet()
 """The classes that this process has pickled with their code."""
+named_classes: Final[WeakSet[type]] = WeakSet()
+"""The unpickled classes that their sender's module had under their names."""
+sentinels: Final[dict[str, object]] = {}
+"""The script's `object()` values, by their variables. Pickles refer to this dictionary by its name."""
+caches: Final[WeakValueDictionary[str, Any]] = WeakValueDictionary()
+"""The script's cached functions that were unpickled, by `cache_keys`. Pickles refer to this, too."""
+met_code: Final[ContextVar[list[Any] | None]] = ContextVar("met_code", default=None)
+"""If set, this list gets the program's functions and classes that are pickled."""
 
 executors_python: str | None = None
 """The executors' version of Python, if it differs from this one, and so their bytecode does too.
@@ -51,12 +70,8 @@ It comes from the last group to which this process has connected.
 """
 made_by: Final[WeakKeyDictionary[Any, tuple[Callable[..., Any], Any]]] = WeakKeyDictionary()
 """For some functions of this package: the function that makes each, and its argument."""
-variables_for: Callable[[tuple[Any, ...]], tuple[bytes, References]] | None = None
-"""Returns the variables that an argument's functions, classes and modules use.
-
-It returns them twice: as the start of a pickle that sets them, and as references. `code/variables.py`
-provides this function.
-"""
+dumps_argument: Callable[[Any, int, list[memoryview] | None], bytes] | None = None
+"""Pickles an argument for a function of the same program. `code/definitions.py` provides this function."""
 
 
 def by_value(call: Callable[..., Any], make: Callable[[Any], Any], argument: Any) -> Callable[..., Any]:
@@ -80,18 +95,24 @@ def dumps(
     Raises what pickling the object raises.
     """
     own_modules.find()
-    on_buffer = None if buffers is None else functools.partial(take_if_large, buffers)
-    keeps_files = arrays.in_arguments.get()
+    is_argument = arrays.in_arguments.get()
+    if by_name and is_argument and dumps_argument is not None:
+        return dumps_argument(obj, protocol, buffers)
     if not by_name:
         try:
-            return dumps_with_code(obj, protocol, on_buffer, keeps_files=keeps_files)
+            return dumps_with_code(obj, protocol, collecting(buffers), keeps_files=is_argument)
         except Exception:
             if not own_modules.tops():
                 raise
-            if buffers:  # the next attempt adds them again
-                buffers.clear()
-    body, code = dumps_by_name(obj, protocol, on_buffer, is_argument=by_name, keeps_files=keeps_files)
-    return variables_for(code)[0] + body if code and by_name and variables_for else body
+    return ByName(protocol, collecting(buffers), keeps_files=is_argument).dumps(obj)
+
+
+def collecting(buffers: list[memoryview] | None) -> OnBuffer | None:
+    """Empty a list, and return the `buffer_callback` that adds the large buffers to it."""
+    if buffers is None:
+        return None
+    buffers.clear()
+    return functools.partial(take_if_large, buffers)
 
 
 def take_if_large(taken: list[memoryview], buffer: pickle.PickleBuffer) -> bool:
@@ -102,48 +123,34 @@ def take_if_large(taken: list[memoryview], buffer: pickle.PickleBuffer) -> bool:
     return raw.nbytes < arrays.LARGE_BYTES
 
 
-def call_before(function: Callable[[bytes], None], argument: bytes) -> bytes:
-    """Return bytes to put before a pickle, so that loading it calls a function first.
+def bytes_opcode(content: bytes) -> bytes:
+    """Return the opcode that pushes bytes on the unpickler's stack."""
+    return pickle.BINBYTES8 + len(content).to_bytes(8, "little") + content
 
-    A process that has not imported the function's module, such as a Cloudburst executor, calls `len` instead.
+
+def function_opcodes(function: Callable[..., Any], fallback: Callable[..., Any]) -> bytes:
+    """Return the start of a pickle that pushes a function of this package on the unpickler's stack.
+
+    A process that has not imported the function's module, such as a Cloudburst executor, gets `fallback`.
     The opcodes are written here, because a pickler would use the memo of the pickle that follows.
     """
     module = f"csys\nmodules.get\n(V{function.__module__}\ntR"  # sys.modules.get(module)
-    found = f"cbuiltins\ngetattr\n({module}V{function.__name__}\ncbuiltins\nlen\ntR"
-    given = pickle.BINBYTES + len(argument).to_bytes(4, "little") + argument
-    return pickle.PROTO + b"\x04" + found.encode() + given + pickle.TUPLE1 + pickle.REDUCE + pickle.POP
+    other = f"c{fallback.__module__.lstrip('_')}\n{fallback.__name__}\n"
+    return pickle.PROTO + b"\x04" + f"cbuiltins\ngetattr\n({module}V{function.__name__}\n{other}tR".encode()
+
+
+def with_number(number: int, pickled: bytes) -> bytes:
+    """Return a pickle that loads as `pickled` does, and differs for each number."""
+    if not number:
+        return pickled
+    return pickle.PROTO + b"\x04" + pickle.INT + b"%d\n" % number + pickle.POP + pickled
 
 
 def dumps_with_code(
     obj: Any, protocol: int, on_buffer: OnBuffer | None = None, *, keeps_files: bool = True
 ) -> bytes:
     """Return a pickle that needs none of the program's modules. Raises what pickling the object raises."""
-    file = io.BytesIO()
-    pickler = _WithCode(file, protocol, on_buffer)
-    pickler.keeps_files = keeps_files
-    pickler.dump(obj)
-    return file.getvalue()
-
-
-def dumps_by_name(
-    obj: Any,
-    protocol: int,
-    on_buffer: OnBuffer | None = None,
-    file: Any = None,
-    references: References | None = None,
-    is_argument: bool = False,
-    keeps_files: bool = True,
-) -> tuple[bytes, tuple[Any, ...]]:
-    """Return an object's pickle, and the program's functions, classes and modules in it.
-
-    There are none if the pickle does not need the program's modules. `file` is like a `BytesIO`.
-    """
-    file = file or io.BytesIO()
-    pickler = _ByName(file, protocol, on_buffer)
-    pickler.references, pickler.code, pickler.is_argument = references or {}, [], is_argument
-    pickler.keeps_files = keeps_files
-    pickler.dump(obj)
-    return file.getvalue(), tuple(pickler.code) if pickler.needs_modules else ()
+    return _WithCode(protocol, on_buffer, keeps_files=keeps_files).dumps(obj)
 
 
 def home_of(obj: Any) -> tuple[str, str] | None:
@@ -196,6 +203,9 @@ class PickledCall:
     def __reduce__(self) -> Any:
         return self._reduced
 
+    def __call__(self) -> None:
+        """Exists because pickle accepts only a callable as the function of another call."""
+
 
 def installed_variable(value: Any) -> Variable | None:
     """Return the public variable of an installed package that has this object, such as Django's settings."""
@@ -222,13 +232,30 @@ def _public_objects(package: str, module_count: int) -> dict[int, Variable]:
 
 
 class _WithCode(Pickler):
-    keeps_files: bool
-    """Whether a memmap stands for its file: see `serialization/arrays.py`."""
+    """Pickles the program's functions and classes with their code.
+
+    Args:
+        file: What gets the pickle, if that is not a `BytesIO`.
+        keeps_files: Whether a memmap stands for its file: see `serialization/arrays.py`.
+    """
+
+    def __init__(
+        self, protocol: int, on_buffer: OnBuffer | None = None, file: Any = None, *, keeps_files: bool = True
+    ) -> None:
+        self.file: Any = file or io.BytesIO()
+        self._keeps_files = keeps_files
+        super().__init__(self.file, protocol, on_buffer)
+
+    def dumps(self, obj: Any) -> bytes:
+        """Return an object's pickle. Raises what pickling the object raises."""
+        self.dump(obj)
+        pickled: bytes = self.file.getvalue()
+        return pickled
 
     def reducer_override(self, obj: Any) -> Any:
         if type(obj).__module__ == "numpy" and type(obj) in arrays.classes():
-            return arrays.reduce(obj, self.proto, self.keeps_files)
-        if self.keeps_files and arrays.writes_to_file(obj):
+            return arrays.reduce(obj, self.proto, self._keeps_files)
+        if self._keeps_files and arrays.writes_to_file(obj):
             return arrays.reduce_view(obj)
         # All programs know references by their name, even if the package `cloudburst` is this one's own.
         if obj is CloudburstReference:
@@ -236,6 +263,8 @@ class _WithCode(Pickler):
         if type(obj) is ModuleType:
             make, (name, *variables) = self.dispatch_table[ModuleType](obj)
             return make, (name, *map(self._imported, variables))
+        if type(obj) is object and (name := _name_of_sentinel(obj)):
+            return _reduce_once_per_process("sentinels", name, PickledCall(object))
         if not isinstance(obj, (type, FunctionType)):
             return NotImplemented
         if obj.__module__ == "__main__" and is_generic(obj):
@@ -243,15 +272,14 @@ class _WithCode(Pickler):
         reduced = super().reducer_override(obj)
         if reduced is NotImplemented or len(reduced) < 3:
             return reduced
+        note_code(obj)
         make, arguments, (attributes, state), *rest = reduced
         if isinstance(obj, type):
             sent_classes.add(obj)
-            if make.__name__ == cloudpickle_internals.MAKE_CLASS and obj.__qualname__ != obj.__name__:
-                arguments[3]["__qualname__"] = obj.__qualname__  # its module may have a class of this name
-            if make.__name__ == cloudpickle_internals.MAKE_CLASS and not obj.__dictoffset__:
-                # cloudpickle's copy would have a `__dict__`, so its objects would not load as this class.
-                arguments[3]["__slots__"] = vars(obj).get("__slots__", ())
-            return make, arguments, (self._imported(attributes), state), *rest
+            attributes = self._imported(_attributes_of(obj, attributes))
+            if members := _member_attributes(obj):
+                state = {ENUM_MEMBERS: members}
+            return make, _constructor_arguments(obj, arguments), (attributes, state), *rest
         state = {
             **state,
             "__globals__": self._imported(state["__globals__"]),
@@ -268,11 +296,16 @@ class _WithCode(Pickler):
         return installed_variable(value) or value
 
 
-class _ByName(_WithCode):
+class ByName(_WithCode):
+    """Pickles the code of the program's modules by name, and all other code of the program by value."""
+
     needs_modules = False
-    references: References
-    code: list[Any]
-    is_argument: bool
+    """Whether the reader of the pickle has to import one of the program's modules."""
+    references: References = MappingProxyType({})
+    namespace: dict[str, Any] | None = None
+    """The global variables that get the `NAMESPACE_MARK`."""
+    cache_keys: Mapping[int, str] = MappingProxyType({})
+    """By id: the cached functions that a process loads only once, each with a hash of what it does."""
 
     def reducer_override(self, obj: Any) -> Any:
         if executors_python and type(obj) is FunctionType and obj in made_by:
@@ -281,35 +314,34 @@ class _ByName(_WithCode):
         if obj is CloudburstReference:
             return NotImplemented
         name = getattr(obj, "__name__" if type(obj) is ModuleType else "__module__", None)
-        if (
-            name == cloudpickle_internals.MODULE and type(obj) is FunctionType
-        ):  # every function needs some of these
+        # Every function needs some of cloudpickle's.
+        if name == cloudpickle_internals.MODULE and type(obj) is FunctionType:
             return NotImplemented
         if not isinstance(name, str) or not own_modules.is_own(name):
-            return super().reducer_override(obj)
-        home = home_of(obj)
-        if isinstance(obj, (type, FunctionType, ModuleType)) or (home and type(obj) is _CACHED):
-            self.code.append(obj)
-        if (
-            self.is_argument
-            and variables_for
-            and type(obj) is FunctionType
-            and not home
-            and own_modules.tops()
-        ):
-            self.references = {**self.references, **variables_for((obj,))[1]}
+            return self._by_value(obj)
         if name == "__main__":
-            reduced = super().reducer_override(obj)
+            reduced = self._by_value(obj)
             return _named_in_script(obj, reduced) if type(obj) is FunctionType else reduced
         self.needs_modules = True
         if type(obj) is ModuleType:
             return importlib.import_module, (name,)
-        if home:
+        if home := home_of(obj):
+            note_code(obj)
             return home[1] if home[1] == obj.__qualname__ else (_named, home)
-        reduced = super().reducer_override(obj)
+        reduced = self._by_value(obj)
         module = sys.modules.get(name)
         if type(obj) is FunctionType and module and obj.__globals__ is vars(module):  # a closure or a lambda
-            return _within(module, reduced)
+            return with_globals(PickledCall(vars, module), reduced)
+        return reduced
+
+    def _by_value(self, obj: Any) -> Any:
+        if key := self.cache_keys.get(id(obj)):
+            make, arguments = _reduce_cached(obj)
+            return _reduce_once_per_process("caches", key, PickledCall(make, *arguments))
+        reduced = super().reducer_override(obj)
+        if type(obj) is FunctionType and obj.__globals__ is self.namespace and reduced is not NotImplemented:
+            _, (_, variables, *_), *_ = reduced
+            variables[NAMESPACE_MARK] = True
         return reduced
 
     def _stand_in(self, value: Any) -> Any:
@@ -319,6 +351,173 @@ class _ByName(_WithCode):
         return Variable(*self.references[id(value)])
 
 
+class _NotBuiltinError(Exception):
+    """Ends a pickle that has begun without `ByValuePickler.dump`."""
+
+
+class _LimitedFile:
+    """A file that refuses large pickles."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self.parts: list[Any] = []
+        self._max_bytes = max_bytes
+
+    def write(self, part: Any) -> None:
+        self.parts.append(part)
+        if sum(map(len, self.parts)) > self._max_bytes:
+            raise ValueError("the value belongs into a file")
+
+
+class ItemPickler(ByName):
+    """A base class for picklers of many small values. It looks at each class and function only once.
+
+    Use it in one thread at a time.
+    """
+
+    def __init__(self, max_bytes: int, *, keeps_files: bool) -> None:
+        super().__init__(5, _refuse_if_large, _LimitedFile(max_bytes), keeps_files=keeps_files)
+        self._reduced: dict[int, tuple[Any, Any]] = {}
+        """By id: each class and function that is pickled as a name, with its reduce value."""
+        self.has_only_builtins = True
+        """Whether all values so far had only the types that pickle handles itself."""
+        self._ordinary: set[type] = set()
+        """The classes whose objects have no reducer but their own. Looking for another one is slow."""
+        own_modules.find()
+
+    def dumps_item(self, obj: Any, memo: dict[int, tuple[int, Any]]) -> bytes:
+        """Return an object's pickle, which continues from a `memo`.
+
+        Raises ValueError if it is too large or has code without a name, and what pickling it raises.
+        """
+        self.memo: Any = memo  # `clear_memo` would keep the size of the largest one
+        try:
+            if self.has_only_builtins:  # `dump` would double the time, and makes no difference for them
+                pickle.Pickler.dump(self, obj)
+            else:
+                self.dump(obj)
+            return b"".join(self.file.parts)
+        except _NotBuiltinError:
+            self.file.parts.clear()
+            return self.dumps_item(obj, memo)
+        finally:
+            self.file.parts.clear()
+
+    def reduce_code(self, obj: Any) -> Any:
+        """Return the reduce value for a function, a class or a module. Subclasses name further ones."""
+        reduced = super().reducer_override(obj)
+        if _is_by_value(reduced):
+            raise ValueError("the code would be pickled by value")
+        return reduced
+
+    def reducer_override(self, obj: Any) -> Any:
+        if (kind := type(obj)) in self._ordinary:
+            return obj.__reduce_ex__(5)
+        if (known := self._reduced.get(id(obj))) is not None:
+            return known[1]
+        if self.has_only_builtins:
+            self.has_only_builtins = False
+            raise _NotBuiltinError
+        is_builtin_function = kind is BuiltinFunctionType and type(obj.__self__) is ModuleType
+        if is_builtin_function or isinstance(obj, (type, FunctionType, ModuleType, _CACHED)):
+            reduced = self.reduce_code(obj)
+            if not _is_by_value(reduced):
+                self._reduced[id(obj)] = obj, reduced
+            return reduced
+        reduced = super().reducer_override(obj)
+        depends_on_object = kind is object or callable(obj) or isinstance(obj, arrays.classes())
+        if reduced is NotImplemented and not depends_on_object and kind not in self.dispatch_table:
+            self._ordinary.add(kind)
+        return reduced
+
+
+def _is_by_value(reduced: Any) -> bool:
+    """Return whether the reduce value of a function or class has its code, which is in the state."""
+    return type(reduced) is tuple and len(reduced) > 2
+
+
+def _refuse_if_large(buffer: pickle.PickleBuffer) -> bool:
+    if buffer.raw().nbytes >= arrays.LARGE_BYTES:
+        raise ValueError("the array belongs into a file")
+    return True
+
+
+def note_code(obj: Any) -> None:
+    """Add a function or class of the program to `met_code`."""
+    if (met := met_code.get()) is not None:
+        met.append(obj)
+
+
+def _reduce_once_per_process(table: str, key: str, copy: PickledCall) -> Any:
+    """Reduce an object to the entry of a table in this module. The first copy becomes that entry.
+
+    A process without the table, such as a Cloudburst executor, uses each copy.
+    """
+    module = PickledCall(dict.get, Variable("sys", "modules"), __name__)
+    return PickledCall(getattr, PickledCall(getattr, module, table, {}), "setdefault"), (key, copy)
+
+
+def _name_of_sentinel(sentinel: object) -> str:
+    """Return the variable or the class attribute of the script that has an `object()`; "" if none has."""
+    variables = vars(sys.modules["__main__"]).copy()
+    for name, cls in [*variables.items()]:
+        if issubclass(type(cls), type) and cls.__module__ == "__main__":
+            variables.update({f"{name}.{key}": value for key, value in vars(cls).items()})
+    name = next((name for name, value in [*sentinels.items(), *variables.items()] if value is sentinel), "")
+    if name:
+        sentinels[name] = sentinel
+    return name
+
+
+def _constructor_arguments(cls: type, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Complete the arguments with which cloudpickle creates a class or an enum."""
+    *first, class_id, spare = arguments
+    if isinstance(cls, enum.EnumMeta):  # cloudpickle leaves out the aliases
+        first[3] = {name: member._value_ for name, member in _members_of(cls).items()}
+    else:
+        if cls.__qualname__ != cls.__name__:
+            first[3]["__qualname__"] = cls.__qualname__  # its module may have a class of this name
+        if not cls.__dictoffset__ and NamedTuple not in first[2]:  # that base sets them itself
+            # cloudpickle's copy would have a `__dict__`, so its objects would not load as this class.
+            first[3]["__slots__"] = vars(cls).get("__slots__", ())
+    if not is_named(cls):
+        spare = {IS_LOCAL: True}
+    return *first, class_id, spare
+
+
+def is_named(code: Any) -> bool:
+    """Return whether the program's script or module has a class or function under its own name."""
+    if code in (named_classes if isinstance(code, type) else from_script):
+        return True
+    return find_in(sys.modules.get(code.__module__), code.__qualname__) is code
+
+
+def _members_of(cls: Any) -> Mapping[str, enum.Enum]:
+    return cls.__members__ if isinstance(cls, enum.EnumMeta) else {}
+
+
+def _attributes_of(cls: type, sent: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes of a class in their order.
+
+    `sent` are those that cloudpickle has chosen. It sorts them, and omits overrides with a base's value.
+    """
+
+    def is_override(name: str, value: Any) -> bool:
+        is_of_python = name[:1] == "_" == name[-1:]
+        return not is_of_python and any(vars(base).get(name, cls) is value for base in cls.__bases__)
+
+    own = {name: value for name, value in [*vars(cls).items()] if name in sent or is_override(name, value)}
+    members = _members_of(cls)
+    return {name: value for name, value in (own | sent).items() if name not in members}
+
+
+def _member_attributes(cls: type) -> dict[str, dict[str, Any]]:
+    """Return what the members of an enum have besides their names and values."""
+    return {
+        name: {key: value for key, value in vars(member).items() if key not in _OF_MEMBERS}
+        for name, member in _members_of(cls).items()
+    }
+
+
 def _named_in_script(function: FunctionType, reduced: Any) -> Any:
     """Mark a function of the main script, so that unpickling there returns the script's own function.
 
@@ -326,13 +525,10 @@ def _named_in_script(function: FunctionType, reduced: Any) -> Any:
 
     The mark takes the place of the name with which the function is created. Its state has the real name.
     """
-    path = function.__qualname__
-    if reduced is NotImplemented or "<" in path or function in made_by or is_generic(function):
-        return reduced
-    if function not in from_script and find_in(sys.modules["__main__"], path) is not function:
+    if reduced is NotImplemented or function in made_by or is_generic(function) or not is_named(function):
         return reduced
     make, (code, variables, _, *others), *rest = reduced
-    return make, (code, variables, SCRIPT_MARK + path, *others), *rest
+    return make, (code, variables, SCRIPT_MARK + function.__qualname__, *others), *rest
 
 
 def find_in(module: ModuleType | None, path: str) -> Any:
@@ -347,10 +543,10 @@ def _named(module: str, path: str) -> Any:
     return attrgetter(path)(importlib.import_module(module))
 
 
-def _within(module: ModuleType, reduced: Any) -> Any:
-    """Let a function that cloudpickle has taken apart use the variables of its module, and not copies."""
+def with_globals(variables: PickledCall, reduced: Any) -> Any:
+    """Let a function that cloudpickle has taken apart use these global variables, and not copies."""
     make, (code, _, *others), (attributes, state), *rest = reduced
-    return make, (code, PickledCall(vars, module), *others), (attributes, {**state, "__globals__": {}}), *rest
+    return make, (code, variables, *others), (attributes, {**state, "__globals__": {}}), *rest
 
 
 def other_python(what: str) -> OtherPythonError:

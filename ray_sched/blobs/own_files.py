@@ -4,7 +4,7 @@ An argument consists of parts: its pickle, and the buffers of its large arrays. 
 a file of a pending call has one of its parts already, the argument only names that part (`Value.parts`).
 
 - The bytes are compared for each call, so a changed array is a new part. A sample finds the candidates, so an
-  argument that is sent once is not read twice.
+  argument that is sent once is not read twice. A map over a list compares each array only once.
 - Files never change. Each reader maps them copy-on-write.
 - A file lives as long as a call holds its `OwnFile`.
 """
@@ -33,6 +33,7 @@ IN_PARTS: Final = "ray_sched/in-parts"
 STORED_BYTES: Final = 1 << 20
 """A smaller argument that has no file stays in the message: the store would cost each call a round trip."""
 SAMPLE_BYTES: Final = 64
+MAX_UNCHANGED: Final = 64
 MAX_CANDIDATES: Final = 4
 """How many parts with the same sample are compared."""
 CHUNK_BYTES: Final = 1 << 17
@@ -47,6 +48,10 @@ keeps_small_pickles: Final = ContextVar("keeps_small_pickles", default=False)
 
 Its protocol is 5. Cloudburst programs may need 4, and so do the hashes that are stored with idempotency keys.
 """
+unchanged: Final[ContextVar[dict[int, tuple[weakref.ref[Any], _Place]] | None]] = ContextVar(
+    "unchanged", default=None
+)
+"""Set while the program cannot modify its arrays: the places of those that were compared, by their ids."""
 sources: Final[dict[str, weakref.ref[Any]]] = {}
 """By file name: a weak reference to the owner of the array that the file was written from."""
 _by_name: Final[weakref.WeakValueDictionary[str, OwnFile]] = weakref.WeakValueDictionary()
@@ -260,11 +265,7 @@ def _write_with_earlier(parts: Sequence[memoryview], sharing: Sharing) -> Writte
     large = [index for index, part in enumerate(parts) if len(part) >= LARGE_BYTES]
     ranges = {index: found for index in large if (found := arrays.range_of(parts[index]))}
     others = [index for index in large if index not in ranges]
-    places = {
-        index: place
-        for index in others
-        if (place := _candidates_for(parts[index], sharing).find(parts[index])) is not None
-    }
+    places = {index: place for index in others if (place := _earlier_place(parts[index], sharing))}
     if not places and not ranges:
         return _write_whole(parts, sharing)
     new = [index for index in others if index not in places]
@@ -291,6 +292,19 @@ def _write_with_earlier(parts: Sequence[memoryview], sharing: Sharing) -> Writte
                 cb.FileRange(path=os.fsencode(path), identity=identity, offset=offset, size=len(part))
             )
     return WrittenValue(value, [*{place.file for place in places.values()}], new_bytes)
+
+
+def _earlier_place(part: memoryview, sharing: Sharing) -> _Place | None:
+    """Return where a file has the same bytes."""
+    known, array = unchanged.get(), part.obj
+    if known and (found := known.get(id(array))) and found[0]() is array:
+        file, position = place = found[1]
+        if file.is_for_store == sharing.for_store and len(file.parts[position]) == len(part):
+            return place
+    earlier = _candidates_for(part, sharing).find(part)
+    if earlier and known is not None and len(known) < MAX_UNCHANGED and arrays.is_array(array):
+        known[id(array)] = weakref.ref(array), earlier
+    return earlier
 
 
 def _minor_parts(parts: Sequence[memoryview], places: dict[int, _Place]) -> list[int]:

@@ -24,16 +24,19 @@ from ray_sched.client.mapping import Mapping as MappedCalls
 from ray_sched.client.options import DEFAULTS, Changes
 from ray_sched.client.peers.contact import Contact
 from ray_sched.client.request_builders import Continuation, by_function, check_consistency, check_replicas
+from ray_sched.client.shared_values import Shared
 from ray_sched.client.transport.connection import READ_ATTEMPTS
 from ray_sched.client.uploads.closures import Closures
 from ray_sched.client.uploads.deployments import Deployments
 from ray_sched.client.uploads.function_maker import FunctionMaker
 from ray_sched.client.uploads.registration import LatestFunctions, Registration
 from ray_sched.client.values.aliases import CallableObjects
+from ray_sched.client.values.item_packer import ItemPacker, are_passive
 from ray_sched.code.captured import Captured
+from ray_sched.code.definitions import expire_hashes
 from ray_sched.code.function_code import build_function
-from ray_sched.code.variables import expire_hashes
-from ray_sched.errors import InvalidArgumentError, NotRunningError
+from ray_sched.core.catalog.registry import is_private
+from ray_sched.errors import InvalidArgumentError, NotRunningError, RaySchedError
 from ray_sched.wire import ports
 from ray_sched.wire.blocks import MAX_ITEMS
 from ray_sched.wire.codec import WANTS_REASON, check_name
@@ -242,7 +245,10 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         if is_fixed := isinstance(remote, RemoteFunction):
             is_brief = any(type(each) in _SEQUENCES and not each[_BRIEF:] for each in iterables)  # type: ignore[index]
             remote = remote.fixed(is_brief)
-            blocks = remote.block_maker(chunk_size)
+            if (blocks := remote.block_maker(chunk_size)) and is_private(remote.name):
+                is_passive = buffersize is None and are_passive(iterables)
+                packer = ItemPacker(blocks.pack, self._share_for_items, is_passive=is_passive)
+                blocks = blocks._replace(pack=packer.pack)
             if type(fn) not in _WITHOUT_OBJECTS:
                 objects = CallableObjects(fn)
                 remote = partial(self._call_item, fn, objects, remote)
@@ -257,6 +263,16 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
                 self._maps = [each for each in (*self._maps, mapped) if not each.is_sent]
         results = mapped.results()
         return with_progress(results, iterables) if progress else results
+
+    def _share_for_items(self, value: Any) -> Shared[Any] | None:
+        """Upload a value that the items of a map have in common; return None if that is not possible."""
+        if self._connection.is_in_callback() or self._kvs.is_in_callback():  # these must not wait
+            return None
+        with contextlib.suppress(RaySchedError):
+            if self.count_executors().are_native:
+                shared: Shared[Any] = self.share(value, copy=False)
+                return shared
+        return None
 
     def _call_item(
         self, fn: Any, objects: CallableObjects, remote: Callable[..., Future[Any]], *item: Any

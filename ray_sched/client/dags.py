@@ -27,6 +27,7 @@ from ray_sched.client.request_builders import DagFunction, build_dag, build_dag_
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.client.uploads.registration import Registration, Snapshot
 from ray_sched.client.values.arguments import ArgumentDependencies
+from ray_sched.code.definitions import in_results
 from ray_sched.code.function_code import build_function
 from ray_sched.code.served import Served
 from ray_sched.core.catalog.registry import EXPIRES_S, FUNCTIONS, GENERATED_MARK, arguments_of, is_private
@@ -74,6 +75,8 @@ class _Registration:
 
     _pickled_fingerprint = ""
     """A copy on an executor lacks the snapshot, and must share idempotency keys with the original."""
+    result_code: frozenset[Any] = frozenset()
+    """The program's functions and classes that its results may contain."""
 
     def __init__(
         self, client: Session, function: Callable[..., Any], public_name: str | None, num_replicas: int
@@ -124,6 +127,7 @@ class _Registration:
             self.name = self._register_parts(parts, callees, traced)
             self.inputs = parts.inputs
             self._snapshot = snapshot
+            self.result_code = in_results(snapshot.captured)
             self._renew_at = time.monotonic() + RENEW_S
             self._renewal = number
             if self._public_name is not None:
@@ -238,6 +242,7 @@ class _Registration:
         """Pickle the DAG so that functions on executors can call it, but not register it."""
         self.register()
         state = {**vars(self), "function": None, "_lock": None, "_snapshot": None}
+        state.pop("result_code", None)
         return {**state, "_pickled_fingerprint": self.fingerprint} if self.fingerprint else state
 
 
@@ -357,7 +362,7 @@ class RemoteDag(Generic[P, R]):
             self._check_lasts(options.at.timestamp() - time.time() if options.at else options.delay_s or 0)
         if options.key is not None:
             options = replace(options, fingerprint=registration.fingerprint)
-        return self._client.router.maker(registration.name, options).call_dag(
+        future = self._client.router.maker(registration.name, options).call_dag(
             registration.name,
             self._arguments(values),
             options=with_handler(self._client, options),
@@ -365,6 +370,9 @@ class RemoteDag(Generic[P, R]):
             register=registration.register,
             enqueues=enqueues,
         )
+        if registration.result_code:
+            future.code |= registration.result_code
+        return future
 
     def __repr__(self) -> str:
         return f"RemoteDag({self._registration.title!r})"

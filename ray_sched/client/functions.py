@@ -245,6 +245,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         self._client = client
         self._name = name
         self._body = b""
+        self._result_code = name.result_code if isinstance(name, Registration) else set[Any]()
         self._consistency = consistency
         self._options = options
         self._register = name.register if isinstance(name, Registration) else register
@@ -483,7 +484,7 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             if isinstance(error, ValueError) or items:  # the caller's mistake, or a stream without a future
                 raise
             return client.failed(qualified_name(self.function), error)
-        return client.router.maker(name, self._options).call_function(
+        future = client.router.maker(name, self._options).call_function(
             name,
             args,
             keywords,
@@ -496,6 +497,9 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             function=body,
             in_position=in_position,
         )
+        if self._result_code:
+            future.code = future.code.union(self._result_code)
+        return future
 
     def fixed(self, is_brief: bool) -> RemoteFunction[P, R]:
         """Return the function as it is now, whatever the program changes later. For `Client.map`.
@@ -509,12 +513,12 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         name, body = self._name.for_call() if is_brief else (self._name.register(), b"")
         options = self._for_call(self._options)
         fixed: RemoteFunction[P, R] = RemoteFunction(self._client, name, self._consistency, options=options)
-        fixed._body, fixed._register = body, self._register
+        fixed._body, fixed._register, fixed._result_code = body, self._register, self._result_code
         return fixed
 
     def call_many(self, items: Sequence[Sequence[Any]]) -> list[Future[R]] | None:
         """Call a `fixed` function once for each item: see `Calls.call_many`."""
-        return self._client.router.maker(self.name, self._options).call_many(
+        futures = self._client.router.maker(self.name, self._options).call_many(
             self.name,
             items,
             options=self._options,
@@ -523,6 +527,10 @@ class RemoteFunction(HasFunction, Generic[P, R]):
             register=self._register,
             function=self._body,
         )
+        code = frozenset(self._result_code)
+        for future in futures if futures and code else ():
+            future.code = code
+        return futures
 
     def block_maker(self, chunk_size: int) -> BlockMaker | None:
         """Internal: return the `BlockMaker` of a `fixed` function. See `Calls.block_maker`."""

@@ -100,6 +100,8 @@ class Future(CompactFuture[R], Generic[R]):
     """Internal: the id or idempotency key of the found or joined call whose result this future has."""
     has_own_result = False
     """Internal: True if the future gets its result from the scheduler, although the call has a result key."""
+    code: frozenset[Any] = frozenset()
+    """Internal: the program's code that the result may contain. See `code/definitions.py`."""
     argument_bytes = 0
     """The size of the call's arguments, unless they are only numbers and short texts."""
 

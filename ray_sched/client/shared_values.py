@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import pickle
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -33,6 +34,7 @@ from ray_sched.core.catalog.registry import EXPIRES_S
 from ray_sched.errors import KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
+from ray_sched.pickling import note_code
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import shared_value_gone
 
@@ -44,11 +46,24 @@ CHECK_S: Final = 1.0
 class Shared(Generic[T]):
     """A handle for a value that `Client.share` has uploaded. Functions receive the value instead."""
 
+    code: frozenset[Any] = frozenset()
+    """Internal: the program's functions and classes in the value. See `code/definitions.py`."""
+
     def __init__(self, key: str) -> None:
         self.key = key
 
     def __reduce__(self) -> tuple[Any, ...]:
+        note_code(self.code)
         return _value_of, (self.key,)
+
+    def opcodes(self) -> bytes:
+        """Internal: return the part of a pickle that pushes the value, and leaves the memo as it is.
+
+        The scheduler does not look for keys in this form, so the value has no effect on placement.
+        """
+        function = f"c{__name__}\n{_value_of.__name__}\n".encode()
+        key = pickle.SHORT_BINUNICODE + bytes([len(self.key)]) + self.key.encode()
+        return function + key + pickle.TUPLE1 + pickle.REDUCE
 
     def __deepcopy__(self, memo: Any = None) -> Shared[T]:
         return self

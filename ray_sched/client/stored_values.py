@@ -10,12 +10,15 @@ from ray_sched.client.peers.contact import Contact
 from ray_sched.client.session import OfProcess, Session
 from ray_sched.client.shared_values import SharedValues
 from ray_sched.client.state import Counter, SharedDict, SharedSet, State
+from ray_sched.code.definitions import in_value
 from ray_sched.core.calls.programs import DETACHED, program_of
 from ray_sched.core.catalog.registry import FUNCTIONS
 from ray_sched.errors import InvalidArgumentError, KeyMissingError, OtherPythonError
 from ray_sched.kvs.fallback_error import is_fallback_error
 from ray_sched.kvs.objects import object_in
+from ray_sched.pickling import met_code
 from ray_sched.runtime import program_warnings
+from ray_sched.runtime.placeholders import using
 from ray_sched.serialization.values import dumps_for_all
 from ray_sched.wire.codec import check_name
 
@@ -65,7 +68,11 @@ class StoredValues(Session):
             ```
         """
         self.calls.channel.keep_in_touch()
-        return cast(T, self._shared.add(_pickled(value, "the shared value"), copy=copy))
+        code: list[Any] = []
+        with using(met_code, code):
+            shared = self._shared.add(_pickled(value, "the shared value"), copy=copy)
+        shared.code = in_value(code)
+        return cast(T, shared)
 
     def get(self, key: str) -> Any:
         """Return the value of a store key. A set is returned as a list.

@@ -13,7 +13,7 @@ Path = tuple[str, ...]
 
 _GLOBAL: Final = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 _ATTRIBUTE: Final = ("LOAD_ATTR", "LOAD_METHOD")
-_STORES: Final = ("STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR")
+_STORES_GLOBAL: Final = ("STORE_GLOBAL", "DELETE_GLOBAL")
 _IMPORTERS: Final = frozenset(("import_module", "__import__", "modules"))
 UNKNOWN_MODULE: Final = "*"
 """Stands for a module that is only found when the function runs, such as one with a computed name."""
@@ -34,6 +34,8 @@ class Uses(NamedTuple):
     local_paths: dict[str, frozenset[Path]]
     """The attributes that are read from local variables, and from those of enclosing functions."""
     imports: list[Import]
+    stored_globals: frozenset[str]
+    """The global variables that it assigns or deletes."""
     stores: bool
     """Whether it assigns to a global variable or to an attribute."""
 
@@ -45,14 +47,17 @@ def uses_of(code: CodeType) -> Uses:
     local_paths: dict[str, frozenset[Path]] = {}
     imports: list[Import] = []
     aliases: list[tuple[str, Path, str]] = []  # a module, a path in it, and the local variable for that
-    stores = False
+    stored_globals: set[str] = set()
+    stores_attribute = False
     for inner in codes_in(code):
         steps = [step for step in dis.get_instructions(inner) if step.opname != "EXTENDED_ARG"]
         module = ""
         for index, step in enumerate(steps):
             kind = step.opname
-            stores |= kind in _STORES
-            if kind in _GLOBAL:
+            stores_attribute |= kind == "STORE_ATTR"
+            if kind in _STORES_GLOBAL:
+                stored_globals.add(step.argval)
+            elif kind in _GLOBAL:
                 _add(global_paths, step.argval, attributes_after(steps, index))
             elif "LOAD_FAST" in kind or kind in ("LOAD_DEREF", "LOAD_CLASSDEREF"):
                 *others, last = names_of(step)
@@ -80,7 +85,8 @@ def uses_of(code: CodeType) -> Uses:
             ]
     for module, start, name in aliases:
         imports.append(Import(module, frozenset(start + path for path in local_paths.get(name, [()]))))
-    return Uses(global_paths, local_paths, imports, stores)
+    stores = stores_attribute or bool(stored_globals)
+    return Uses(global_paths, local_paths, imports, frozenset(stored_globals), stores)
 
 
 def codes_in(code: CodeType) -> Iterator[CodeType]:

@@ -42,6 +42,8 @@ log = logging.getLogger(__name__)
 
 MISSING: Final = object()
 CACHED: Final[Any] = type(cache(len))
+SMALL_ITEMS: Final = 4000
+SMALL_BYTES: Final = 1 << 16
 LARGE_ITEMS: Final = 100_000
 LARGE_PICKLE_BYTES: Final = 500_000
 BUFFER_SPEEDUP: Final = 40
@@ -57,6 +59,8 @@ _OF_PYTHON: Final = ("_abc_impl", "__annotate_func__")
 """Attributes that Python adds to classes. The second refers to the whole class, even its line number."""
 ACCESSORS: Final = ("__func__", "fget", "fset", "fdel", "func")
 """The attributes in which descriptors, such as properties, keep their functions."""
+VariableKey = tuple[int, str]
+"""The id of a class or of a dictionary of global variables, and a name in it."""
 
 
 class HasFunction:
@@ -118,8 +122,15 @@ class Captured:
         """Whether no object can change in place. Then `is_same` notices every change."""
         self.data: PlainData | None = PlainData()
         """The objects that can change in place; None unless all of them are plain data."""
+        self.small: list[Any] = []
+        """The objects that can change in place, and are small enough to be checked before each call."""
+        self.not_small: list[Any] = []
+        """All other objects that can change in place."""
         self.large: list[Any] = []
-        """The objects that can change in place, and take long to pickle."""
+        """Those of `not_small` that take so long to check that the program gets a hint."""
+        self.classes: list[type] = []
+        self.assigned: dict[VariableKey, Any] = {}
+        """The values of global variables and class attributes."""
         self.largest_buffer_bytes = 0
         """The size of the largest array, which may be inside a data frame or any other object."""
         self.may_keep_state = False
@@ -147,16 +158,23 @@ class Captured:
         has_same_sizes = [*map(len, self._namespaces)] == self._sizes
         return has_same_sizes and all(map(operator.is_, map(_call, self._look_ups), self._watched))
 
+    def key_of(self, place: Place) -> VariableKey:
+        """Return the key in `assigned` for one of the `variables`."""
+        if place.owner:
+            return id(self.owners.get(place._replace(name=""))), place.name
+        return id(getattr(sys.modules.get(place.module), "__dict__", None)), place.name
+
     def count_checks(self, counts: Counter[str]) -> None:
         """Count a check of each large object for changes, and log one hint if it is checked often."""
-        for value in self.large:
-            names = [Place.parse(place).name for place, each in self.values if each is value]
-            what = (
-                f"the variable {names[0].removeprefix('cell ')!r}" if names else f"a {type(value).__name__}"
-            )
+        for what in map(self.describe, self.large):
             counts[what] += 1
             if counts[what] == CHECKS_BEFORE_HINT:
                 log.warning(SLOW_CHECKS, what)
+
+    def describe(self, value: Any) -> str:
+        """Return how a message names one of the objects."""
+        names = [Place.parse(place).name for place, each in self.values if each is value]
+        return f"the variable {names[0].removeprefix('cell ')!r}" if names else f"a {type(value).__name__}"
 
     def _follow(self, look_up: Callable[[], Any]) -> None:
         """Watch a lookup: `is_same` becomes False when `look_up()` returns a different object than now."""
@@ -197,12 +215,16 @@ class Captured:
         self.is_constant, self.may_keep_state = False, True
         items_before = len(self.data or ())
         if self.data is not None and self.data.add(value):
-            is_large = len(self.data) - items_before >= LARGE_ITEMS
+            items = len(self.data) - items_before
+            is_small, is_large = items <= SMALL_ITEMS, items >= LARGE_ITEMS
         else:
             self.data = None
             self._walker = self._walker or _Walker(self._left)
-            is_large = self._walker.walk(value) >= LARGE_PICKLE_BYTES
+            pickle_bytes, buffer_bytes = self._walker.walk(value), sum(self._walker.buffer_sizes)
+            is_small = pickle_bytes + buffer_bytes <= SMALL_BYTES
+            is_large = pickle_bytes + buffer_bytes // BUFFER_SPEEDUP >= LARGE_PICKLE_BYTES
             self.largest_buffer_bytes = max([self.largest_buffer_bytes, *self._walker.buffer_sizes])
+        (self.small if is_small else self.not_small).append(value)
         if is_large:
             self.large.append(value)
 
@@ -214,6 +236,8 @@ class Captured:
         if is_programs or home is None:  # otherwise an installed decorator has made it
             for name, paths in uses.global_paths.items():
                 self._read(variables, name, paths)
+            for name in () if _is_module(variables) else uses.stored_globals:  # their values are pickled, too
+                self._read(variables, name, ())
             if is_programs and _is_module(variables) and {"globals", "eval"} & uses.global_paths.keys():
                 self._read_all(variables)
             for name, paths in uses.imports:
@@ -240,6 +264,7 @@ class Captured:
 
     def _visit_class(self, cls: type) -> None:
         self.may_keep_state = True
+        self.classes.append(cls)
         owner, members = self._owner(pickling.home_of(cls), cls), vars(cls)
         if issubclass(type(pickling.find_in(sys.modules.get(cls.__module__), cls.__qualname__)), type):
             self._define((cls.__module__, cls.__qualname__), cls)  # even if a reload has replaced it
@@ -257,6 +282,7 @@ class Captured:
                     continue
             elif is_code(member) or is_setting(cls, name, member):
                 self._found(str(place), member, _WHOLE)
+                self.assigned[id(cls), name] = member
             else:
                 continue
             # Decorators such as `dataclass` generate special methods, and do so again on executors.
@@ -279,7 +305,7 @@ class Captured:
         self._namespaces.append(variables)
         self._sizes.append(len(variables))
         for name in [*names]:
-            if not is_special(name):
+            if not is_special(name) or is_code(variables.get(name)):
                 self._follow(partial(variables.get, name, MISSING))
 
     def _read_from(self, module: ModuleType, paths: Collection[Path]) -> None:
@@ -311,6 +337,7 @@ class Captured:
             self._follow(partial(variables.get, name, MISSING))
             if value is not MISSING:
                 self._found(str(place), value, ())
+                self.assigned[id(variables), name] = value
             if is_own(place.module) and _is_module(variables):
                 if value is not MISSING:
                     self.variables[place] = value
@@ -340,12 +367,12 @@ class _Walker(Pickler):
         self._found = found
 
     def walk(self, value: Any) -> int:
-        """Walk through an object, and return the cost of checking it, in bytes of a pickle."""
+        """Walk through an object, and return the size of its pickle without its arrays."""
         self.buffer_sizes.clear()
         self._file.size = 0
         with suppress(Exception):  # sending the value reports the error
             self.dump(value)
-        return self._file.size + sum(self.buffer_sizes) // BUFFER_SPEEDUP
+        return self._file.size
 
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)

@@ -161,10 +161,11 @@ def _imported_by(module: str, files: sources.Sources) -> Iterator[str]:
             yield importlib.util.resolve_name(name, sys.modules[module].__package__)
 
 
-def warn_of_unpicklable(variables: Mapping[Place, Any]) -> None:
-    """Warn if executors create these variables from other files than the program did."""
+def warn_of_unpicklable(variables: Mapping[Place, Any]) -> set[str]:
+    """Warn if executors create these variables from other files than the program. Return their modules."""
+    warned: set[str] = set()
     if not variables or not (files := sources.current()).edited:
-        return
+        return warned
     # A lock has only its type, which executors check.
     places = {place.module: place for place, value in variables.items() if type(value) not in _LOCKS}
     for place in places.values():
@@ -174,6 +175,8 @@ def warn_of_unpicklable(variables: Mapping[Place, Any]) -> None:
                 "pickled, so calls may see another value: use importlib.reload on the module and those that "
                 "import it, or restart the program"
             )
+            warned.add(place.module)
+    return warned
 
 
 def _edited_since_import(first: str, files: sources.Sources) -> list[str]:

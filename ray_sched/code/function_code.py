@@ -15,10 +15,11 @@ from types import FunctionType
 from typing import Any, Final
 
 from ray_sched import pickling
-from ray_sched.code import process_objects, sources, variables
+from ray_sched.code import definitions, process_objects, sources, variables
 from ray_sched.code.annotations import names_in
 from ray_sched.code.captured import CACHED, Captured
 from ray_sched.code.changed_code import with_changed_code
+from ray_sched.code.contents import count_assignments
 from ray_sched.code.large_variables import LARGE_BYTES, Piece, Pieces
 from ray_sched.code.served import Served
 from ray_sched.code.signatures import signature_of
@@ -101,11 +102,12 @@ def _pickled(body: Any, name: str, captured: Captured, large: list[Piece] | None
     has_array = captured.largest_buffer_bytes >= LARGE_BYTES  # only protocol 5 does not copy it
     file = None if large is None else Pieces(large)
     on_buffer = file.on_buffer if file and has_array else None
-    variables.expire_hashes()
+    definitions.expire_hashes()
     sent = variables.pickle_variables(captured, large)
-    references = variables.references_of(captured, sent)
-    code, named = pickling.dumps_by_name(body, 5 if on_buffer else PROTOCOL, on_buffer, file, references)
-    if named or sent or large:
+    pickler = pickling.ByName(5 if on_buffer else PROTOCOL, on_buffer, file)
+    definitions.prepare(pickler, captured, sent)
+    code = pickling.with_number(sum(count_assignments(captured).values()), pickler.dumps(body))
+    if pickler.needs_modules or sent or large:
         value = cb.Value(named=code, variables=[cb.Variable(name=key, value=sent[key]) for key in sent])
         value.data_bytes = sum(len(piece.content) for piece in large or ())
         if len(code) <= MAX_TWICE and not pickling.executors_python and not large:
@@ -120,7 +122,7 @@ def _pickles_of(names: Mapping[str, Any]) -> dict[str, bytes]:
     pickles = {}
     for name, value in names.items():
         with contextlib.suppress(Exception):
-            pickles[name] = pickling.dumps_by_name(value, PROTOCOL)[0]
+            pickles[name] = pickling.ByName(PROTOCOL).dumps(value)
     return pickles
 
 

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import hashlib
+from argparse import Namespace
 from collections.abc import Callable, Iterator
-from types import CodeType, FunctionType, ModuleType
+from contextlib import suppress
+from inspect import ismemberdescriptor
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
 from ray_sched import pickling
-from ray_sched.code.captured import CACHED, HasFunction, is_imported, parts_of
+from ray_sched.code.captured import CACHED, HasFunction, attribute_of, is_imported, parts_of
 from ray_sched.core.calls.destination import SHARED_VALUES
+from ray_sched.serialization.own_modules import is_own
 from ray_sched.serialization.pickler import Pickler, module_of
+
+MAX_PART_DEPTH: Final = 4
 
 
 def hash_of(value: Any, on_code: Callable[[Any], None] = lambda code: None) -> str:
@@ -25,6 +31,34 @@ def hash_of(value: Any, on_code: Callable[[Any], None] = lambda code: None) -> s
     hashing = _Hashing(on_code)
     hashing.dump(value)
     return hashing.hash.hexdigest()
+
+
+def hash_of_parts(value: Any) -> str:
+    """Return the hash of what can be pickled in a container or in an object of the program; else ""."""
+    if _parts_of_data(value) is None:
+        return ""
+    return shortened(repr(_hashed_parts(value, MAX_PART_DEPTH)))
+
+
+def _parts_of_data(value: Any) -> dict[Any, Any] | None:
+    if isinstance(value, dict):
+        return value
+    if isinstance(value, (list, tuple)):
+        return dict(enumerate(value))
+    if not isinstance(value, (SimpleNamespace, Namespace)) and not is_own(str(type(value).__module__)):
+        return None
+    slots = [
+        name for cls in type(value).__mro__ for name, each in vars(cls).items() if ismemberdescriptor(each)
+    ]
+    return {name: attribute_of(value, name) for name in slots} | getattr(value, "__dict__", {})
+
+
+def _hashed_parts(value: Any, levels: int) -> Any:
+    with suppress(Exception):
+        return hash_of(value)
+    if not levels or (parts := _parts_of_data(value)) is None:
+        return type(value).__name__
+    return [(short_hash_of(key), _hashed_parts(part, levels - 1)) for key, part in [*parts.items()]]
 
 
 def describe_code(code: CodeType) -> str:

@@ -7,22 +7,17 @@ Executors import the program's modules from their source files. So what the prog
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import pickle
-from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from ray_sched import pickling
-from ray_sched.blobs.shared_files import digest
-from ray_sched.code import sources
 from ray_sched.code.captured import CONSTANTS, Captured, Place, is_code, is_defined_at
 from ray_sched.code.changed_code import UNIT, warn_of_unpicklable, with_changed_code
-from ray_sched.code.hashes import hash_of
+from ray_sched.code.contents import count_assignments
+from ray_sched.code.hashes import hash_of, hash_of_parts
 from ray_sched.code.large_variables import Piece, Pieces
-from ray_sched.code.plain_data import PlainData
-from ray_sched.serialization import arrays, unpickling
 from ray_sched.serialization.values import PROTOCOL
 
 DEFINED: Final = b"."
@@ -38,29 +33,18 @@ CHECKSUM: Final = "?"
 
 Executors up to version 0.5 ignore such entries.
 """
+PARTS: Final = "!"
+"""A suffix of `Place.name`: the entry has `hash_of_parts` of an unsent value, after a `MEMBERS` mark.
+
+Executors up to version 0.6 ignore such entries.
+"""
 
 MAX_BYTES: Final = 100_000_000
 MAX_PIECE_BYTES: Final = 2_000_000_000
 """The limit for the large arrays of a variable. Above it, executors rely on their own import."""
-MAX_ARGUMENT_BYTES: Final = 1 << 16
-"""The limit for a variable that is sent with an argument, and therefore with each call."""
 
 set_on_executor: Callable[[Mapping[str, bytes]], None] | None = None
 """Sets the variables that come with an argument. It is None unless this process is an executor."""
-_generation = 0
-_large_checks: Final = Counter[str]()
-
-
-def expire_hashes() -> None:
-    """Let the next arguments check their large variables for changes in place.
-
-    An argument has only the hashes of these. If a hash is outdated, an executor uses the value from its
-    import without a warning, even instead of a newer one from the function. A check for each item of a map
-    would take too long, so this is called for each `submit`, `map` and joblib loop, and when a function is
-    pickled.
-    """
-    global _generation
-    _generation += 1
 
 
 def is_too_large(sent: bytes) -> bool:
@@ -95,7 +79,7 @@ def pickle_variables(
     captured: Captured, large: list[Piece] | None = None, max_bytes: int = MAX_BYTES
 ) -> dict[str, bytes]:
     """Return the variables by name. Large pieces of their pickles are added to `large`, if that is given."""
-    homes = _homes(captured)
+    homes, assignments = _homes(captured), count_assignments(captured)
     sent: dict[Place, bytes] = {}
     members: dict[Place, list[str]] = {owner: [] for owner in sorted(captured.owners)}
     for place in sorted(captured.variables):
@@ -107,9 +91,12 @@ def pickle_variables(
         elif is_defined_at(place, value):
             sent[place] = DEFINED
         else:
-            sent[place] = _pickled(value, large, max_bytes)
+            sent[place] = _pickled(value, large, max_bytes, assignments.get(captured.key_of(place), 0))
     unpicklable = [place for place, each in sent.items() if each[:1] == NOT_SENT and not is_too_large(each)]
-    warn_of_unpicklable({place: captured.variables[place] for place in unpicklable})
+    warned = warn_of_unpicklable({place: captured.variables[place] for place in unpicklable})
+    for place in unpicklable:
+        if place.module not in warned and (parts := hash_of_parts(captured.variables[place])):
+            sent[place._replace(name=place.name + PARTS)] = MEMBERS + parts.encode()
     for cached in captured.cached:
         owner, _, name = getattr(cached, "__qualname__", "").rpartition(".")
         where = Place(cached.__module__, owner, name)
@@ -124,106 +111,30 @@ def pickle_variables(
     return {str(place): value for place, value in sent.items()}
 
 
-def _pickled(value: Any, large: list[Piece] | None, max_bytes: int) -> bytes:
+def _pickled(value: Any, large: list[Piece] | None, max_bytes: int, assignments: int) -> bytes:
     own: list[Piece] = []
     not_sent = NOT_SENT + type(value).__name__.encode()
     try:
         file = None if large is None else Pieces(own)
         on_buffer = file.on_buffer if file else None
         sent = pickling.installed_variable(value) or value
-        body, _ = pickling.dumps_by_name(sent, 5, on_buffer, file)
+        body = pickling.ByName(5, on_buffer, file).dumps(sent)
         if len(body) > max_bytes or sum(len(piece.content) for piece in own) > MAX_PIECE_BYTES:
             return not_sent + b" " + hash_of(value).encode()
     except Exception:  # for example, a lock
         return not_sent
     if large is not None:
         large += own
-    return body
+    return pickling.with_number(assignments, body)
 
 
-def _checksum(value: Any) -> object:
-    """Return something that changes with a value. It is faster than `hash_of`, but only for this process."""
-    buffers: list[pickle.PickleBuffer] = []
-    try:
-        body, _ = pickling.dumps_by_name(value, 5, buffers.append)
-    except Exception:  # it has changed, and cannot be pickled any more
-        return None
-    return digest(body), [arrays.range_of(each.raw()) or digest(each.raw()) for each in buffers]
-
-
-class _LargeVariables:
-    """Detects changes in the variables of an argument that are too large to be sent."""
-
-    def __init__(self, values: list[Any], captured: Captured) -> None:
-        self._captured = captured
-        self._generation = _generation
-        self._plain = PlainData()
-        self._others = [(value, _checksum(value)) for value in values if not self._plain.add(value)]
-
-    def check(self) -> bool:
-        """Return whether they are unchanged. They are read once after each `expire_hashes`."""
-        generation = _generation  # another thread may raise it during the check
-        if self._generation == generation:
-            return True
-        if not self._plain.is_same() or any(_checksum(value) != known for value, known in self._others):
-            return False
-        self._captured.count_checks(_large_checks)
-        self._generation = generation
-        return True
-
-
-class _ArgumentVariables:
-    """The variables that the functions and classes in an argument use."""
-
-    def __init__(self, code: tuple[Any, ...]) -> None:
-        self._code = code
-        self._read()
-
-    def _read(self) -> None:
-        # The pickler also meets the modules that a function of the script refers to. The walk knows which
-        # of their variables that function uses.
-        captured = Captured(*[each for each in self._code if callable(each)])
-        reached = {id(value) for _, value in captured.values}
-        if modules := [each for each in self._code if not callable(each) and id(each) not in reached]:
-            captured = Captured(*captured.roots, *modules)
-        captured = with_changed_code(captured)
-        sent = pickle_variables(captured, max_bytes=MAX_ARGUMENT_BYTES)
-        mutable = [
-            (value, sent[str(place)])
-            for place, value in captured.variables.items()
-            if type(value) not in CONSTANTS and not is_code(value) and place.name not in UNIT
-        ]
-        small = [(value, body) for value, body in mutable if body[:1] == pickle.PROTO]
-        unsent = [value for value, body in mutable if is_too_large(body)]
-        large = _LargeVariables(unsent, captured) if unsent else None
-        prefix = pickling.call_before(_set, pickle.dumps(sent, PROTOCOL))
-        self._version = sources.version()
-        self._latest = captured, small, large, (prefix, references_of(captured, sent))
-
-    def current(self) -> tuple[bytes, pickling.References]:
-        """Return the start of a pickle that sets the variables, and the references to them."""
-        captured, small, large, _ = self._latest
-        is_same = captured.is_same() and self._version == sources.version() and (not large or large.check())
-        if not is_same or any(_pickled(value, None, MAX_BYTES) != sent for value, sent in small):
-            self._read()
-        return self._latest[-1]
-
-
-_of_argument: Final = functools.lru_cache(maxsize=100)(_ArgumentVariables)
-
-
-def _variables_for(code: tuple[Any, ...]) -> tuple[bytes, pickling.References]:
-    if unpickling.program_modules is not None:
-        return b"", {}  # an executor also pickles results, which must not change their reader's variables
-    if any("<" in getattr(each, "__qualname__", "") for each in code):  # closures would fill the cache
-        return _ArgumentVariables(code).current()
-    return _of_argument(code).current()
+def prefix_for(sent: Mapping[str, bytes]) -> bytes:
+    """Return bytes to put before the pickle of an argument, so that loading it sets these variables."""
+    argument = pickling.bytes_opcode(pickle.dumps(sent, PROTOCOL))
+    return pickling.function_opcodes(_set, len) + argument + pickle.TUPLE1 + pickle.REDUCE + pickle.POP
 
 
 def _set(pickled: bytes) -> None:
     """Set the variables of an argument. Pickles refer to this function by its name."""
     if set_on_executor is not None:
         set_on_executor(pickle.loads(pickled))
-
-
-pickling.variables_for = _variables_for

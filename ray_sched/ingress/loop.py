@@ -502,7 +502,7 @@ class IngressLoop:
             message_types.RUNS_NOW: True,
             message_types.BLOCKS: True,
             message_types.PARTS: True,
-            str(message_types.ExecutorCounts(present, most)): True,
+            str(message_types.ExecutorCounts(present, most, are_all_native)): True,
             message_types.GIVEN_VALUES: all(each.reads_stored_arguments for each in sessions),
             # With `kvs.path`, such a call survives a failure of this machine, and a link does not.
             message_types.LINKS_FILES: not config.kvs.path,

@@ -46,6 +46,9 @@ class ByValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Pickles the functions and classes of the program's own modules by value."""
 
     def dump(self, obj: Any) -> None:
+        if _is_executor:  # `use_in_executor` has done the rest
+            super().dump(obj)
+            return
         before = _is_dumping.set(True)
         _deciders.append(_is_by_value)
         try:

@@ -3,7 +3,8 @@
 cloudpickle makes a new class for such an object if another process sent it, and otherwise writes the sent
 attributes into the program's class. So an object that a program stored the day before would come back as one
 of another class, and `isinstance` and `except` would fail. Here the program's own class is used, as it is.
-So is a function of the program's script, if it has the same code.
+So is a function of the program's script, if it has the same code. On an executor, the running call takes the
+place of the script: a future or a stored value uses the call's classes and global variables.
 
 Bytecode of another version of Python would end this process. So functions with such code raise an error when
 they are called.
@@ -12,13 +13,14 @@ they are called.
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib
 import io
 import pickle
 import re
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from types import CodeType, FunctionType, ModuleType, resolve_bases
 from typing import Any, Final, NamedTuple
@@ -33,16 +35,8 @@ _has_code: Final = re.compile(b"CodeType").search
 program_modules: frozenset[str] | None = None
 """The top-level modules of the program whose function an executor runs; None if this process is no
 executor."""
-
-
-def _in_main(path: str) -> Any:
-    return pickling.find_in(sys.modules["__main__"], path)
-
-
-find_in_script: Callable[[str], Any] = _in_main
-"""Returns the function of the script that has a qualified name, or None. Executors replace this."""
-add_to_script: Callable[[str, Any], None] | None = None
-"""Gets the script's functions and classes that were made from their code, except during `recording`."""
+DEFINITIONS: Final = pickle.PROTO + b"\x05" + pickle.NONE + pickle.POP
+"""The start of a pickle with definitions: see `code/definitions.py`."""
 
 
 class _ClassState(NamedTuple):
@@ -67,6 +61,40 @@ class SentCode:
     classes: SentClasses = field(default_factory=list)
     of_script: dict[str, Any] = field(default_factory=dict)
     """The functions and classes of the program's script, by their qualified names."""
+    namespace: dict[str, Any] | None = None
+    """The global variables of the script's functions. If it is set before, these functions join it."""
+    kept_variables: Collection[str] = ()
+    """The variables in `namespace` that the pickle must not replace."""
+    codes: set[CodeType] = field(default_factory=set)
+    """The bytecode of the functions that use `namespace`."""
+    is_function: bool = False
+    """Whether this is the function of a call, whose classes take precedence over all others."""
+
+
+class Script:
+    """The script of this process. An executor has a subclass, for the script of its running call."""
+
+    def namespace(self) -> dict[str, Any] | None:
+        """Return the script's global variables."""
+        return vars(sys.modules["__main__"])
+
+    def find(self, path: str) -> Any:
+        """Return the function or class that has a qualified name, or None."""
+        return pickling.find_in(sys.modules["__main__"], path)
+
+    def add(self, path: str, obj: Any) -> None:
+        """Note a function or class that a value has brought."""
+
+    def code_of_call(self) -> Sequence[SentCode]:
+        """Return what the program has sent for the running call."""
+        return ()
+
+    def load_definitions(self, body: bytes, buffers: Iterable[Any]) -> Any:
+        """Return the objects in a pickle that starts with `DEFINITIONS`."""
+        return load_with_code(body, buffers)
+
+
+script = Script()
 
 
 class _Thread(threading.local):
@@ -77,12 +105,11 @@ _thread: Final = _Thread()
 
 
 @contextlib.contextmanager
-def recording() -> Iterator[SentCode]:
+def recording(code: SentCode) -> Iterator[SentCode]:
     """Collect the classes and functions that this thread unpickles by value within the block."""
-    before = _thread.recorded
-    _thread.recorded = recorded = SentCode()
+    before, _thread.recorded = _thread.recorded, code
     try:
-        yield recorded
+        yield code
     finally:
         _thread.recorded = before
 
@@ -100,9 +127,16 @@ def restore(classes: SentClasses) -> None:
             _names_of[cls] = names
 
 
+def restore_unless_of_call(classes: SentClasses) -> None:
+    """Restore the classes of a value, except those that the program has sent for the running call."""
+    if outdated := [each for each in classes if _names_of.get(each.cls) is not each.names]:
+        of_call = {id(each.cls) for code in script.code_of_call() for each in code.classes}
+        restore([each for each in outdated if id(each.cls) not in of_call])
+
+
 def replay(code: SentCode) -> None:
     """Repeat the side effects of a recorded unpickling, for an object that is used again."""
-    restore(code.classes)
+    restore_unless_of_call(code.classes)
     if _thread.recorded is not None:
         _thread.recorded.classes += code.classes
     for path, obj in code.of_script.items():
@@ -110,9 +144,18 @@ def replay(code: SentCode) -> None:
 
 
 def load(body: bytes | memoryview, buffers: Iterable[Any] = ()) -> Any:
-    """Return the object in a pickle. Raises what unpickling raises."""
-    if len(body) < 32 or not (_has_sent_class(body) or (pickling.executors_python and _has_code(body))):
-        return pickle.loads(body, buffers=buffers)
+    """Return the object in a pickle. Raises what unpickling raises. Pickles refer to this function."""
+    if len(body) >= 32:
+        if body[:4] == DEFINITIONS:
+            return script.load_definitions(bytes(body), buffers)
+        checks_all_code = pickling.executors_python or program_modules is not None
+        if _has_sent_class(body) or (checks_all_code and _has_code(body)):
+            return load_with_code(body, buffers)
+    return pickle.loads(body, buffers=buffers)
+
+
+def load_with_code(body: bytes | memoryview, buffers: Iterable[Any]) -> Any:
+    """Return the object in a pickle that may have classes or functions. Raises what unpickling raises."""
     return _Unpickler(io.BytesIO(body), buffers=buffers).load()
 
 
@@ -138,22 +181,19 @@ def _refuse(*args: Any, **keywords: Any) -> None:
     raise pickling.other_python("a function created on an executor cannot run here")
 
 
-def _set_state(set_state: Callable[[type, Any], type], cls: type, state: Any) -> type:
-    if program_modules is None:
-        return set_state(cls, state)
-    sent = _ClassState(cls, state, set_state, [*state[0]])
-    restore([sent])
-    if _thread.recorded is not None:
-        _thread.recorded.classes.append(sent)
-    return cls
+def _with_members(set_state: Callable[[type, Any], type], cls: Any, state: Any) -> type:
+    """Set the attributes of a class, and those of its members if it is an enum."""
+    for name, attributes in state[1].get(pickling.ENUM_MEMBERS, {}).items():
+        vars(cls[name]).update(attributes)
+    return set_state(cls, state)
 
 
 def _on_made(path: str, obj: Any) -> None:
     """Note a function or class of the script that was made from its code."""
     if _thread.recorded is not None:
         _thread.recorded.of_script[path] = obj
-    elif add_to_script is not None:
-        add_to_script(path, obj)
+    else:
+        script.add(path, obj)
 
 
 def _has_parents(cls: type, parents: tuple[Any, ...]) -> bool:
@@ -172,6 +212,10 @@ class _Unpickler(pickle.Unpickler):
         super().__init__(*args, **keywords)
         self._own: set[Any] = set()
         """The program's classes and functions in this pickle."""
+        self._kept_variables: dict[FunctionType, Collection[str]] = {}
+        """For each function that has joined a namespace: the variables that it must not replace."""
+        self._is_whole_argument = False
+        """Whether this is an argument with its own copy of the script's variables."""
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
@@ -190,28 +234,71 @@ class _Unpickler(pickle.Unpickler):
         if name == internals.BUILTIN_TYPE and pickling.executors_python:
             return lambda kind: _refusing if kind == "CodeType" else found(kind)
         if name == internals.SET_CLASS_STATE:
-            return lambda cls, state: cls if cls in self._own else _set_state(found, cls, state)
+            return functools.partial(self._set_class_state, functools.partial(_with_members, found))
         if name == internals.MAKE_FUNCTION:
-            return lambda *args: self._function(found, args)
+            return functools.partial(self._function, found)
         if name == internals.SET_FUNCTION_STATE:
-            return lambda function, state: function in self._own or found(function, state)
+            return functools.partial(self._set_function_state, found)
         return found
 
-    def _function(self, make: Callable[..., FunctionType], args: tuple[Any, ...]) -> FunctionType:
+    def _set_class_state(self, set_state: Callable[[type, Any], type], cls: type, state: Any) -> None:
+        if cls in self._own:
+            return
+        if program_modules is None:
+            set_state(cls, state)
+            return
+        sent, recorded = _ClassState(cls, state, set_state, [*state[0]]), _thread.recorded
+        if self._is_whole_argument or (recorded is not None and recorded.is_function):
+            restore([sent])
+        else:
+            restore_unless_of_call([sent])
+        if recorded is not None:
+            recorded.classes.append(sent)
+
+    def _set_function_state(self, set_state: Callable[..., None], function: FunctionType, state: Any) -> None:
+        if function in self._own:
+            return
+        if kept := self._kept_variables.get(function):
+            variables = state[1]["__globals__"]
+            state[1]["__globals__"] = {name: variables[name] for name in variables if name not in kept}
+        set_state(function, state)
+
+    def _function(self, make: Callable[..., FunctionType], *args: Any) -> FunctionType:
         """Return the script's own function, or make the one that was sent: see `pickling.SCRIPT_MARK`."""
-        code, _, name, *_ = args
-        if not (name or "").startswith(pickling.SCRIPT_MARK):
-            return make(*args)
-        path = name.removeprefix(pickling.SCRIPT_MARK)
-        own = find_in_script(path) if _thread.recorded is None else None
+        code, variables, name, *rest = args
+        recorded = _thread.recorded
+        path = (name or "").partition(pickling.SCRIPT_MARK)[2]
+        may_exist = recorded is None or (recorded.namespace is not None and not recorded.is_function)
+        own = script.find(path) if path and may_exist else None
         if type(own) is FunctionType and own.__code__ == code:
             self._own.add(own)
             return own
-        function = make(*args)
-        if program_modules is not None:
-            pickling.from_script.add(function)
-        _on_made(path, function)
+        variables, kept = self._namespace_for(code, variables)
+        function = make(code, variables, name, *rest)
+        self._kept_variables[function] = kept
+        if path:
+            if program_modules is not None:
+                pickling.from_script.add(function)
+            _on_made(path, function)
         return function
+
+    def _namespace_for(self, code: CodeType, sent: dict[str, Any]) -> tuple[dict[str, Any], Collection[str]]:
+        """Return the global variables for a function, and those of them that its pickle must not replace."""
+        recorded = _thread.recorded
+        if pickling.NAMESPACE_MARK not in sent:
+            for each in script.code_of_call() if recorded is None else ():
+                if each.namespace is not None and code in each.codes:
+                    return each.namespace, each.namespace
+            return sent, ()
+        if recorded is None:
+            self._is_whole_argument = True
+            return sent, ()
+        if recorded.namespace is None:
+            recorded.namespace = sent
+        elif not recorded.namespace:
+            recorded.namespace.update(sent)
+        recorded.codes.add(code)
+        return recorded.namespace, recorded.kept_variables
 
     def _class(
         self,
@@ -226,16 +313,19 @@ class _Unpickler(pickle.Unpickler):
         `parents` are its bases, and its metaclass if the pickle has that.
         """
         # A class may be inside another one, as `Order.DoesNotExist` is.
-        own = pickling.find_in(module_of(module), name)
+        is_named = not (args[-1] or {}).get(pickling.IS_LOCAL)
+        own = pickling.find_in(module_of(module), name) if is_named else None
         if not isinstance(own, type) or (own.__module__, own.__qualname__) != (module, name):
             made = make(*args)
             if program_modules is not None and not _has_parents(made, parents):
                 internals.switch_class(made, lambda other: _has_parents(other, parents))
                 made = make(*args)
-            if module == "__main__":
-                _on_made(name, made)
             if program_modules is None and made in pickling.sent_classes:  # such as a class inside a function
                 self._own.add(made)
+            elif is_named:
+                pickling.named_classes.add(made)
+            if is_named and module == "__main__":
+                _on_made(name, made)
             return made
         self._own.add(own)
         return own

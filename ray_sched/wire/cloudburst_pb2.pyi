@@ -286,7 +286,7 @@ class SourceLines(_message.Message):
     def __init__(self, file: _Optional[str] = ..., first: _Optional[int] = ..., text: _Optional[str] = ..., functions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Arguments(_message.Message):
-    __slots__ = ("values", "keywords", "hash", "origin", "dependencies", "called_with", "indexes", "inputs")
+    __slots__ = ("values", "keywords", "hash", "origin", "dependencies", "called_with", "indexes", "inputs", "definitions")
     class InputsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -302,6 +302,7 @@ class Arguments(_message.Message):
     CALLED_WITH_FIELD_NUMBER: _ClassVar[int]
     INDEXES_FIELD_NUMBER: _ClassVar[int]
     INPUTS_FIELD_NUMBER: _ClassVar[int]
+    DEFINITIONS_FIELD_NUMBER: _ClassVar[int]
     values: _containers.RepeatedCompositeFieldContainer[Value]
     keywords: _containers.RepeatedScalarFieldContainer[str]
     hash: bytes
@@ -310,7 +311,8 @@ class Arguments(_message.Message):
     called_with: _containers.RepeatedScalarFieldContainer[str]
     indexes: _containers.RepeatedScalarFieldContainer[int]
     inputs: _containers.ScalarMap[str, bytes]
-    def __init__(self, values: _Optional[_Iterable[_Union[Value, _Mapping]]] = ..., keywords: _Optional[_Iterable[str]] = ..., hash: _Optional[bytes] = ..., origin: _Optional[str] = ..., dependencies: _Optional[_Iterable[_Union[_shared_pb2.KeyVersion, _Mapping]]] = ..., called_with: _Optional[_Iterable[str]] = ..., indexes: _Optional[_Iterable[int]] = ..., inputs: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
+    definitions: bytes
+    def __init__(self, values: _Optional[_Iterable[_Union[Value, _Mapping]]] = ..., keywords: _Optional[_Iterable[str]] = ..., hash: _Optional[bytes] = ..., origin: _Optional[str] = ..., dependencies: _Optional[_Iterable[_Union[_shared_pb2.KeyVersion, _Mapping]]] = ..., called_with: _Optional[_Iterable[str]] = ..., indexes: _Optional[_Iterable[int]] = ..., inputs: _Optional[_Mapping[str, bytes]] = ..., definitions: _Optional[bytes] = ...) -> None: ...
 
 class FunctionCall(_message.Message):
     __slots__ = ("name", "request_id", "arguments", "response_key", "consistency", "locations", "source_hint", "depth", "id", "reply_to", "priority", "time_limit_ms", "cancel", "once", "attempt", "temporary", "as_json", "traceparent", "meaning", "kind", "prints", "stream", "read", "calls", "function")

@@ -83,14 +83,17 @@ class ExecutorCounts(NamedTuple):
     present: int = 0
     most: int = 0
     """How many the group can have; 0 if no limit is known."""
+    are_native: bool = False
+    """Whether the group is known to have no Cloudburst executor, of any kind."""
 
     @classmethod
     def parse(cls, about: str) -> ExecutorCounts:
         """Read the counts in a connect reply. Earlier versions have none."""
         for word in about.split():
             if word.startswith(EXECUTORS):
-                return cls(*map(int, word.removeprefix(EXECUTORS).split(",")[:2]))
+                present, most, *flags = map(int, word.removeprefix(EXECUTORS).split(","))
+                return cls(present, most, any(flags[:1]))
         return cls()
 
     def __str__(self) -> str:
-        return f"{EXECUTORS}{self.present},{self.most}"
+        return f"{EXECUTORS}{self.present},{self.most},{self.are_native:d}"

@@ -24,6 +24,8 @@ from ray_sched.code.surroundings import SentEnvironment
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.program_modules import LoadedPrograms
 from ray_sched.runtime import nesting, program_warnings
+from ray_sched.runtime.placeholders import using
+from ray_sched.serialization.arrays import in_arguments
 from ray_sched.serialization.values import dumps, loads
 
 warned: list[str] = []
@@ -43,7 +45,8 @@ def call(function: Any, *args: Any) -> Any:
     """Return a function's result from the executor whose pipes this program has inherited."""
     name = _latest.of(function).register()
     requests, replies = _pipes()
-    arguments = [dumps(argument, by_name=True) for argument in args]
+    with using(in_arguments, True):
+        arguments = [dumps(argument, by_name=True) for argument in args]
     pickle.dump((name, _bodies[name], sources.current().archive, arguments), requests)
     requests.flush()
     error, result, warnings = pickle.load(replies)

@@ -177,9 +177,15 @@ same(settings.scaled, 2)
 """,
     "an original executor can read an argument": """
 import subprocess, sys
-from ray_sched.serialization.values import to_value
+from ray_sched.serialization import arrays, values
+UNSET = object()
+class Option:
+    def scaled(self, x, default=UNSET): return settings.scaled(x) if default is UNSET else 0
+arrays.in_arguments.set(True)
 read = "import pickle, sys; sys.modules['ray_sched'] = None; assert pickle.load(sys.stdin.buffer)(2) == 2"
-subprocess.run([sys.executable, "-c", read], input=to_value(settings.scaled, by_name=True).body, check=True)
+for argument in settings.scaled, Option().scaled, lambda x: Option().scaled(x, UNSET):
+    body = values.to_value(argument, by_name=True).body
+    subprocess.run([sys.executable, "-c", read], input=body, check=True)
 """,
     "a deleted working directory": """
 import os, tempfile
@@ -355,11 +361,11 @@ same(lambda function: (settings.table[0], function()), settings.first)
 def test_slow_checks_of_an_arguments_variable_give_one_hint(machine: Machine) -> None:
     source = """
 import logging.handlers
-from ray_sched.code import captured, variables
+from ray_sched.code import captured, definitions
 captured.CHECKS_BEFORE_HINT, settings.table = 2, bytearray(1_000_000)
 captured.log.addHandler(hints := logging.handlers.BufferingHandler(10))
 for _ in range(4):
-    variables.expire_hashes()
+    definitions.expire_hashes()
     call(apply, settings.first)
 assert [hint.args for hint in hints.buffer] == [("the variable 'table'",)]
 """

@@ -107,3 +107,13 @@ def test_calls_give_what_they_give_in_a_copy_of_the_program(program: Program, gr
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment
     ) as runs:
         compare()
+
+
+def test_random_definitions_give_the_local_results(program: Program) -> None:
+    """For a longer run: DEFINITION_SEEDS=20 pytest -s --timeout 0 -k random_definitions."""
+    program.copy(SCRIPTS / "differential/random_definitions.py")
+    seeds = os.environ.get("DEFINITION_SEEDS")
+    for seed in range(int(seeds or 1)):
+        steps = 100 if seeds else 40
+        print(shown := program.run("-B", "main.py", str(seed), str(steps)), end="")
+        assert shown == f"0 of {steps} steps warned\n"

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.commands import PATIENCE_S
+from tests.programs.conftest import SCRIPTS
 
 PACKAGES = Path(__file__).parents[2] / "build" / "packages"
 FIRST_CELL = f"""
@@ -236,3 +237,10 @@ def start():
     kernel.run("assert one.submit(abs, -1).result() == sum(one.map(abs, [1])) == 1")
     assert advice in kernel.run("one = start()")
     assert kernel.run("other = start()") == ""  # a program may want several groups
+
+
+@pytest.mark.slow
+def test_cells_work_like_a_module(kernel: Kernel) -> None:
+    kernel.write("tuning.py", (SCRIPTS / "tuning.py").read_text())
+    for cell in (SCRIPTS / "like_a_module.py").read_text().split("# %% ")[1:]:
+        kernel.run(f"# {cell}")

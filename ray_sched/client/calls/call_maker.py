@@ -25,6 +25,7 @@ from ray_sched.client.request_builders import (
 from ray_sched.client.streams import Items
 from ray_sched.client.values.argument_files import call_type
 from ray_sched.client.values.arguments import ArgumentDependencies, Bodies, Given
+from ray_sched.client.values.item_packer import MAX_ITEM_BYTES
 from ray_sched.core.calls.option_rules import may_share_block
 from ray_sched.core.calls.programs import detached
 from ray_sched.core.values.references import may_refer
@@ -34,8 +35,6 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import check_name
 
-MAX_ITEM_BYTES: Final = 1 << 14
-"""An item of a map with larger arguments is a call of its own."""
 _ENQUEUE: Final = Mode(wants_result=False, blocks_caller=True)
 
 
@@ -88,6 +87,7 @@ class CallMaker:
             call.dependencies = ArgumentDependencies()
             shares = self._files.may_use_files(options, bool(future.key))
             given = build_arguments(future.what, name, args, keywords, call.dependencies, shares, in_position)
+            future.code = call.dependencies.code
         if enqueues:
             return self._enqueue(call, given, options)
         return self._submitter.submit(call, given, options, items)
@@ -142,6 +142,8 @@ class CallMaker:
             return Future(what, id, None, *self._links)
 
         def pack(item: Sequence[Any]) -> bytes | Callable[[], Future[Any]]:
+            if small := small_arguments(item):
+                return small
             needs = ArgumentDependencies()
             given = build_arguments(what, name, item, None, needs, self._files.may_use_files(options, False))
             if not (needs.futures or needs.files) and given.ByteSize() <= MAX_ITEM_BYTES:
@@ -199,6 +201,7 @@ class CallMaker:
         shares = continuation is None and self._files.may_use_files(options, bool(future.key))
         given = build_dag_call(name, args, call.dependencies, continuation, following, shares)
         call.dependencies.functions = [*args]
+        future.code = call.dependencies.code
         return submit(call, given, options)
 
     def send(

@@ -99,7 +99,7 @@ class MapParts:
         try:
             if self._blocks is None:
                 self._add_call(item, self._call(*item))
-            elif isinstance(packed := small_arguments(item) or self._blocks.pack(item), bytes):
+            elif isinstance(packed := self._blocks.pack(item), bytes):
                 self._add_to_block(item, packed)
             else:
                 self.flush()

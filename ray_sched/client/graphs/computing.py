@@ -32,6 +32,7 @@ from ray_sched.client.options import DEFAULTS, Where, options_in
 from ray_sched.client.progress_bar import progress_bar
 from ray_sched.client.session import Session
 from ray_sched.client.uploads.registration import Registration
+from ray_sched.code.captured import Captured
 from ray_sched.errors import InvalidArgumentError, OtherPythonError
 from ray_sched.runtime import nesting
 from ray_sched.runtime.program_warnings import warn
@@ -274,7 +275,8 @@ class _GraphCalls:
         changes: Any = self._annotated.get(key, {})
         identity = name, task.appends, repr(changes), *map(id, task.code)
         if (function := self._functions.get(identity)) is None:
-            registration = Registration(self._client, task.runner(name), None, plain)
+            runner = task.runner(name)
+            registration = Registration(self._client, runner, None, plain, Captured(runner))
             options = self._options_to_append if task.appends else self._options
             function = RemoteFunction(self._client, registration, options=options.changed(changes))
             self._functions[identity] = function

@@ -26,7 +26,9 @@ from ray_sched.client.peers.capabilities import Feature
 from ray_sched.client.session import RENEW_S, Session
 from ray_sched.client.uploads.fingerprints import fingerprint_of
 from ray_sched.code import sources
-from ray_sched.code.captured import Captured, is_code
+from ray_sched.code.captured import CHECKS_BEFORE_HINT, Captured, is_code
+from ray_sched.code.contents import Contents
+from ray_sched.code.definitions import in_results
 from ray_sched.code.function_code import build_function, check_callable
 from ray_sched.code.large_variables import Piece
 from ray_sched.code.served import Served
@@ -46,6 +48,36 @@ MAX_LATEST_BYTES: Final = 1 << 28
 """The limit for the data that the kept functions refer to. The latest function is always kept."""
 
 
+class _CheckedContents:
+    """Detects changes in the objects of a remote function. Only its first calls check large ones."""
+
+    def __init__(self, captured: Captured) -> None:
+        self._captured = captured
+        self._small = Contents(captured.small)
+        self._large = Contents(captured.not_small) if captured.not_small else None
+        self._checks = 0
+
+    def is_same(self) -> bool:
+        if self._large is not None:
+            if not self._large.is_same():
+                return False
+            self._checks += 1
+            if self._checks >= CHECKS_BEFORE_HINT:
+                self._large = None
+                for each in self._captured.not_small:
+                    _warn_of_unchecked(self._captured.describe(each))
+        return self._small.is_same()
+
+
+@functools.cache
+def _warn_of_unchecked(what: str) -> None:
+    log.warning(
+        "A remote function refers to %s, which is too large to be checked before each call. From now on, its "
+        "calls miss a change in place: assign a new object instead.",
+        what,
+    )
+
+
 class Snapshot:
     """What a function refers to, and the program's source files, when the function is registered."""
 
@@ -57,9 +89,13 @@ class Snapshot:
         self._program = self._version()
         self._is_checked = captured is not None
         self.captured = captured or Captured(function)
+        self._contents = None if captured or self.captured.is_constant else _CheckedContents(self.captured)
 
     def is_current(self) -> bool:
-        return (self._is_checked or self.captured.is_same()) and self._program == self._version()
+        if self._is_checked:
+            return self._program == self._version()
+        is_same = self.captured.is_same() and (self._contents is None or self._contents.is_same())
+        return is_same and self._program == self._version()
 
     @functools.cached_property
     def fingerprint(self) -> str:
@@ -101,6 +137,8 @@ class Registration:
         self._kind = kind
         self._is_lasting = is_lasting
         self._captured = captured
+        self.result_code: set[Any] = set()
+        """The program's functions and classes that its results may contain."""
         self._name = ""
         self._recursive_name = ""
         """The name of a function that refers to itself. Its code contains the name, so that has no hash."""
@@ -216,6 +254,7 @@ class Registration:
         if is_private:
             message.name = self._recursive_name or self._generated(title, hashlib.sha256(body).hexdigest())
         self._snapshot, self._captured = snapshot, None
+        self.result_code.update(in_results(snapshot.captured))
         return message
 
     def _generated(self, title: str, digest: str) -> str:

@@ -61,7 +61,7 @@ def aliases_in(arguments: Sequence[Any]) -> Aliases:
     for place in places:
         objects = found[place]
         for key in owners.keys() & objects.keys():
-            if not joined.issuperset((place, owners[key])) and _has_state(objects[key][1]):
+            if not joined.issuperset((place, owners[key])) and has_state(objects[key][1]):
                 joined.update((place, owners[key]))
         if place != places[-1]:
             owners.update(dict.fromkeys(objects, place))
@@ -86,7 +86,7 @@ class CallableObjects:
         for argument in arguments:
             if type(argument) not in _ALONE and (own := self._objects):
                 objects = _objects_in(argument)[0]
-                if any(_has_state(objects[key][1]) for key in own.keys() & objects.keys()):
+                if any(has_state(objects[key][1]) for key in own.keys() & objects.keys()):
                     return True
         return False
 
@@ -135,7 +135,8 @@ def _leave_out(buffer: pickle.PickleBuffer) -> bool:
     return False
 
 
-def _has_state(obj: Any) -> bool:
+def has_state(obj: Any) -> bool:
+    """Return whether a function could tell one object in two arguments from two copies."""
     kind = type(obj)
     if kind is FunctionType or kind is BuiltinFunctionType:
         own_modules.find()

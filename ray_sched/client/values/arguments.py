@@ -16,8 +16,10 @@ from ray_sched.blobs.own_files import OwnFile, Sharing
 from ray_sched.client.future import Future
 from ray_sched.client.shared_values import Shared
 from ray_sched.client.values.aliases import aliases_in
+from ray_sched.code import definitions
 from ray_sched.core.calls.call import Header, header_of
 from ray_sched.errors import InvalidArgumentError, OtherPythonError
+from ray_sched.pickling import met_code, note_code
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.serialization import arrays
@@ -47,6 +49,8 @@ class ArgumentDependencies:
     """The calls whose results the scheduler adds to the arguments. `inputs.py` sets it before each send."""
     functions: Sequence[str] = ()
     """The functions of a DAG that get arguments, in their order."""
+    code: definitions.ReachedCode = frozenset()
+    """The program's code in the arguments, which the result may contain, too."""
 
     def __init__(self) -> None:
         self.futures: dict[str, Future[Any]] = {}
@@ -90,6 +94,8 @@ class ArgumentDependencies:
             value.shared = file.name
 
     def name_of(self, future: Future[Any]) -> str:
+        if future.code:
+            note_code(future.code)
         name = future.id
         if not name or self.futures.setdefault(name, future) is not future:
             self.futures[name := f"#{future.number}"] = future
@@ -116,11 +122,19 @@ def add_arguments(
         raise InvalidArgumentError(f"{what}: arguments must be a list or tuple, got {type(given).__name__}")
     needs.by_name &= by_name
     token, files_token = placeholders.naming.set(needs.name_of), arrays.in_arguments.set(True)
+    met: list[Any] = []
+    code_token = met_code.set(met)
     try:
         _add_arguments(arguments, what, given, needs, shares, by_name)
     finally:
+        met_code.reset(code_token)
         placeholders.naming.reset(token)
         arrays.in_arguments.reset(files_token)
+    if met:
+        needs.code |= definitions.in_value(met)
+        of_inputs = frozenset().union(*[each for each in met if type(each) is frozenset])
+        if of_inputs and by_name:
+            arguments.definitions = definitions.for_inputs(of_inputs)
 
 
 def _add_arguments(
@@ -144,6 +158,8 @@ def _add_arguments(
             arguments.values.add(input=needs.name_of(argument), whole=True)
             continue
         try:
+            if isinstance(argument, (Future, Shared)):
+                note_code(argument.code)
             obj = argument.reference() if isinstance(argument, Future) else argument
             if type(obj) is Shared:
                 obj = CloudburstReference(obj.key)

@@ -132,7 +132,9 @@ class RunRequest:
     stored_json: Mapping[str, bytes] = MappingProxyType({})
     """For an HTTP call: the JSON of the arguments that came from the store, by name."""
     of_script: Mapping[str, Any] = MappingProxyType({})
-    """The functions and classes of the program's script that its arguments have brought, by name."""
+    """The functions and classes of a script that futures and stored values have brought, by name."""
+    definitions: tuple[Any, ...] = ()
+    """The `SentCode` of the script's definitions that the program has sent with the arguments."""
     _dag_call: cb.DagCall | None = None
 
     def __init__(

@@ -36,6 +36,7 @@ from ray_sched.errors import BadMessageError, FunctionNotFoundError, RaySchedErr
 from ray_sched.executor.cloudburst.stateless import is_stateless
 from ray_sched.executor.code.fresh_functions import fresh
 from ray_sched.executor.code.program_modules import CannotShareError, LoadedProgram, LoadedPrograms, Obstacle
+from ray_sched.executor.code.script_module import FunctionScript
 from ray_sched.executor.run.invocation import is_plain, served_of
 from ray_sched.executor.run.typed_calls import FunctionTypes, types_of
 from ray_sched.kvs.lattices import Lattice
@@ -102,7 +103,7 @@ class _Loaded:
     """The run of the program that has sent it; "" if it keeps no state."""
     classes: unpickling.SentClasses = field(default_factory=list)
     lines: Sequence[cb.SourceLines] = ()
-    of_script: Mapping[str, Any] = field(default_factory=dict)
+    script: FunctionScript | None = None
     annotation_names: Mapping[str, bytes] = field(default_factory=dict)
     """The pickled variables that the function's annotations name, as in its `Value`."""
     types: dict[bool, FunctionTypes | None] = field(default_factory=dict)
@@ -318,10 +319,10 @@ class Functions:
         if names:
             gc.collect()  # modules and their functions refer to each other
 
-    def script_of(self, name: str) -> Mapping[str, Any]:
-        """Return the objects of `__main__` that were pickled with a function. Any thread may call this."""
+    def script_of(self, name: str) -> FunctionScript | None:
+        """Return the script of a loaded function. Any thread may call this."""
         loaded = self._pinned.get(name) or self._others.get(name)
-        return {} if loaded is None else loaded.of_script
+        return None if loaded is None else loaded.script
 
     def library_of(self, name: str) -> object:
         """Return what a loaded function gets as its first argument."""
@@ -426,7 +427,7 @@ class Functions:
     def _load(self, name: str, body: bytes = b"") -> _Loaded:
         body = body or self._stored(name)
         try:
-            return self._loaded_from(body)
+            return self._loaded_from(name, body)
         except (CannotShareError, FunctionNotFoundError, StoreDownError):  # the call may be sent again
             raise
         except BaseException as error:
@@ -450,7 +451,7 @@ class Functions:
             programs.current.settings.use_log_levels(value.log_levels)
         return programs.current
 
-    def _loaded_from(self, body: bytes) -> _Loaded:
+    def _loaded_from(self, name: str, body: bytes) -> _Loaded:
         """Unpickle a function in its program."""
         value = stored_value(body)
         is_cloudburst = _is_cloudburst(value)
@@ -459,7 +460,7 @@ class Functions:
         run = _run_of(value)
         program = self._entered(value, run)
         self.loading_since = time.monotonic()
-        with unpickling.recording() as sent_code:
+        with unpickling.recording(unpickling.SentCode(is_function=True)) as sent_code:
             made = self._object_in(value, program, variables)
         call = self._callable(made, library, is_cloudburst)
         if program is not None:  # the program's objects are compared without reading their bytes
@@ -478,7 +479,7 @@ class Functions:
             run=run,
             classes=sent_code.classes,
             lines=[*map(copy.deepcopy, value.lines)],  # a part of a message keeps all of it in memory
-            of_script=sent_code.of_script,
+            script=None if self._programs is None else FunctionScript(sent_code, is_private=is_private(name)),
             annotation_names={**value.annotation_names},
         )
 

@@ -16,8 +16,8 @@ from typing import Any
 from ray_sched.code import sources
 from ray_sched.code.captured import MISSING, Place, caches_of, parts_of
 from ray_sched.code.changed_code import CODE, UNIT, behavior_of, checksum_of
-from ray_sched.code.hashes import hash_of, shortened
-from ray_sched.code.variables import CHECKSUM, DEFINED, MEMBERS, NOT_SENT, SAME_AS, is_too_large
+from ray_sched.code.hashes import hash_of, hash_of_parts, shortened
+from ray_sched.code.variables import CHECKSUM, DEFINED, MEMBERS, NOT_SENT, PARTS, SAME_AS, is_too_large
 from ray_sched.pickling import is_generic
 from ray_sched.runtime import program_warnings
 from ray_sched.serialization import unpickling
@@ -31,6 +31,7 @@ class ModuleVariables:
         """The latest value that was sent for each variable."""
         self._imported: dict[Place, Any] = {}
         """The original values of the variables that are replaced now."""
+        self._imported_parts: dict[Place, str] = {}
         self._checked: set[tuple[Place, bytes, int]] = set()
         self._warnings: list[str] = []
         """The warnings that wait for a call, through which they reach the program."""
@@ -121,6 +122,8 @@ class ModuleVariables:
     def _set(self, place: Place, sent: bytes) -> None:
         mark, rest = sent[:1], sent[1:]
         if mark == MEMBERS:
+            if place.name.endswith(PARTS):
+                self._check_parts(place._replace(name=place.name.removesuffix(PARTS)), rest.decode())
             return
         if mark == SAME_AS:
             home = Place.parse(rest.decode())
@@ -137,6 +140,13 @@ class ModuleVariables:
                 _define_if_missing(place, unpickling.load(sent))
             value, imported = unpickling.load(sent), self._imported.get(place, _get(place))
             self._replace(place, imported if _is_equal(imported, value) else value)
+
+    def _check_parts(self, place: Place, parts: str) -> None:
+        """Warn if a variable cannot be pickled, and its other parts differ from those of the import."""
+        if place not in self._imported_parts:  # calls may modify the object later
+            self._imported_parts[place] = hash_of_parts(_get(place))
+        if self._imported_parts[place] not in (parts, ""):  # another type has its own warning
+            self._warn(place, "cannot be pickled")
 
     def _check_large(self, place: Place, sent: bytes) -> None:
         """Warn if a variable was too large to be sent, and this process lacks an equal value."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain, repeat
 from typing import Any, Final
@@ -28,10 +29,12 @@ from ray_sched.kvs.vector_clock import VectorClock
 from ray_sched.reference import CloudburstReference
 from ray_sched.runtime import placeholders
 from ray_sched.runtime.remote_errors import shared_value_gone
+from ray_sched.serialization import unpickling
 from ray_sched.serialization.values import as_error, from_content, from_value, loads
 from ray_sched.wire import answer_forms, shared_pb2
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import parse
 
 logger = logging.getLogger(__name__)
 
@@ -139,7 +142,10 @@ class ArgumentReader:
 
         The caller does not hold the lock. Raises what unpickling raises.
         """
-        return self._objects(request.arguments().values[:], request)
+        message = parse(cb.Arguments, request.raw_arguments)
+        if message.definitions or request.definitions:
+            _load_definitions(request, message)
+        return self._objects(message.values[:], request)
 
     def _read(self, request: RunRequest, spreads: bool) -> Prepared:
         try:
@@ -152,6 +158,8 @@ class ArgumentReader:
             if header.is_causal and request.dependencies is None:
                 request.dependencies = Dependencies(message.dependencies)
             with self._unlocked:
+                if message.definitions or request.definitions:
+                    _load_definitions(request, message)
                 inputs = self._inputs_of_chain(request) if header.is_dag else message.inputs
                 if inputs or header.has_futures:
                     arguments = self._with_inputs(values, request, inputs)
@@ -326,6 +334,14 @@ class ArgumentReader:
             if request.dependencies is not None:
                 request.dependencies.read(key, clock_of(found[key]))
         return known[place]
+
+
+def _load_definitions(request: RunRequest, arguments: cb.Arguments) -> None:
+    """Begin a function's arguments with the definitions for their futures and shared values."""
+    request.definitions = ()
+    if arguments.definitions:
+        with suppress(Exception):  # this executor may lack a package for a class that no input has
+            unpickling.load(arguments.definitions)
 
 
 def _unless_error(key: str, value: Any) -> Any:

@@ -14,21 +14,43 @@ from functools import partial
 from typing import Any, Final
 
 from ray_sched.core.calls.destination import LONG_CALL_S
+from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.executor.code.program_modules import CannotShareError
 from ray_sched.executor.parts import Components
 from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.function_runner import STARTED, FunctionRunner
-from ray_sched.executor.run.invocation import UNFINISHED, Failed, call, is_plain
+from ray_sched.executor.run.invocation import UNFINISHED, Failed, call, is_plain, unwrapped
 from ray_sched.executor.run.previews import in_short
+from ray_sched.pickling import ItemPickler
 from ray_sched.runtime import nesting
+from ray_sched.serialization import unpickling
 from ray_sched.serialization.small_values import loads_arguments
 from ray_sched.serialization.values import dumps_small
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import delimited
 
 PLAIN_BYTES: Final = 100
 """Longer arguments may carry classes and variables that replace those of the function."""
+RESULT_BYTES: Final = 1 << 14
+"""An item with a larger result ends as any other call."""
 LOGGED_S: Final = 0.0001
 """Among items that succeed in less time, only the first of a series is listed in the recent runs."""
+
+
+class _ResultPickler(ItemPickler):
+    """Pickles the script's classes by name, if the program has sent them. Only it reads these results."""
+
+    has_missed = False
+    """Whether a result was too large, or had other code. The next ones are probably alike."""
+
+    def __init__(self) -> None:
+        super().__init__(RESULT_BYTES, keeps_files=False)
+
+    def reduce_code(self, obj: Any) -> Any:
+        name = getattr(obj, "__qualname__", "")
+        is_sent = any(code.of_script.get(name) is obj for code in unpickling.script.code_of_call())
+        return NotImplemented if is_sent and isinstance(obj, type) else super().reduce_code(obj)
 
 
 class BlockRunner:
@@ -37,6 +59,8 @@ class BlockRunner:
     def __init__(self, parts: Components, runner: FunctionRunner) -> None:
         self._parts = parts
         self._runner = runner
+        self._prepared_at = 0.0
+        """When the latest item that needed unpickling or a preview was ready for its function."""
 
     def function_of(self, request: RunRequest) -> Callable[..., Any] | None:
         """Return the function of an item; None if the request has to run as other calls do."""
@@ -60,6 +84,8 @@ class BlockRunner:
         library, limit_s = parts.functions.library_of(header.name), header.time_limit_s
         parts.prints.set_level(header.prints)
         is_logged, unlogged = True, 0
+        may_name_classes = is_private(header.name) and not header.depth
+        pickler: _ResultPickler | None = None
         while True:
             result = self._call(request, function, library, is_logged)
             if type(result) in UNFINISHED and not running.is_abandoned:
@@ -71,10 +97,16 @@ class BlockRunner:
                 running.on_return()
             now = time.monotonic()
             run_s, count = now - running.began, count + 1
-            value = None if run_s >= LONG_CALL_S or parts.prints.open else dumps_small(result)
-            if value is None:
+            is_slow = run_s >= LOGGED_S and now - self._prepared_at >= LOGGED_S
+            value = None
+            if run_s < LONG_CALL_S and (value := dumps_small(result)) is None and may_name_classes:
+                pickler = pickler or _ResultPickler()
+                value = self._pickled(result, pickler)
+                now = time.monotonic()
+            if value is None or parts.prints.open:
+                value = None
                 self._end(request, result, run_s)
-            elif is_logged or run_s >= LOGGED_S:
+            elif is_logged or is_slow:
                 parts.endings.log_run(request, run_s)
                 request.shown = ""
             else:
@@ -84,7 +116,7 @@ class BlockRunner:
             )
             if (following := self._start_next(request, value, must_stop() or is_changed)) is None:
                 break
-            request, is_logged = following, run_s >= LOGGED_S
+            request, is_logged = following, is_slow
             running.began, running.has_returned = now, False
             running.requests = caller.requests = (request,)
             if limit_s:
@@ -99,15 +131,31 @@ class BlockRunner:
         parts = self._parts
         parts.lock.release()
         try:
-            arguments = loads_arguments(request.raw_arguments) or parts.argument_reader.of_item(request)
+            if not (arguments := loads_arguments(request.raw_arguments) or []):
+                arguments = parts.argument_reader.of_item(request)
+                self._prepared_at = time.monotonic()
             if is_logged and self._runner.shows_arguments:
                 request.shown = in_short(arguments, ())
+                self._prepared_at = time.monotonic()
             return call(function, library, arguments)
         except BaseException as error:
             return Failed(error)
         finally:
             arguments = []  # their destructors may run code of the user
             parts.lock.acquire()
+
+    def _pickled(self, result: Any, pickler: _ResultPickler) -> bytes | None:
+        """Return a result as a serialized `Value`; None unless it is small, and only names its classes."""
+        if pickler.has_missed or result is STARTED or type(result) in (Failed, str, bytes):
+            return None
+        self._parts.lock.release()
+        try:
+            return delimited(cb.Value.BODY_FIELD_NUMBER, pickler.dumps_item(unwrapped(result), {}))
+        except BaseException:  # `_end` takes the result, or reports the error
+            pickler.has_missed = True
+            return None
+        finally:
+            self._parts.lock.acquire()
 
     def _start_next(self, request: RunRequest, value: bytes | None, is_last: object) -> RunRequest | None:
         """Report an item's small result if it has one. Start the next item, and return its request."""

@@ -65,6 +65,11 @@ class LoadedObjects:
 
     def read(self, key: str) -> Any:
         """Return a shared value whose handle is inside another object. Raises KeyMissingError."""
+        # The key of a shared value has its hash, so a loaded object is never outdated.
+        if is_shared_without_copy(key) and (loaded := self._objects.get(self._place_of(key))):
+            loaded.used_at = time.monotonic()
+            unpickling.replay(loaded.code)
+            return loaded.obj
         stored = self._cache.get_many({key: True})[key]
         if stored is None:
             raise KeyMissingError(f"the key-value store has no key {key!r}")
@@ -83,16 +88,19 @@ class LoadedObjects:
                 if now - loaded.used_at > IDLE_S or (program is not None and program() is None):
                     del self._objects[key, program]
 
-    def _reuse(self, key: str, stored: Lattice | CachedValue) -> Any:
+    def _place_of(self, key: str) -> tuple[str, weakref.ref[Any] | None]:
         program = self._current_program()
-        place = key, None if program is None else weakref.ref(program)
+        return key, None if program is None else weakref.ref(program)
+
+    def _reuse(self, key: str, stored: Lattice | CachedValue) -> Any:
+        place = self._place_of(key)
         # The node's cache must not get an object that a function has had, and may have changed after all.
         will_be_cached = not isinstance(stored, CachedValue) and self._cache.can_keep(stored, key)
         version = stored.version if isinstance(stored, (CachedValue, LWW)) else stored
         loaded = self._objects.get(place)
         is_new = False
         if loaded is None or loaded.version != version or will_be_cached:
-            with unpickling.recording() as code:
+            with unpickling.recording(unpickling.SentCode()) as code:
                 loaded = _LoadedObject(load_object(stored), version, size_of(stored), code)
             is_new = True
         loaded.used_at = time.monotonic()

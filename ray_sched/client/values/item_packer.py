@@ -1,0 +1,264 @@
+"""Serializes the items of a map. What they have in common is examined once, and sent once.
+
+The bytes load as those of `arguments.py` do. An item that needs more, such as a future or a file, is left to
+that module.
+
+Each pickle continues from a memo whose entries are the *common values*: the script's definitions, and the
+large objects that many items contain. A prefix loads those that the pickle uses, so each item has its own
+copy.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from itertools import repeat
+from typing import Any, Final, NamedTuple
+
+from ray_sched import pickling
+from ray_sched.blobs import own_files
+from ray_sched.client.shared_values import Shared
+from ray_sched.client.values.aliases import has_state
+from ray_sched.code import definitions
+from ray_sched.code.captured import CONSTANTS, is_code
+from ray_sched.code.contents import Contents
+from ray_sched.core.values.references import may_refer
+from ray_sched.runtime.placeholders import using
+from ray_sched.serialization import arrays
+from ray_sched.serialization.values import dumps_small
+from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire.codec import delimited
+
+MAX_ITEM_BYTES: Final = 1 << 14
+"""An item of a map with larger arguments is a call of its own."""
+COMMON_BYTES: Final = 1 << 12
+"""The items of this size are searched for an object that they have in common."""
+UPLOAD_AFTER_BYTES: Final = 1 << 16
+"""Definitions are uploaded when the items have carried this much of them."""
+MAX_COMMON_BYTES: Final = 1 << 24
+"""The items with a larger value share its file: see `blobs/own_files.py`."""
+MAX_UPLOADS: Final = 8
+MAX_CODE: Final = 50
+ITEMS_BEFORE_UPLOAD: Final = 8
+CANDIDATES: Final = 4
+_VALUES: Final = cb.Arguments.VALUES_FIELD_NUMBER
+_BODY: Final = cb.Value.BODY_FIELD_NUMBER
+_UNUSED: Final = pickle.NONE + pickle.MEMOIZE + pickle.POP
+_START: Final = pickle.PROTO + b"\x05"
+_NO_COMMON_VALUES: Final = _START + _UNUSED
+
+Memo = Mapping[int, tuple[int, Any]]
+Share = Callable[[Any], Shared[Any] | None]
+"""Uploads a value that calls only read. Returns None if executors cannot get it that way."""
+
+
+def are_passive(iterables: Iterable[Any]) -> bool:
+    """Return whether reading the iterables runs no code of the program, which could modify an item."""
+    return all(type(each) in (list, tuple, range, repeat) for each in iterables)
+
+
+class _Repeated(NamedTuple):
+    """An object that many items contain."""
+
+    original: Any
+    contents: Contents
+    inner: Set[int]
+    """The ids of the mutable objects in it."""
+    opcodes: bytes
+    """Puts a copy into the memo."""
+
+
+class _Pickler(pickling.ItemPickler):
+    def __init__(self) -> None:
+        super().__init__(MAX_COMMON_BYTES, keeps_files=True)
+        self.names = definitions.ArgumentNames()
+
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is Shared:
+            raise ValueError("the call may need the definitions of a shared value")
+        return super().reducer_override(obj)
+
+    def reduce_code(self, obj: Any) -> Any:
+        if self.names.is_definition(obj) and not definitions.has_defaults_by_value(obj):
+            return self.names.reduce(obj, self)
+        reduced = super().reduce_code(obj)
+        self.names.note(obj)
+        return reduced
+
+
+class ItemPacker:
+    """Serializes the items of one map. Use it in one thread at a time.
+
+    Args:
+        pack_alone: Serializes an item in the usual way, or returns a function that makes its call.
+        is_passive: The program cannot modify an object between two items.
+    """
+
+    def __init__(self, pack_alone: Callable[[Sequence[Any]], Any], share: Share, *, is_passive: bool) -> None:
+        self._pack_alone = pack_alone
+        self._share = share
+        self._is_passive = is_passive
+        self._compared_arrays: dict[int, Any] | None = {} if is_passive else None
+        self._pickler = _Pickler()
+        self._code_count = 0
+        """How many functions and classes the pickler had met when `_version` was chosen."""
+        self._version: definitions.Definitions | None = None
+        self._definitions = _UNUSED
+        """Puts `_version` into the memo."""
+        self._carried_bytes = 0
+        """How much of `_version` the items have carried; -1 after its upload."""
+        self._repeated: list[_Repeated] = []
+        self._memo: dict[int, tuple[int, Any]] = {**definitions.MEMO}
+        self._uploads: list[Shared[Any] | None] = []
+        """They are removed from the store after the map."""
+        self._latest_large: Memo = {}
+        self._large_items = 0
+        self._misses = self._pause = 0
+
+    def pack(self, item: Sequence[Any]) -> Any:
+        """Return what `pack_alone` does."""
+        if self._pause:
+            self._pause -= 1
+        else:
+            try:
+                if (arguments := self._arguments(item)) is not None:
+                    self._misses = 0
+                    return arguments
+            except Exception:  # `pack_alone` takes the item, or reports the error
+                self._misses += ITEMS_BEFORE_UPLOAD
+            self._misses += 1
+            if self._misses > ITEMS_BEFORE_UPLOAD:  # the next items are probably alike
+                self._pause = self._misses
+        with using(own_files.unchanged, self._compared_arrays):
+            return self._pack_alone(item)
+
+    def _arguments(self, item: Sequence[Any]) -> bytes | None:
+        if self._repeated and not self._is_passive and not all(e.contents.is_same() for e in self._repeated):
+            self._repeated, self._memo = [], {**definitions.MEMO}
+        arguments, memos = b"", []
+        for argument in item:
+            if (value := dumps_small(argument)) is None:
+                body = self._pickler.dumps_item(argument, self._memo)
+                if not self._pickler.has_only_builtins:
+                    self._update_version()
+                if len(body) >= COMMON_BYTES and self._has_found_repeated():
+                    return self._arguments(item)
+                if len(item) > 1 or self._repeated or (self._version and self._version.objects):
+                    memos.append(self._objects_in(body))
+                value = delimited(_BODY, self._prefix_for(body) + body)
+            arguments += delimited(_VALUES, value)
+        if len(arguments) > MAX_ITEM_BYTES or may_refer(arguments) or (memos and self._share_objects(memos)):
+            return None
+        return arguments
+
+    def _prefix_for(self, body: bytes) -> bytes:
+        if self._version is None and not self._repeated:
+            return _NO_COMMON_VALUES
+        prefix = self._version.prefix + _START if self._version else _START
+        prefix += self._definitions if _may_use(0, body) else _UNUSED
+        for index, each in enumerate(self._repeated, 1):
+            prefix += each.opcodes if _may_use(index, body) else _UNUSED
+        return prefix
+
+    def _objects_in(self, body: bytes) -> Memo:
+        """Return the objects in the latest pickle."""
+        memo: dict[int, tuple[int, Any]] = self._pickler.memo.copy()
+        for key, (index, _) in self._memo.items():
+            if not (index and _may_use(index, body)):
+                del memo[key]
+        return memo
+
+    def _share_objects(self, memos: Sequence[Memo]) -> bool:
+        """Return whether two of an item's pickles would each have a copy of one object."""
+        elsewhere = [each.inner for each in self._repeated]
+        elsewhere += [self._version.objects] if self._version else []
+        for memo in memos:
+            for others in elsewhere:
+                if any([has_state(memo[key][1]) for key in memo.keys() & others]):
+                    return True
+            elsewhere.append(memo.keys())
+        return False
+
+    # --- common values ---
+
+    def _update_version(self) -> None:
+        """Choose the definitions for the latest pickle. Raises ValueError if each call has to pickle them."""
+        names = self._pickler.names
+        if not (count := len(names.named) + len(names.others)):
+            return
+        if count != self._code_count or not self._is_passive:
+            version = definitions.definitions_for(names.named, names.others) if count <= MAX_CODE else None
+            if version is None or version.buffers or not version.is_reusable:
+                self._pickler, self._code_count, self._version = _Pickler(), 0, None
+                raise ValueError("the items cannot share their definitions")
+            if version is not self._version:
+                self._version, self._carried_bytes = version, 0
+                self._definitions = definitions.loading(pickling.bytes_opcode(version.pickled))
+            self._code_count = count
+        if self._version is not None and self._carried_bytes >= 0:
+            self._carried_bytes += len(self._version.pickled)
+            if self._carried_bytes >= UPLOAD_AFTER_BYTES:
+                self._carried_bytes = -1
+                if shared := self._upload(self._version.pickled):
+                    self._definitions = definitions.loading(shared)
+
+    def _upload(self, value: Any) -> bytes:
+        """Upload a value, and return the opcodes that push it; b"" if it has to stay in the items."""
+        if len(self._uploads) >= MAX_UPLOADS:
+            return b""
+        self._uploads.append(shared := self._share(value))
+        return shared.opcodes() if shared else b""
+
+    def _has_found_repeated(self) -> bool:
+        """Look for an object that the latest pickle has in common with the large one before it."""
+        self._large_items += 1
+        is_due = self._large_items >= ITEMS_BEFORE_UPLOAD and self._large_items.bit_count() == 1
+        is_next = (self._large_items + 1).bit_count() == 1
+        before, self._latest_large = self._latest_large, self._pickler.memo.copy() if is_next else {}
+        if not is_due or len(self._uploads) >= MAX_UPLOADS:
+            return False
+        memo = self._pickler.memo.copy()
+        common = sorted(memo[key] for key in (memo.keys() & before.keys()) - self._memo.keys())
+        objects = [obj for _, obj in common if _may_be_large(obj)]
+        # A pickler notes most objects before their parts, and a tuple after them.
+        candidates = {id(each): each for each in (*objects[:CANDIDATES], *objects[-CANDIDATES:])}
+        sizes = [(len(self._pickler.dumps_item(each, self._memo)), key) for key, each in candidates.items()]
+        size, key = max(sizes, default=(0, 0))
+        if size >= COMMON_BYTES // 2:
+            self._add_repeated(candidates[key])
+        return True  # the pickler's memo has changed in any case
+
+    def _add_repeated(self, original: Any) -> None:
+        inner = self._objects_in(self._pickler.dumps_item(original, self._memo))
+        if self._share_objects([inner]) or any(id(each.original) in inner for each in self._repeated):
+            return
+        if _is_flat(original):  # a shallow copy takes a twentieth of the time of unpickling
+            copy = f"cbuiltins\n{type(original).__name__}.copy\n".encode()
+            shared = self._upload(original)
+            opcodes = copy + shared + pickle.TUPLE1 + pickle.REDUCE + pickle.MEMOIZE + pickle.POP
+        else:
+            with using(arrays.in_arguments, True):
+                shared = self._upload(pickling.dumps(original, 5, by_name=True))
+            opcodes = definitions.loading(shared)
+        if shared:
+            parts = {key for key, (_, obj) in inner.items() if obj is not original and has_state(obj)}
+            self._repeated.append(_Repeated(original, Contents([original]), parts, opcodes))
+            self._memo[id(original)] = len(self._memo), original
+            self._large_items = 0
+
+
+def _may_use(index: int, body: bytes) -> bool:
+    """Return False if a pickle certainly does not use an entry of its memo."""
+    return body.find(pickle.BINGET + bytes([index])) >= 0
+
+
+def _may_be_large(obj: Any) -> bool:
+    if type(obj) in (str, bytes):
+        return len(obj) >= COMMON_BYTES // 2
+    return type(obj) not in CONSTANTS and not is_code(obj)
+
+
+def _is_flat(obj: Any) -> bool:
+    if type(obj) not in (dict, list, set):
+        return False
+    return CONSTANTS.issuperset(map(type, [*obj, *obj.values()] if type(obj) is dict else obj))
