@@ -33,12 +33,12 @@ LOW_TURN_US: Final = 1_000_000
 MAX_OWED_US: Final = 60_000_000
 """Bounds what the lower priorities are owed, and what they owe."""
 MAX_UNINDEXED: Final = 32
-_Rank = tuple[int, int, "Node"]
+_Rank = tuple[int, int, "Share"]
 _rank_of: Final = attrgetter("rank")
 _serials: Final = itertools.count()
 
 
-class Node:
+class Share:
     """The executor time of a priority, a program or a function, next to that of its siblings."""
 
     __slots__ = ("children", "indexes", "is_new", "lines", "rank", "running_us", "virtual_us", "waiting")
@@ -52,13 +52,13 @@ class Node:
         """The number of lines in which its calls wait."""
         self.indexes: set[SortedItems[_Rank]] = set()
         self.is_new = True
-        self.children: dict[Hashable, Node] = {}
+        self.children: dict[Hashable, Share] = {}
         self.waiting = 0
         """The number of children that have `lines`."""
         self.virtual_us = 0
 
-    def child(self, name: Hashable) -> Node:
-        return self.children.get(name) or self.children.setdefault(name, Node())
+    def child(self, name: Hashable) -> Share:
+        return self.children.get(name) or self.children.setdefault(name, Share())
 
     def set_rank(self, charged_us: int, serial: int) -> None:
         rank = charged_us, serial, self
@@ -67,7 +67,7 @@ class Node:
             ranks.add(rank)
         self.rank = rank
 
-    def serve(self, child: Node, *, has_competed: bool) -> None:
+    def serve(self, child: Share, *, has_competed: bool) -> None:
         """Advance the virtual time to a child whose call starts, and put it behind its equals."""
         start_us = max(child.rank[0], self.virtual_us - MAX_CREDIT_US)
         if has_competed or self.waiting == bool(child.lines):
@@ -87,12 +87,12 @@ class Node:
                 del self.children[name]
 
 
-class Account(Node):
+class Account(Share):
     """The account of one function of a program, at one priority. Its methods also change the nodes above."""
 
     __slots__ = ("_levels", "_shares", "of_priority", "priority", "program")
 
-    def __init__(self, shares: Shares, priority: int, program: Node) -> None:
+    def __init__(self, shares: Shares, priority: int, program: Share) -> None:
         super().__init__()
         self.priority = priority
         self.of_priority = shares.child(priority)
@@ -151,7 +151,7 @@ class Account(Node):
                 parent.virtual_us += min(used_us, MAX_CREDIT_US) // (parent.waiting + 1)
 
 
-class Shares(Node):
+class Shares(Share):
     """The accounts of one kind of executor. The node of a priority counts only its time as a lower one."""
 
     __slots__ = ("_earned_us", "highest", "lower_are_due", "priorities")
@@ -189,7 +189,7 @@ class Shares(Node):
             self._set_earned(0)
         self.highest = priority
 
-    def count(self, priority: int, node: Node, charged_us: int) -> None:
+    def count(self, priority: int, node: Share, charged_us: int) -> None:
         """Count the time of a priority for rule 1."""
         if priority < self.highest:
             node.set_rank(node.rank[0] + charged_us // max(1, node.waiting), node.rank[1])
@@ -219,7 +219,7 @@ class FairOrder(Generic[T]):
     __slots__ = ("_ranks", "items")
 
     def __init__(self) -> None:
-        self.items: dict[Node, T] = {}
+        self.items: dict[Share, T] = {}
         self._ranks: SortedItems[_Rank] | None = None
         """An index, only for many nodes. Each charge has to update all indexes that have the node."""
 
@@ -230,7 +230,7 @@ class FairOrder(Generic[T]):
     def first(self) -> T:
         return self.items[min(self.items, key=_rank_of)] if self._ranks is None else next(iter(self))
 
-    def add(self, node: Node, item: T) -> T:
+    def add(self, node: Share, item: T) -> T:
         self.items[node] = item
         if self._ranks is not None:
             _index(node, self._ranks)
@@ -240,13 +240,13 @@ class FairOrder(Generic[T]):
                 _index(each, self._ranks)
         return item
 
-    def remove(self, node: Node) -> None:
+    def remove(self, node: Share) -> None:
         del self.items[node]
         if self._ranks is not None:
             self._ranks.remove(node.rank)
             node.indexes.remove(self._ranks)
 
 
-def _index(node: Node, ranks: SortedItems[_Rank]) -> None:
+def _index(node: Share, ranks: SortedItems[_Rank]) -> None:
     ranks.add(node.rank)
     node.indexes.add(ranks)
