@@ -16,6 +16,7 @@ from ray_sched.core.calls.notices import Unsendable
 from ray_sched.core.calls.queue import CallQueue, FunctionQueue
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
+from ray_sched.core.executors.availability import LONG_US
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling import release_switch
@@ -225,7 +226,7 @@ class Dispatcher:
                 if self.sizes.reservations:
                     self.sizes.on_turn(offer.call, offer.queue.kind)
                 if assignment is not None:
-                    run_us = self._expected_us(resolved, assignment.executor, is_producer)
+                    run_us = self._expected_us(offer.call, resolved, assignment.executor, is_producer)
                     calls = steps.batcher.take(offer, assignment, run_us, now, alone=is_producer)  # 4. batch
                     self._send(calls, offer, assignment, resolved, run_us, now)
         except RaySchedError as error:
@@ -266,12 +267,19 @@ class Dispatcher:
             self.steps.batcher.separate(offer, now)
         return resolved
 
-    def _expected_us(self, resolved: ResolvedTarget, executor: Executor, is_producer: bool) -> int:
+    def _expected_us(
+        self, call: Call, resolved: ResolvedTarget, executor: Executor, is_producer: bool
+    ) -> int:
         """Return the run time in microseconds that a call counts for in its executor's load.
 
         A producer of large results (`pacing.py`) counts for the executor's whole capacity. Otherwise many
         would be sent before the first result shows a backlog.
+
+        A call counts as long on an executor where its function has just failed. Failures are fast, so the
+        measured time would give that executor capacity for many further calls.
         """
+        if self.health.is_in_doubt(call.header.name, executor):
+            return LONG_US
         run_us = self._executors.work_us(resolved.functions)
         return max(run_us, self._executors.capacity_us(executor)) if is_producer else run_us
 

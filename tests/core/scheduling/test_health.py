@@ -71,6 +71,15 @@ def test_an_executor_that_fails_at_once_gets_few_items(shape, run_s, most):
     assert group.reported == {Outlier("executor", "10.0.0.1:1", "f", "failing")}
 
 
+@pytest.mark.parametrize("shape", ["map", "backlog"])
+def test_the_short_time_of_failures_gives_a_broken_executor_no_capacity(shape):
+    group = Watched()
+    group.broken = {1}
+    getattr(group, shape)(200)
+    group.table.set_run_time("f", 30)  # as the broken executor reports, before the others have ended a call
+    assert group.run()[1] <= 10
+
+
 def test_a_broken_executor_gets_no_further_block_of_short_items():
     group = Watched()
     group.broken = {1}
