@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -82,9 +82,9 @@ class CallOrder:
         best = self._best(offers, lane) if offers else None
         ahead = self._blocked_ahead(best, kind, lane, now)
         if (reservation := self._sizes.reservations.get(kind)) is not None:
-            free = self._filters.free(reservation.queue, reservation.call, now)
-            if any(each.ip == reservation.ip for each in free):
-                return Offer(reservation.queue, reservation.call, free, has_competed=False)
+            offer = self._offer_of(reservation.queue, reservation.call, now)
+            if any(each.ip == reservation.ip for each in offer.free):
+                return offer._replace(has_competed=False)
         elif any(self._reserves(each, best) for each in ahead):
             return self._with_sizes(self._offers(kind, lane, now), kind, lane, now)
         return best and self._largest_like(best, now)._replace(has_competed=not ahead)
@@ -103,8 +103,19 @@ class CallOrder:
         queue, call = blocked.queue, blocked.call
         if passing is not None and self._sizes.lets_pass(call, passing.call):
             return False
-        wanted = [each.ip for each in queue.executors] if isinstance(queue, DeferredQueue) else None
-        return self._sizes.reserve(call, queue, wanted, partial(self._filters.allows, queue=queue, call=call))
+        wanted = _wanted_by(queue)
+        return self._sizes.reserve(
+            call,
+            queue,
+            lambda each: (not wanted or each in wanted) and self._filters.allows(each, queue, call),
+        )
+
+    def _offer_of(self, queue: CallQueue, call: Call, now: float) -> Offer:
+        """Return a call with its free executors. For a deferred call, only those count for which it waits."""
+        if not (wanted := _wanted_by(queue)):
+            return Offer(queue, call, self._filters.free(queue, call, now))
+        free = [each for each in wanted if self._filters.takes(each, queue, call)]
+        return Offer(queue, call, free, free[0] if free else None)
 
     def _largest_like(self, offer: Offer, now: float) -> Offer:
         """Return the largest call that fits, of those that a program has made of one function together.
@@ -131,14 +142,11 @@ class CallOrder:
         for queue in self._waiting.queues:
             if queue.kind != kind or not queue.count or not self._is_ready(queue, now):
                 continue
-            wanted = queue.executors if isinstance(queue, DeferredQueue) else ()
+            if (wanted := _wanted_by(queue)) and not any(each.can_run for each in wanted):
+                continue  # it would also wait without a size
             for call in dict.fromkeys(each for each in queue.heads() if each.header.size is not None):
-                if wanted:
-                    is_free = any(self._filters.takes(each, queue, call) for each in wanted)
-                else:
-                    is_free = bool(self._filters.free(queue, call, now))
-                if not is_free:
-                    yield Offer(queue, call, ())
+                if not (offer := self._offer_of(queue, call, now)).free:
+                    yield offer
 
     def _offers(self, kind: str, lane: Lane, now: float) -> list[Offer]:
         offers = []
@@ -186,3 +194,7 @@ class CallOrder:
             offer.queue is offer.queue.home,
             offer.call.came_at,
         )
+
+
+def _wanted_by(queue: CallQueue) -> Sequence[Executor]:
+    return queue.executors if isinstance(queue, DeferredQueue) else ()

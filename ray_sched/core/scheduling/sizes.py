@@ -89,8 +89,6 @@ class Reservation(NamedTuple):
     ip: str
     last_runs: dict[Address, int]
     """The latest run of each executor when the node was reserved."""
-    nodes: tuple[str, ...]
-    """The nodes between which it was chosen."""
 
 
 class NodeUse(NamedTuple):
@@ -289,11 +287,10 @@ class Sizes:
 
     # --- reservations ---
 
-    def reserve(self, call: Call, queue: CallQueue, wanted: Iterable[str] | None, allows: Allows) -> bool:
-        """Reserve any node for a call, or one that its policy wants. Return False if none is large enough."""
-        nodes = tuple(dict.fromkeys(wanted or self._table.nodes[queue.kind]))
+    def reserve(self, call: Call, queue: CallQueue, allows: Allows) -> bool:
+        """Reserve the node on which a call should fit first. Return False if none is large enough."""
         last_runs = self._last_runs()
-        options = (Reservation(call, queue, allows, ip, last_runs, nodes) for ip in nodes)
+        options = (Reservation(call, queue, allows, ip, last_runs) for ip in self._table.nodes[queue.kind])
         best = min(options, key=lambda each: self._start_of(each)[0], default=None)
         if best is None or self._start_of(best)[0] == math.inf:
             return False
@@ -324,7 +321,7 @@ class Sizes:
         Calls that have started since the reservation do not postpone that time. Otherwise each that ends
         late would let further ones in.
         """
-        call, queue, allows, ip, last_runs, _ = reservation
+        call, queue, allows, ip, last_runs = reservation
         node = self._node(queue.kind, ip)
         if any(_lends(use, call) for use in node.uses.values()) and self._must_borrow(
             call, queue.kind, allows
@@ -380,10 +377,8 @@ class Sizes:
         """Give up reservations for which another node has become much better. Call this at each heartbeat."""
         self.update(now)
         for kind, reservation in [*self.reservations.items()]:
-            is_free_to_choose = reservation.queue.home is reservation.queue
-            nodes = self._table.nodes[kind] if is_free_to_choose else reservation.nodes
             last_runs = self._last_runs()
-            others = (reservation._replace(ip=ip, last_runs=last_runs) for ip in nodes)
+            others = (reservation._replace(ip=ip, last_runs=last_runs) for ip in self._table.nodes[kind])
             start_s = self._start_of(reservation)[0]
             if start_s == math.inf or any(2 * self._start_of(each)[0] < start_s for each in others):
                 del self.reservations[kind]

@@ -12,6 +12,7 @@ from ray_sched.core.executors.executor_table import NO_EXECUTOR_S, Growth
 from ray_sched.core.scheduling.sizes import BORROW_FROM_STREAM_S
 from ray_sched.errors import BadMessageError, NoResourcesError
 from ray_sched.ingress import call_reports
+from ray_sched.policy import Prefer
 from ray_sched.wire import calls_pb2 as pb
 from tests.core.scheduling.timed import Nodes, ip
 from tests.dags import dag
@@ -214,6 +215,21 @@ def test_calls_use_what_a_reservation_does_not_need():
     group.later(0.1)
     assert len(group.submit(header(), *"xyz")) == 1
     assert ids(group.finish(first)) == ["large"]
+
+
+def test_a_call_that_waits_for_a_busy_executor_does_not_ask_its_policy_without_end(monkeypatch):
+    asked = []
+
+    def answer(call, candidates):
+        asked.append(call.function)
+        executors = sorted(candidates.all, key=lambda each: each.name)
+        return Prefer(executors[:1], 60.0) if call.function == "odd" else candidates.free[0]
+
+    monkeypatch.setattr(Scripted, "answer", answer)
+    group = Group(3, **{"policy.name": "tests.policies:Scripted"})
+    [first] = group.submit(header("odd", num_cpus=1), "a", "b")
+    assert len(group.submit(header(), *"xyz")) == 2 and asked.count("odd") == 2
+    assert ids(group.finish(first)) == ["b"]
 
 
 def test_a_cancelled_call_gives_up_its_reservation():
