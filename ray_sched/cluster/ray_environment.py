@@ -28,10 +28,14 @@ WITHOUT_UV: Final = {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
 """Under `uv run`, Ray would upload the current folder and start each worker through uv.
 
 That fails in a subfolder of the project, and in a large folder.
+See https://github.com/ray-project/ray/pull/50462.
 """
 
 NO_USAGE_REPORTS: Final = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_USAGE_STATS_REPORT_URL": "none"}
-"""A head node would still report once that its statistics are disabled. It cannot without a valid URL."""
+"""A head node would still report once that its statistics are disabled. It cannot without a valid URL.
+
+See https://github.com/ray-project/ray/pull/43538.
+"""
 
 SYSTEM_RESOLVER: Final = {"GRPC_DNS_RESOLVER": "native"}
 """gRPC's own resolver asks the name server for `LOCALHOST`. If that server is silent, Ray never connects."""

@@ -22,7 +22,8 @@ _OBJECT_STORE_BYTES: Final = 256 * 2**20
 
 _LOOPBACK: Final = "LOCALHOST"
 """The host in the address of a Ray cluster that listens on 127.0.0.1 only. Ray replaces `127.0.0.1` and
-`localhost` with the machine's outward address, but not this spelling."""
+`localhost` with the machine's outward address, but not this spelling.
+See https://github.com/ray-project/ray/issues/26293."""
 
 
 def start_local_cluster(folder: str, show_logs: bool = False) -> str:
@@ -135,7 +136,9 @@ def _local_options() -> dict[str, Any]:
         "configure_logging": False,
         "logging_level": logging.ERROR,
         "object_store_memory": _OBJECT_STORE_BYTES,
-        "num_cpus": usable_cores(),  # Ray ignores the CPU affinity, and starts a worker for each CPU
+        # Ray ignores the CPU affinity, and starts a worker for each CPU:
+        # https://github.com/ray-project/ray/issues/34846
+        "num_cpus": usable_cores(),
     }
 
 

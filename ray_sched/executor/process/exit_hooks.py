@@ -1,7 +1,8 @@
 """Runs the `atexit` hooks of user code when an executor leaves. Ray kills the process, so Python does not.
 
 Python can only run all hooks together, and Ray's own hook would disconnect the actor too early. So this
-module replaces `atexit.register`, and has a list of its own.
+module replaces `atexit.register`, and has a list of its own. See
+https://github.com/ray-project/ray/issues/50004.
 
 An executor outside an app imports the modules of programs. The hooks that these register meanwhile are left
 out: the program runs them itself, and they may remove files that it still needs.

@@ -127,7 +127,8 @@ class RunThread:
     def run(self) -> None:
         """Work until the executor is stopped."""
         parts = self._parts
-        # Ray blocks it in this thread, and processes that functions start inherit that.
+        # Ray blocks it in this thread, and processes that functions start inherit that:
+        # https://github.com/ray-project/ray/issues/31805
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         parts.thread_settings.apply()
         try:
