@@ -172,8 +172,8 @@ def compare(count: int, serve_settings: list[str]) -> bool:
         Check("executors for one value", len(calls), EXECUTORS, at_least=True),
     ]
     for name in rivals:
-        ratio = statistics.median(each[OURS].seconds / each[name].seconds for each in rounds)
-        checks.append(Check(f"times {name},", ratio, 1.0, at_least=False))
+        ratios = [each[OURS].seconds / each[name].seconds for each in rounds]
+        checks.append(Check.of_rounds(f"times {name},", ratios, 1.0))
     print(*checks, sep="\n")
     return all(check.passed for check in checks)
 

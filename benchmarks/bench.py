@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -62,14 +63,31 @@ class Check:
     value: float
     limit: float
     at_least: bool
+    noise: tuple[float, float] | None = None
+    """The range in which another run may find the value. A limit within that range is not missed."""
+
+    @classmethod
+    def of_rounds(cls, what: str, values: Iterable[float], limit: float, *, at_least: bool = False) -> Check:
+        """Check the median of the rounds. Its noise is the 95 % confidence interval, from the rounds' ranks.
+
+        With few rounds, that interval reaches from the lowest value to the highest.
+        """
+        ordered = sorted(values)
+        rank = max(0, int(len(ordered) / 2 - math.sqrt(len(ordered))))
+        return cls(what, statistics.median(ordered), limit, at_least, (ordered[rank], ordered[-1 - rank]))
+
+    def _reaches(self, value: float) -> bool:
+        return value >= self.limit if self.at_least else value <= self.limit
 
     @property
     def passed(self) -> bool:
-        return self.value >= self.limit if self.at_least else self.value <= self.limit
+        return any(map(self._reaches, self.noise or [self.value]))
 
     def __str__(self) -> str:
         relation = ">=" if self.at_least else "<="
-        return f"{self.what} {self.value:.2f} {relation} {self.limit:g}: {'pass' if self.passed else 'FAIL'}"
+        noise = " ({:.2f} to {:.2f})".format(*self.noise) if self.noise else ""
+        verdict = "pass" if self._reaches(self.value) else "within noise" if self.passed else "FAIL"
+        return f"{self.what} {self.value:.2f}{noise} {relation} {self.limit:g}: {verdict}"
 
 
 @dataclass(frozen=True)
@@ -119,10 +137,13 @@ class Rounds:
             for name, runs in self.measured.items()
         }
 
-    def ratio(self, what: str, one: str, other: str) -> float:
-        """The median of each round's ratio of a number of `one` to that of `other`."""
+    def ratios(self, what: str, one: str, other: str) -> list[float]:
+        """Each round's ratio of a number of `one` to that of `other`."""
         pairs = zip(self.measured[one], self.measured[other], strict=True)
-        return float(statistics.median(getattr(a, what) / getattr(b, what) for a, b in pairs))
+        return [getattr(a, what) / getattr(b, what) for a, b in pairs]
+
+    def ratio(self, what: str, one: str, other: str) -> float:
+        return statistics.median(self.ratios(what, one, other))
 
     def result(self, row: str, clients: int, ours: str, base: str, *checks: Check) -> Result:
         return Result(

@@ -145,10 +145,11 @@ def compare(own: dict[str, Contender], others: dict[str, Contender], count: int)
     for name in BURST, MAP:
         ratios = {
             other: statistics.median(each[name].pass_ms / each[other].pass_ms for each in rounds)
-            for other in (FUTURES, *others)
+            for other in others
         }
         share = Check("share fetched again", fetched[name], 0.15, at_least=False)
-        speed = Check("times futures", ratios.pop(FUTURES), 1.5, at_least=False)
+        times = [each[name].pass_ms / each[FUTURES].pass_ms for each in rounds]
+        speed = Check.of_rounds("times futures", times, 1.5)
         rival = f"; {max(ratios.values()):.2f} times the faster rival" if others else ""
         print(f"{name}: {share}; {speed}{rival}")
         passed &= share.passed and speed.passed

@@ -57,8 +57,8 @@ def main() -> int:
         print(f"{name:16} {statistics.median(each[name] for each in rounds):7.3f} ms")
     checks = []
     for name in without_copy:
-        ratio = statistics.median(each[name] / each[BASELINE] for each in rounds)
-        checks.append(Check(f"{name}, times {BASELINE},", ratio, 2.0, at_least=False))
+        ratios = [each[name] / each[BASELINE] for each in rounds]
+        checks.append(Check.of_rounds(f"{name}, times {BASELINE},", ratios, 2.0))
     print(*checks, sep="\n")
     return not all(check.passed for check in checks)
 

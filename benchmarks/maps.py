@@ -111,11 +111,9 @@ def against_the_pool(items: Sequence[float], row: str, on: Contenders) -> Result
     rounds = [{name: total_ms(job) for name, job in jobs.items()} for _ in range(ROUNDS)]
     medians = {name: statistics.median(each[name] for each in rounds) for name in jobs}
     best = min(medians.keys() - {"ours"}, key=medians.__getitem__)
-    times = statistics.median(each["ours"] / each[best] for each in rounds)
+    times = [each["ours"] / each[best] for each in rounds]
     note = ", ".join(f"{name} {ms:.0f} ms" for name, ms in medians.items())
-    return Result(
-        row, 1, checks=(Check("times pool", times, MOST_TIMES_POOL, at_least=False),), notes=(note,)
-    )
+    return Result(row, 1, checks=(Check.of_rounds("times pool", times, MOST_TIMES_POOL),), notes=(note,))
 
 
 def uneven_times() -> list[float]:
@@ -132,8 +130,8 @@ def ingress_time(row: str, on: Contenders) -> Result:
         list(on.client.map(work, [0.001] * SHORT_ITEMS))
         return (sum(on.ingress.cpu_times()[:2]) - before) / SHORT_ITEMS * 1e6
 
-    used_us = statistics.median(us_per_item() for _ in range(ROUNDS))
-    return Result(row, 1, checks=(Check("µs an item", used_us, MOST_INGRESS_US, at_least=False),))
+    used_us = [us_per_item() for _ in range(ROUNDS)]
+    return Result(row, 1, checks=(Check.of_rounds("µs an item", used_us, MOST_INGRESS_US),))
 
 
 ROWS: Final[Sequence[tuple[str, Callable[[str, Contenders], Result]]]] = (

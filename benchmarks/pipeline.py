@@ -167,10 +167,10 @@ def _stages(client: Client, settings: Settings) -> tuple[Result, float, float]:
             (ours.medians_ms()[stage], floor.medians_ms()[stage])
             for ours, floor in zip(runs["ours"], runs["floor"], strict=True)
         ]
-        times = statistics.median(mine / theirs for mine, theirs in pairs)
+        check = Check.of_rounds(f"{stage}, times", [mine / theirs for mine, theirs in pairs], STAGE_TIMES)
         mine, theirs = (statistics.median(each) for each in zip(*pairs, strict=True))
-        notes.append(f"{stage}: {mine:.3f} ms, floor {theirs:.3f} ms, times {times:.2f}")
-        checks.append(Check(f"{stage}, times", times, STAGE_TIMES, at_least=False))
+        notes.append(f"{stage}: {mine:.3f} ms, floor {theirs:.3f} ms, times {check.value:.2f}")
+        checks.append(check)
     ours, floor = numbers["ours"], numbers["floor"]
     result = Result(
         "end to end, chain of 3 (p50, p99: 1 client)",

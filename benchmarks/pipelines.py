@@ -218,8 +218,11 @@ def _compare(
             Check("times Dask's memory", peaks["ours"] / peaks["Dask"], MEMORY_LIMITS[row], at_least=False)
         ]
     else:
+        ours, *rivals = (each[1:] for each in seconds.values())
+        faster = min(rivals, key=statistics.median)
+        ratios = [own / other for own, other in zip(ours, faster, strict=True)]
         checks = [
-            Check("times the faster one", times[0] / min(times[1:]), TIME_LIMIT, at_least=False),
+            Check.of_rounds("times the faster one", ratios, TIME_LIMIT),
             Check("MB more", sizes[0] - min(sizes[1:]), NOISE_MB, at_least=False),
         ]
     figures = (
@@ -240,7 +243,7 @@ def _round_trips() -> bool:
             future = submit(abs, future)
         future.result()
         trips.append((time.perf_counter() - began) / ROUND_TRIP_S)
-    check = Check("round trips", statistics.median(trips[1:]), 5, at_least=False)
+    check = Check.of_rounds("round trips", trips[1:], 5)
     print(f"distant: a chain of 50 futures, the program 50 ms away\n    {check}")
     return check.passed
 

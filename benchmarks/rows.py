@@ -73,9 +73,11 @@ def against_floor(
     if not least_share:
         return rounds.result(row, clients, "ours", "floor")
     if clients == 1:
-        check = Check("p50 times", rounds.ratio("p50_ms", "ours", "floor"), most_times, at_least=False)
+        check = Check.of_rounds("p50 times", rounds.ratios("p50_ms", "ours", "floor"), most_times)
     else:
-        check = Check("share", rounds.ratio("calls_per_s", "ours", "floor"), least_share, at_least=True)
+        check = Check.of_rounds(
+            "share", rounds.ratios("calls_per_s", "ours", "floor"), least_share, at_least=True
+        )
     return rounds.result(row, clients, "ours", "floor", check)
 
 
@@ -84,10 +86,10 @@ def at_scale(target: Load, bench: Bench, row: str, clients: int) -> Result:
     targets = {"small": target(SMALL_IP, SMALL), "large": target(LARGE_IP, LARGE)}
     rounds = bench.rounds(clients, targets, 3 if clients == SATURATING else 1)
     if clients == 1:
-        cost = rounds.ratio("p50_ms", "large", "small")
+        cost = rounds.ratios("p50_ms", "large", "small")
     else:
-        cost = 1 / rounds.ratio("calls_per_s", "large", "small")
-    check = Check("cost times", cost, SCALE_TIMES, at_least=False)
+        cost = rounds.ratios("calls_per_s", "small", "large")
+    check = Check.of_rounds("cost times", cost, SCALE_TIMES)
     return rounds.result(row, clients, "large", "small", check)
 
 
@@ -96,8 +98,8 @@ def with_references(bench: Bench, row: str, clients: int) -> Result:
     rounds = bench.rounds(
         clients, {"without": chain(3, LARGE_IP, LARGE), "with": chain(3, LARGE_IP, LARGE, references=4)}
     )
-    cost = 1 / rounds.ratio("calls_per_s", "with", "without")
-    check = Check("cost times", cost, REFERENCES_TIMES, at_least=False)
+    cost = rounds.ratios("calls_per_s", "without", "with")
+    check = Check.of_rounds("cost times", cost, REFERENCES_TIMES)
     return rounds.result(row, clients, "with", "without", check)
 
 
@@ -125,7 +127,7 @@ def with_statuses(bench: Bench, row: str, clients: int) -> Result:
         "with",
         "without",
         Check("kept, by what the floor keeps:", kept / kept_by_floor, 0.95, at_least=True),
-        Check("p99 times", rounds.ratio("p99_ms", "with", "without"), P99_TIMES, at_least=False),
+        Check.of_rounds("p99 times", rounds.ratios("p99_ms", "with", "without"), P99_TIMES),
     )
 
 

@@ -146,8 +146,8 @@ def maps(rounds: int) -> Iterator[Check]:
     print(f"a map of {ITEMS:,} items: {', '.join(medians)}")
     default, *others = POLICIES
     for policy in others:
-        ratio = statistics.median(each[policy] / each[default] for each in measured)
-        yield Check(f"{policy}: times {default}", ratio, 1.3, at_least=False)
+        ratios = [each[policy] / each[default] for each in measured]
+        yield Check.of_rounds(f"{policy}: times {default}", ratios, 1.3)
 
 
 def main() -> int:

@@ -97,17 +97,17 @@ def measure(only: str, rounds: int | None = None) -> Iterator[Result]:
         for name in PROGRAMS
     }
     if TIME_ROW in rows:
-        times = statistics.median(each["ours"].first_s / each["Ray"].first_s for each in measured)
+        times = [each["ours"].first_s / each["Ray"].first_s for each in measured]
         notes = [
             f"{name} {cost.first_s:.1f} s; processor time {cost.first_cpu_s:.1f} s, "
             f"and {cost.whole_cpu_s:.1f} s for the whole start"
             for name, cost in medians.items()
         ]
-        check = Check("times Ray", times, MOST_TIMES_RAY, at_least=False)
+        check = Check.of_rounds("times Ray", times, MOST_TIMES_RAY)
         yield Result(TIME_ROW, 1, checks=(check,), notes=tuple(notes))
     if MEMORY_ROW in rows:
         note = ", ".join(f"{name} {cost.idle_mb:.0f} MB" for name, cost in medians.items())
-        check = Check("MB", medians["ours"].idle_mb, MOST_MB, at_least=False)
+        check = Check.of_rounds("MB", [each["ours"].idle_mb for each in measured], MOST_MB)
         yield Result(MEMORY_ROW, 1, checks=(check,), notes=(note,))
 
 

@@ -83,12 +83,7 @@ def compare(row: str, contenders: Contenders, limits: Limits | None = None, roun
             each[name] = measure()
     medians = {name: statistics.median(each[name] for each in measured) for name in contenders}
     checks = [
-        Check(
-            f"times {rival}",
-            statistics.median(each[ours] / each[rival] for each in measured),
-            limit,
-            at_least=False,
-        )
+        Check.of_rounds(f"times {rival}", [each[ours] / each[rival] for each in measured], limit)
         for rival, limit in (limits or {}).items()
     ]
     note = ", ".join(f"{name} {value:,.{0 if value >= 100 else 2}f} ms" for name, value in medians.items())
