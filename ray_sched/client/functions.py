@@ -516,24 +516,8 @@ class RemoteFunction(HasFunction, Generic[P, R]):
         fixed._body, fixed._register, fixed._result_code = body, self._register, self._result_code
         return fixed
 
-    def call_many(self, items: Sequence[Sequence[Any]]) -> list[Future[R]] | None:
-        """Call a `fixed` function once for each item: see `Calls.call_many`."""
-        futures = self._client.router.maker(self.name, self._options).call_many(
-            self.name,
-            items,
-            options=self._options,
-            consistency=self._consistency,
-            timeout_s=self._client.timeout_or_default(None),
-            register=self._register,
-            function=self._body,
-        )
-        code = frozenset(self._result_code)
-        for future in futures if futures and code else ():
-            future.code = code
-        return futures
-
     def block_maker(self, chunk_size: int) -> BlockMaker | None:
-        """Internal: return the `BlockMaker` of a `fixed` function. See `Calls.block_maker`."""
+        """Internal: return the `BlockMaker` of a `fixed` function. See `CallMaker.block_maker`."""
         return self._client.router.maker(self.name, self._options).block_maker(
             self.name,
             chunk_size,

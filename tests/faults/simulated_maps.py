@@ -68,7 +68,8 @@ def send_block(
     if program.is_leaving:
         return
     block = Block(program, works, chunk_size)
-    program.calls.sender.send_many([block])
+    program.calls.table.unfinished[block.future] = block
+    program.calls.sender.send_block(block)
     if cancel is not None:
         delay_s, position, scope = cancel
         for work in works if position < 0 else [works[position]]:

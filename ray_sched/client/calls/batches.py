@@ -111,12 +111,11 @@ class Batches:
         elif len(calls) == 1:
             self._plan()
 
-    def add_many(self, calls: list[PendingCall]) -> None:
-        """Send calls with small arguments now. Raises NotRunningError."""
+    def add_now(self, call: PendingCall) -> None:
+        """Send a call now, after those that wait. Raises NotRunningError."""
         with self._lock:
             self.send()
-            for start in range(0, len(calls), BATCH_CALLS):
-                self._submit(calls[start : start + BATCH_CALLS])
+            self._submit([call])
 
     def send(self) -> None:
         """Send the calls that wait."""

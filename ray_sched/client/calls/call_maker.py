@@ -92,33 +92,6 @@ class CallMaker:
             return self._enqueue(call, given, options)
         return self._submitter.submit(call, given, options, items)
 
-    def call_many(
-        self, name: str, items: Sequence[Sequence[Any]], *, options: Options, consistency: str,
-        timeout_s: float, register: Register | None, function: bytes,
-    ) -> list[Future[Any]] | None:  # fmt: skip
-        """Call a function for each item, as `call_function` does, but faster.
-
-        All arguments must be small, and the calls must differ in nothing else. Otherwise this makes no call
-        and returns None.
-        """
-        if options.key is not None or spans.are_on() or nesting.held_locks():
-            return None
-        given = [each for each in map(small_arguments, items) if each is not None]
-        if len(given) < len(items):
-            return None
-        header = self._headers.of(name, False, options, consistency, function)
-        what = _function_named(name)
-        prefix = self._prefix(options)
-        ids = [f"{prefix}-{next(self._numbers)}" for _ in given]
-        is_stored = self._peer.stores_results
-        futures: list[Future[Any]] = [Future(what, id, id if is_stored else None, *self._links) for id in ids]
-        calls = [
-            PendingCall(future, header, arguments, timeout_s, register)
-            for future, arguments in zip(futures, given, strict=True)
-        ]
-        self._submitter.submit_many(calls, options, self._submitter.context())
-        return futures
-
     def block_maker(
         self, name: str, chunk_size: int, *, options: Options, consistency: str, timeout_s: float,
         register: Register | None, function: bytes,
@@ -162,7 +135,7 @@ class CallMaker:
                 call = PendingCall(future, header, items[0], timeout_s, register)
             else:
                 call = PendingBlock(future, header, items, timeout_s, register, self._submitter.channel.table)
-            self._submitter.submit_many([call], options, context)
+            self._submitter.submit_block(call, options, context)
             return call
 
         return BlockMaker(pack, send, self._submitter.channel.connection.call_later)

@@ -84,11 +84,6 @@ class Channel:
         self.batches.add(call, len(self.table.sent))
         self.answers.on_sent(call.sent_at)
 
-    def send_many(self, calls: list[PendingCall], now: float) -> None:
-        """Send calls with small arguments now. Raises NotRunningError."""
-        self.batches.add_many(calls)
-        self.answers.on_sent(now)
-
     def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
         """Let the scheduler cancel calls; return whether one of them was waiting.
 

@@ -115,24 +115,19 @@ class Sender:
             table.sent.pop(future.id, None)
             raise
 
-    def send_many(self, calls: list[PendingCall]) -> None:
-        """Add new calls with small arguments to the table, and send them. Raises NotRunningError."""
-        now = time.monotonic()
-        table = self._table
+    def send_block(self, call: PendingCall) -> None:
+        """Send a new block of a map at once. Raises NotRunningError."""
         if self.is_left:  # a map keeps the session in which it has begun
-            for call in calls:
-                table.unfinished[call.future] = call
-                self.send(call)
+            self.send(call)
             return
-        for call in calls:
-            call.on_send(now)
-            table.unfinished[call.future] = table.sent[call.future.id] = call
+        call.on_send(time.monotonic())
+        self._table.sent[call.future.id] = call
         try:
-            self.channel.send_many(calls, now)
+            self.channel.batches.add_now(call)
         except BaseException:
-            for call in calls:
-                table.remove(call)
+            self._table.remove(call)
             raise
+        self.channel.answers.on_sent(call.sent_at)
 
     def _prepare_with_inputs(self, call: PendingCall) -> bool:
         """Prepare the arguments of a call that may have futures. Return False if it has to wait for them."""

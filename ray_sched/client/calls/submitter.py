@@ -114,16 +114,16 @@ class Submitter:
             raise
         return future
 
-    def submit_many(self, calls: list[PendingCall], options: Options, context: Context | None) -> None:
-        """Submit calls that have small arguments and the same header. Raises NotRunningError."""
-        for call in calls:
-            call.options = options
-            call.context = context
+    def submit_block(self, call: PendingCall, options: Options, context: Context | None) -> None:
+        """Submit a block of a map, which may have a single item. Raises NotRunningError."""
+        call.options = options
+        call.context = context
         if not self._shutdown.is_planned:
             self._shutdown.plan()
-        if calls and options.detached:
-            self._before_job(calls[0])
-        self._sender.send_many(calls)
+        if options.detached:
+            self._before_job(call)
+        self._table.unfinished[call.future] = call
+        self._sender.send_block(call)
 
     def context(self) -> Context | None:
         """Return `PendingCall.context` for a call from this thread."""

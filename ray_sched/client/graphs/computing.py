@@ -39,7 +39,6 @@ from ray_sched.runtime.program_warnings import warn
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization import own_modules
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire.codec import BATCH_CALLS
 
 OPTIONS: Final = tuple(options_in(Where.DASK))
 """The keywords of `compute` that are options of the calls. Others are meant for other schedulers."""
@@ -55,8 +54,6 @@ could not hold them back.
 """
 MAX_OPEN_BYTES: Final = 1 << 28
 """The limit for the arguments of all pending calls."""
-SMALL_TASK_BYTES: Final = 1000
-"""`call_many` takes no larger arguments."""
 MAX_NAMES: Final = 200
 """Beyond this many names, tasks share one name, because each name needs a registered function."""
 TITLE: Final = "Dask graph"
@@ -160,9 +157,6 @@ class _GraphCalls:
         """By the tasks' name, `appends`, annotations, and the ids of their code, which a function keeps."""
         self._sources: dict[Key, Any] = {}
         """For each key that is still needed: its future, or its `DataNode`."""
-        self._batch: dict[Key, tuple[Any, ...]] = {}
-        """The arguments of the next calls of `_batch_function`. They share a message."""
-        self._batch_function: RemoteFunction[..., Any] | None = None
         self._open: dict[Future[Any], Key] = {}
         self._aliases: dict[Future[Any], list[Key]] = {}
         """The further keys of pending calls."""
@@ -192,8 +186,6 @@ class _GraphCalls:
     def _add(self, key: Key, node: Any, is_shared: bool) -> None:
         """Record the source of a node. For a task, this adds a call."""
         sources = self._sources
-        if not sources.keys() >= node.dependencies:
-            self._send_batch()
         if type(node) is self._dask.Alias:
             sources[key] = sources[node.target]
         elif type(part := getattr(node, "func", None)) is KeptPart and isinstance(part.source, Future):
@@ -233,34 +225,22 @@ class _GraphCalls:
         elif task.locks and (pieces := rewriting.unfused(key, node)):
             for piece in pieces:
                 self._add(piece, pieces[piece], is_shared=False)
-            self._send_batch()
             for piece in pieces.keys() - {key}:
                 del self._sources[piece]
         else:
             self._add_call(key, task, [*task.futures, *futures.values()])
 
     def _add_call(self, key: Key, task: PickledTask, futures: list[Future[Any]]) -> None:
-        """Add the call for a task to the batch. A batch for another function is sent first."""
-        if (function := self._function(key, task)) is not self._batch_function:
-            self._send_batch()
+        """Make the call for a task, and wait if too many calls are pending."""
+        function = self._function(key, task)
         if task.locks:
-            self._send_batch()
             function = function.options(lock=self._locks.name_for(task.locks, self._wait_for_all))
-        self._batch_function, self._batch[key] = function, (task.body, *futures)
-        if futures or task.locks or len(task.body) > SMALL_TASK_BYTES or len(self._batch) >= BATCH_CALLS:
-            self._send_batch()
-
-    def _send_batch(self) -> None:
-        function, batch, self._batch = self._batch_function, self._batch, {}
-        if function is None or not batch:
-            return
-        futures = function.fixed(False).call_many([*batch.values()]) if len(batch) > 2 else None
-        for key, future in zip(batch, futures or itertools.starmap(function, batch.values()), strict=True):
-            self._sources[key], self._open[future] = future, key
-            self._open_bytes += future.argument_bytes
-            future.add_done_callback(self._ended.put)
-            if future.locks:
-                future.check_wait()
+        future = function(task.body, *futures)
+        self._sources[key], self._open[future] = future, key
+        self._open_bytes += future.argument_bytes
+        future.add_done_callback(self._ended.put)
+        if future.locks:
+            future.check_wait()
         is_full = len(self._open) > MAX_OPEN_CALLS
         self._take_ended(int(REFILL_AT * MAX_OPEN_CALLS) if is_full else MAX_OPEN_CALLS)
 
@@ -283,7 +263,6 @@ class _GraphCalls:
         return function
 
     def _wait_for_all(self) -> None:
-        self._send_batch()
         self._take_ended(0)
 
     def _take_ended(self, most_open: int) -> None:

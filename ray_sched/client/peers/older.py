@@ -156,10 +156,6 @@ class CloudburstChannel(Channel):
         self.connection.send_request(port, [body], what, call.timeout_s, on_reply)
         self.answers.on_sent(call.sent_at)
 
-    def send_many(self, calls: list[PendingCall], now: float) -> None:
-        for call in calls:
-            self.send(call)
-
     def cancel(self, ids: Sequence[str], scope: pb.Cancellation.Scope, timeout_s: float) -> bool:
         raise BadMessageError("a Cloudburst scheduler cannot cancel calls")
 
