@@ -10,7 +10,7 @@ import yaml
 from click.testing import CliRunner
 
 from ray_sched.cli.node import commands, definition, ray_command, running, systemd
-from ray_sched.cli.node.definition import Node, node_file
+from ray_sched.cli.node.definition import NodeDefinition, node_file
 from ray_sched.cli.node.ray_command import RayCommand
 from ray_sched.config import Config
 from ray_sched.errors import ConfigError
@@ -54,10 +54,12 @@ def test_the_head_of_a_cluster_file_has_its_address_and_the_first_autoscaler(tmp
 def test_a_worker_is_the_same_after_another_login_and_other_settings_of_the_head(tmp_path: Path) -> None:
     settings, saved = tmp_path / "group.yaml", tmp_path / "saved"
     settings.write_text("stop_timeout_s: 600")
-    Node.of(WORKER, str(settings), "", {"SSH_TTY": "1", "URL": "a"}).save(saved)
+    NodeDefinition.of(WORKER, str(settings), "", {"SSH_TTY": "1", "URL": "a"}).save(saved)
     settings.write_text("{stop_timeout_s: 600, log_level: DEBUG}")
-    assert Node.of(WORKER, str(settings), "", {"SSH_TTY": "2", "URL": "a"}) == Node.load(saved)
-    assert Node.of(WORKER, str(settings), "", {"URL": "b"}) != Node.load(saved)
+    assert NodeDefinition.of(WORKER, str(settings), "", {"SSH_TTY": "2", "URL": "a"}) == NodeDefinition.load(
+        saved
+    )
+    assert NodeDefinition.of(WORKER, str(settings), "", {"URL": "b"}) != NodeDefinition.load(saved)
     assert saved.stat().st_mode & 0o077 == 0
 
 
@@ -93,8 +95,10 @@ def test_a_hostname_on_loopback_is_replaced_by_the_address_that_workers_reach(
 def test_variables_of_the_unit_override_those_of_the_login(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Node.of(WORKER, None, "", dict.fromkeys(["PATH", "LANG", "URL"], "login")).save(tmp_path / "saved")
-    started: list[Node] = []
+    NodeDefinition.of(WORKER, None, "", dict.fromkeys(["PATH", "LANG", "URL"], "login")).save(
+        tmp_path / "saved"
+    )
+    started: list[NodeDefinition] = []
     monkeypatch.setattr(running, "run", started.append)
     monkeypatch.setattr(systemd, "_property", lambda name: 'LANG=unit "NOTE=a b"')
     of_service = {"PATH": "default", "LANG": "unit", "URL": "file", "RAY_SCHED_STOP_TIMEOUT_S": "77"}

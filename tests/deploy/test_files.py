@@ -22,7 +22,7 @@ from ray.autoscaler.tags import TAG_RAY_CLUSTER_NAME
 
 from ray_sched.cli import key_files
 from ray_sched.cli.node.aws_volume import STORE_TAG
-from ray_sched.cli.node.definition import Node
+from ray_sched.cli.node.definition import NodeDefinition
 from ray_sched.cli.node.ray_command import GCS_PORT, PORTS
 from ray_sched.cluster.launch import config_loading
 from ray_sched.cluster.launch.bound_ports import group_ports
@@ -143,7 +143,7 @@ def test_one_line_turns_keys_on_for_ray_up(
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "group.yaml").write_text(with_keys("deploy/group.yaml"))
     command = ["ray", "start", "--head", "--node-ip-address=127.0.0.1"]
-    head = Node.of(command, str(tmp_path / "group.yaml"), "", {})
+    head = NodeDefinition.of(command, str(tmp_path / "group.yaml"), "", {})
     with pytest.raises(ConfigError, match="ray-sched keys new"):  # before a running group is stopped
         head.config()
 

@@ -13,7 +13,7 @@ from typing import Final
 import click
 
 from ray_sched.cli.node import leftovers, systemd
-from ray_sched.cli.node.definition import Node, node_file
+from ray_sched.cli.node.definition import NodeDefinition, node_file
 from ray_sched.cli.node.progress import MessageTail
 from ray_sched.cli.node.ray_command import PORTS
 from ray_sched.cli.node.running import has_crashed, running_pid
@@ -25,7 +25,7 @@ _SAVED: Final = "saved"
 _OUTPUT: Final = "output.log"
 
 
-def start(node: Node) -> None:
+def start(node: NodeDefinition) -> None:
     """Drain and stop what runs here, and start the node. Raises RaySchedError.
 
     On the head, this returns when the group is ready. On a worker, it returns at once and a failed start is
@@ -71,7 +71,7 @@ def _program() -> list[str]:
     return [sys.executable, "-m", "ray_sched.cli.main"]
 
 
-def _runs_already(node: Node, saved: Path) -> bool:
+def _runs_already(node: NodeDefinition, saved: Path) -> bool:
     """Return whether the node already runs with this definition and Python environment.
 
     A restart is then skipped. Ray asks for one after each start of the head node.
@@ -79,7 +79,7 @@ def _runs_already(node: Node, saved: Path) -> bool:
     try:
         python = os.fsdecode(Path(f"/proc/{running_pid()}/cmdline").read_bytes()).partition("\0")[0]
         has_same_packages = os.path.dirname(python) == os.path.dirname(sys.executable)
-        return has_same_packages and Node.load(saved) == node
+        return has_same_packages and NodeDefinition.load(saved) == node
     except (ConfigError, OSError):
         return False
 

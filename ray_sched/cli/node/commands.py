@@ -33,9 +33,9 @@ def start(file: str | None, kvs_path: str, command: Sequence[str]) -> None:
     but is not restarted automatically.
     """
     from ray_sched.cli.node import background
-    from ray_sched.cli.node.definition import Node
+    from ray_sched.cli.node.definition import NodeDefinition
 
-    background.start(Node.of(command, file, kvs_path, os.environ))
+    background.start(NodeDefinition.of(command, file, kvs_path, os.environ))
 
 
 @node.command()
@@ -49,12 +49,12 @@ def run(file: str | None, kvs_path: str, saved: Path | None, command: Sequence[s
     SIGTERM drains the node. The exit status is 1 if Ray or the group has failed.
     """
     from ray_sched.cli.node import running, systemd
-    from ray_sched.cli.node.definition import Node
+    from ray_sched.cli.node.definition import NodeDefinition
 
     if saved:
-        to_run = Node.load(saved).with_variables(systemd.without_defaults(os.environ))
+        to_run = NodeDefinition.load(saved).with_variables(systemd.without_defaults(os.environ))
     else:
-        to_run = Node.of(command, file, kvs_path, os.environ)
+        to_run = NodeDefinition.of(command, file, kvs_path, os.environ)
     sys.exit(running.run(to_run))
 
 

@@ -27,7 +27,7 @@ _FOR_WORKERS: Final = ("stop_timeout_s",)
 
 
 @dataclass(frozen=True)
-class Node:
+class NodeDefinition:
     command: list[str]
     settings: dict[str, Any]
     """The content of the file of settings. A later, faulty version of that file cannot prevent a restart."""
@@ -35,7 +35,9 @@ class Node:
     variables: dict[str, str]
 
     @classmethod
-    def of(cls, command: Sequence[str], file: str | None, kvs_path: str, environ: Mapping[str, str]) -> Node:
+    def of(
+        cls, command: Sequence[str], file: str | None, kvs_path: str, environ: Mapping[str, str]
+    ) -> NodeDefinition:
         """Return the node that the command line describes. Raises ConfigError."""
         is_head = RayCommand(command).is_head
         if kvs_path and not is_head:
@@ -50,7 +52,7 @@ class Node:
         return cls(list(command), settings, path, variables)
 
     @classmethod
-    def load(cls, file: Path) -> Node:
+    def load(cls, file: Path) -> NodeDefinition:
         """Return a saved node. Raises ConfigError."""
         try:
             return cls(**json.loads(file.read_text()))
@@ -65,7 +67,7 @@ class Node:
             os.fsync(draft.fileno())
         os.replace(draft.name, file)
 
-    def with_variables(self, overrides: Mapping[str, str]) -> Node:
+    def with_variables(self, overrides: Mapping[str, str]) -> NodeDefinition:
         return replace(self, variables={**self.variables, **overrides})
 
     @property

@@ -21,7 +21,7 @@ import yaml
 
 from ray_sched.cli import starting
 from ray_sched.cli.node import leftovers
-from ray_sched.cli.node.definition import Node, node_file
+from ray_sched.cli.node.definition import NodeDefinition, node_file
 from ray_sched.cli.node.progress import report
 from ray_sched.cli.node.ray_command import RayCommand, is_loopback_name, ray_program
 from ray_sched.cli.stopping import drain_lines
@@ -40,7 +40,7 @@ _CONNECT_S: Final = 2.0
 _ERROR_LINES: Final = 20
 
 
-def run(node: Node) -> int:
+def run(node: NodeDefinition) -> int:
     """Run a node until it fails or is stopped, and return the exit code. Raises AlreadyRunningError."""
     pid = os.getpid()
     mark = f"{pid}:{processes.start_time(pid)}"

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 import ray_sched
 from ray_sched.cli.common import load_config
 from ray_sched.cli.main import main
-from ray_sched.cli.node.definition import Node
+from ray_sched.cli.node.definition import NodeDefinition
 from ray_sched.cluster.launch.config_loading import load
 from ray_sched.cluster.launch.policy_check import with_checked_policy
 from ray_sched.config import Config, PolicyConfig
@@ -116,6 +116,8 @@ def test_only_what_runs_the_policy_needs_its_module() -> None:
         ray_sched.start({"policy.name": "__main__:Mine"})
     variables = {"RAY_SCHED_POLICY_NAME": "absent:Mine"}
     with pytest.raises(ConfigError, match="cannot import"):
-        Node.of(["ray", "start", "--head", "--node-ip-address=127.0.5.77"], None, "", variables).config()
-    Node.of(["ray", "start", "--address=127.0.5.77"], None, "", variables).config()
+        NodeDefinition.of(
+            ["ray", "start", "--head", "--node-ip-address=127.0.5.77"], None, "", variables
+        ).config()
+    NodeDefinition.of(["ray", "start", "--address=127.0.5.77"], None, "", variables).config()
     assert load(None, variables, {}).policy.name == "absent:Mine"
