@@ -58,8 +58,8 @@ def measure(message: CloudburstCall, is_native: bool) -> float:
         return accepted(id)
 
     seconds = timeit.timeit(call, number=CALLS)
-    if owner.sender.sent != CALLS:
-        raise RuntimeError(f"only {owner.sender.sent} of {CALLS} calls were sent")
+    if (sent := owner.sender.sent + owner.handover.sent) != CALLS:
+        raise RuntimeError(f"only {sent} of {CALLS} calls were sent")
     return seconds
 
 
