@@ -236,7 +236,7 @@ class Options:
         Number(0.001, MAX_CALL_CPUS, f"a number from 0.001 to {MAX_CALL_CPUS}"),
         "num_cpus",
         Where.ALL,
-        "The number of CPUs that the call holds on one node. See [Call sizes](scheduling.md#call-sizes). "
+        "The number of CPUs that the call holds on one node. See [Call sizes](sizes.md). "
         "Default: those of one executor.",
     )
     memory: int | str | None = _option(
@@ -245,7 +245,7 @@ class Options:
         "memory",
         Where.ALL,
         'The memory that is reserved for the call: bytes, or a size such as `"8GB"`. It is no limit. See '
-        "[Call sizes](scheduling.md#call-sizes).",
+        "[Call sizes](sizes.md).",
     )
     declared: tuple[str, ...] = ()
     """Internal: the options that come from a decorator, so that a release may replace them."""

@@ -32,7 +32,7 @@ class DagFunction:
         multiexec: Run it once for each upstream result, until it returns a valid result.
         invalid_results: With `multiexec`, the return values that count as invalid.
         executor: The [kind](kinds.md) (executor pool) that runs it. `gpu=True` means "gpu".
-        num_cpus: The [CPUs](scheduling.md#call-sizes) that it holds while it runs.
+        num_cpus: The [CPUs](sizes.md) that it holds while it runs.
         memory: The memory that is reserved for it: bytes, or a size such as `"8GB"`.
 
     Example:

@@ -260,7 +260,7 @@ class ExecutorConfig:
     )
     call_memory_bytes: int = setting(
         0,
-        "The memory of a node that its calls may [reserve](scheduling.md#call-sizes) together. 0 means the "
+        "The memory of a node that its calls may [reserve](sizes.md) together. 0 means the "
         "node's memory, without a reserve and the group's own needs.",
         minimum=0,
         kind="size",
