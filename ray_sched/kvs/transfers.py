@@ -1,4 +1,8 @@
-"""The large values that clients are sending to the store or reading from it, part by part."""
+"""The large values that clients are sending to the store or reading from it, part by part.
+
+The parts are fields of Anna's requests, and an upload is part of the store's transactions. So this shares no
+code with `blobs/transfers.py`, which only reads finished files, over sockets of its own.
+"""
 
 from __future__ import annotations
 

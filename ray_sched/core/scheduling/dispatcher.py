@@ -56,18 +56,7 @@ class Dispatcher:
         self.preferences = Preferences(
             executors, inputs, data.rules, data.dag_runs, health, sender.arguments_of
         )
-        self.steps = steps = Steps(
-            config,
-            data.table,
-            executors,
-            data.sessions,
-            data.plans,
-            sender,
-            self.preferences,
-            policy,
-            rng,
-            data.stats.mean_s,
-        )
+        self.steps = steps = Steps(config, data, executors, sender, self.preferences, policy, rng)
         self._paths = LongestPaths(data, executors)
         self.waiting = steps.waiting
         self.splitter = steps.splitter
@@ -78,10 +67,7 @@ class Dispatcher:
         self._reserves = steps.filters.reserves
         self.targets = ResolvedTargets(data.plans, functions)
         cloudburst = CloudburstExecutors(executors, functions.known.traits, functions.has_settings)
-        self.handover = Handover(
-            data.table, executors, cloudburst, data.sessions, data.handed_over, inputs, data.effects, policy,
-            rng,
-        )  # fmt: skip
+        self.handover = Handover(data, executors, cloudburst, policy, rng)
         self.shortage = Shortage(config, executors, self.waiting, functions, self.displaced, cloudburst)
         self.selector = QueueSelector(
             config, executors, self.waiting, self.targets, cloudburst, self.shortage, self.handover,

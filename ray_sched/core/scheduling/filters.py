@@ -12,15 +12,14 @@ others are: first Cloudburst executors, then executors on which a function or a 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
 from ray_sched.config import Config
+from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import CallQueue, FunctionQueue, WaitingCalls
-from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.executors.availability import LONG_US
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_pool import ExecutorPool, by_node
@@ -39,13 +38,13 @@ class Filters:
     def __init__(
         self,
         config: Config,
+        data: CallData,
         executors: ExecutorTable,
         waiting: WaitingCalls,
-        sessions: Sessions,
         functions: FunctionQueues,
-        plans: Plans,
-        mean_s: Callable[[str], float],
     ) -> None:
+        sessions = data.sessions
+        mean_s = data.stats.mean_s
         self.sizes = Sizes(executors, sessions, lambda call: mean_s(call.header.name) or self._short_s(call))
         self.reserves = Reserves(executors)
         self.displaced = DisplacedCalls(config, waiting, executors, sessions, self._may_use_reserved)
@@ -53,7 +52,7 @@ class Filters:
         self._table = executors
         self._waiting = waiting
         self._functions = functions
-        self._plans = plans
+        self._plans = data.plans
 
     def has_capacity(self, kind: str) -> object:
         """Return False if certainly no executor of a kind can take a call."""

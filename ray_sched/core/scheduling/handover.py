@@ -11,11 +11,9 @@ from collections.abc import Iterable, Mapping
 from operator import attrgetter
 from typing import Final
 
+from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import MAX_CACHED_BYTES, Call, Header
-from ray_sched.core.calls.effects import Effects
-from ray_sched.core.calls.sessions import Sessions
 from ray_sched.core.calls.states import HAND_OVER, HandedOver
-from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.cloudburst import cloudburst_messages
@@ -25,12 +23,10 @@ from ray_sched.core.cloudburst.cloudburst_executors import (
     check_dag_arguments,
     has_native_fields,
 )
-from ray_sched.core.cloudburst.handed_over_calls import HandedOverCalls
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.policies import Request, Rng, any_reachable
 from ray_sched.core.scheduling.policies.guard import GuardedPolicy
-from ray_sched.core.values.inputs import Inputs
 from ray_sched.core.values.references import may_refer, references_of
 from ray_sched.errors import NoResourcesError, NoSuchDagError
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -52,7 +48,6 @@ class _Way:
     def __init__(self, plan: Plan, header: Header, executors: list[Executor], state: HandedOver) -> None:
         self.plan = plan
         self.executors = executors
-        self.holders = [*zip(plan.names, executors, strict=True)]
         self.messages = cloudburst_messages.DagMessages(plan, header, executors)
         self.state = state
 
@@ -60,37 +55,26 @@ class _Way:
 class Handover:
     def __init__(
         self,
-        table: CallTable,
+        data: CallData,
         executors: ExecutorTable,
         cloudburst: CloudburstExecutors,
-        sessions: Sessions,
-        handed_over: HandedOverCalls,
-        inputs: Inputs,
-        effects: Effects,
         policy: GuardedPolicy,
         rng: Rng,
     ) -> None:
         self.sent = 0
         """How many calls were sent."""
-        self._table = table
+        self.awaited = data.awaited
+        self._data = data
         self._executors = executors
         self._cloudburst = cloudburst
-        self._sessions = sessions
-        self._handed_over = handed_over
-        self.awaited = handed_over.awaited
-        self._inputs = inputs
-        self._effects = effects
         self._policy = policy
         self._rng = rng
         self._ways: dict[tuple[object, ...], _Way] = {}
         """The latest ways, by their header, the sizes of the pools, and their executors."""
-        self._sole_ways: dict[Header, _Way] = {}
-        """The ways for which the policy had no choice."""
 
     def forget_ways(self) -> None:
         """Clear the cache of ways, to free old DAGs, headers and executors. Call this at each heartbeat."""
         self._ways.clear()
-        self._sole_ways.clear()
 
     def send_call(self, call: Call, executor: Executor, now: float) -> None:
         """Send the call of a function, which is in no queue. Raises BadMessageError.
@@ -106,7 +90,7 @@ class Handover:
                 cloudburst_messages.rename_arrays(given)
                 arguments = given.SerializeToString()
         message = cloudburst_messages.function_call(header, header.key_of(call.id), arguments)
-        self._effects.to_cloudburst.append((executor, cloudburst_messages.CALL, message))
+        self._data.effects.to_cloudburst.append((executor, cloudburst_messages.CALL, message))
         state = HandedOver((executor.address,), (self._executors.free[executor.kind].sizes,))
         self._note(call, [executor], state, now)
         self._executors.book(executor, now, header.name)
@@ -121,18 +105,16 @@ class Handover:
             return True
         header, parsed = call.header, parse(cb.DagCall, call.arguments).function_args
         given = {name: parsed[name] for name in parsed}  # each access to protobuf's map makes new objects
-        way = self._sole_ways.get(header)
-        if way is None or way.plan is not plan or not are_sole_holders(self._executors, way.holders):
-            way = self._choose_way(plan, call, given, now)
-            if way is None:
-                return False
+        way = self._choose_way(plan, call, given, now)
+        if way is None:
+            return False
         if header.is_continued or has_native_fields(given):
             check_dag_arguments(plan, given, header.fields.continuation, way.executors)
         if not header.is_cloudburst:
             for each in given.values():
                 cloudburst_messages.rename_arrays(each)
-        unix_s = call.came_at + self._sessions.unix_offset_s
-        way.messages.add(self._effects.to_cloudburst, call.id, given, unix_s)
+        unix_s = call.came_at + self._data.sessions.unix_offset_s
+        way.messages.add(self._data.effects.to_cloudburst, call.id, given, unix_s)
         self._note(call, way.executors, way.state, now)
         return True
 
@@ -153,15 +135,10 @@ class Handover:
         if way is None or way.plan is not plan:
             way = _Way(plan, header, picked, HandedOver((*map(_address_of, picked),), sizes))
             if len(picked) <= MAX_KEPT_FUNCTIONS and len(header.raw) <= MAX_CACHED_BYTES:
-                self._keep(key, header, way)
+                if len(self._ways) >= MAX_WAYS:
+                    self.forget_ways()
+                self._ways[key] = way
         return way
-
-    def _keep(self, key: tuple[object, ...], header: Header, way: _Way) -> None:
-        if len(self._ways) >= MAX_WAYS:
-            self.forget_ways()
-        self._ways[key] = way
-        if self._policy.prefers_code and are_sole_holders(self._executors, way.holders):
-            self._sole_ways[header] = way
 
     def _check_may_wait(self, plan: Plan, function: str, now: float) -> None:
         """Raise RaySchedError unless an executor may come for a function of a DAG."""
@@ -174,13 +151,13 @@ class Handover:
         raise NoResourcesError(f"no executor is available for {function!r} of DAG {plan.name!r}: try again")
 
     def _note(self, call: Call, picked: list[Executor], state: HandedOver, now: float) -> None:
-        self._table.transition([call], HAND_OVER, now, state)
-        self._handed_over.add(call, now)
+        self._data.table.transition([call], HAND_OVER, now, state)
+        self._data.handed_over.add(call, now)
         self.sent += 1
         if self._executors.limits_calls:
             self._executors.note_calls(picked)
-        if self._inputs.is_used:
-            self._inputs.on_over([call], now)
+        if self._data.inputs.is_used:
+            self._data.inputs.on_over([call], now)
 
 
 def given_to_functions(arguments: bytes) -> Mapping[str, cb.Arguments]:
@@ -240,12 +217,3 @@ def _machines_with_all(table: ExecutorTable, functions: Iterable[str]) -> set[st
 
 def _is_usable(executor: Executor) -> bool:
     return not (executor.suspected or executor.may_exit)
-
-
-def are_sole_holders(table: ExecutorTable, holders: Iterable[tuple[str, Executor]]) -> bool:
-    """Return whether each function in `holders` is pinned only on that executor, and it can take calls."""
-    for name, executor in holders:
-        pool = table.functions.get(name)
-        if pool is None or pool.sizes != ONE or pool.available.items[0] is not executor or executor.may_exit:
-            return False
-    return True

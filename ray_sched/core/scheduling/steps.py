@@ -8,11 +8,9 @@ from operator import attrgetter
 from typing import Final
 
 from ray_sched.config import Config
+from ray_sched.core.call_data import CallData
 from ray_sched.core.calls.call import Call, count_of
 from ray_sched.core.calls.queue import WaitingCalls
-from ray_sched.core.calls.sessions import Sessions
-from ray_sched.core.calls.table import CallTable
-from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.batch import Batcher
@@ -35,20 +33,17 @@ class Steps:
     def __init__(
         self,
         config: Config,
-        table: CallTable,
+        data: CallData,
         executors: ExecutorTable,
-        sessions: Sessions,
-        plans: Plans,
         sender: RunSender,
         preferences: Preferences,
         policy: GuardedPolicy,
         rng: Rng,
-        mean_s: Callable[[str], float],
     ) -> None:
         self.waiting = waiting = WaitingCalls()
-        self.splitter = splitter = BlockSplitter(table, waiting, sessions)
+        self.splitter = splitter = BlockSplitter(data.table, waiting, data.sessions)
         self.functions = functions = FunctionQueues(config, waiting, executors)
-        self.filters = filters = Filters(config, executors, waiting, sessions, functions, plans, mean_s)
+        self.filters = filters = Filters(config, data, executors, waiting, functions)
         self.deferrals = deferrals = Deferrals(executors, waiting, functions, filters)
         preferences.health.on_chance = deferrals.review_health
         self.order = CallOrder(waiting, functions, filters, deferrals)
@@ -56,7 +51,7 @@ class Steps:
         self.batcher = Batcher(
             config, executors, waiting, splitter, functions, ranker, preferences, sender.bytes_of
         )
-        self.meter = Meter(waiting, executors, sessions, filters.sizes)
+        self.meter = Meter(waiting, executors, data.sessions, filters.sizes)
         self._executors = executors
         self._preferences = preferences
 
