@@ -16,7 +16,7 @@ from collections import defaultdict
 from typing import Final
 
 import ray_sched
-from ray_sched.core.calls.call import header_of
+from ray_sched.core.calls.call import Call, header_of
 from ray_sched.core.calls.states import END, SEND, SUCCEEDED, Sent, Transition
 from ray_sched.core.calls.table import TransitionLog
 from ray_sched.core.catalog.plans import Plans
@@ -30,13 +30,14 @@ CALLS: Final = 200
 
 def main() -> int:
     log: TransitionLog = defaultdict(list)
-    stats, target = CallStats(log, Plans()), header_of(CallHeader(name="f").SerializeToString()).target
+    call = Call("call", header_of(CallHeader(name="f").SerializeToString()), b"", 0.0)
+    stats, target = CallStats(log, Plans()), call.header.target
     sent = Transition(SEND, 1.0, Sent(("10.0.0.1", 0), 1, ((1, 0),)), None)
     ended = Transition(END, 2.0, SUCCEEDED, sent)
 
     def count() -> None:
-        log[target, SEND].append((sent, 0.0, 1))
-        log[target, END].append((ended, 0.0, 1))
+        log[target, SEND].append((sent, call, 1))
+        log[target, END].append((ended, call, 1))
         stats.update()
 
     with ray_sched.start(executors=1) as client:

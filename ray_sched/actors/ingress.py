@@ -38,6 +38,7 @@ from ray_sched.wire import ports
 
 if TYPE_CHECKING:
     from ray_sched.ingress.call_reports import Activity, CallReport
+    from ray_sched.observe.timeline import Recorded
 
 T = TypeVar("T")
 
@@ -162,6 +163,10 @@ class IngressActor:
     def one_call(self, name: str) -> CallReport | None:
         """Return the report of a call, by its id or idempotency key; None if it is not known."""
         return self._short_report(lambda now: self._loop.calls.one_call(name, now))
+
+    def timeline(self, first: int) -> Recorded:
+        """Return a page of the latest attempts: see `Timeline.page`."""
+        return self._short_report(lambda now: self._loop.calls.timeline(first, now))
 
     def job_call(self, id: str) -> tuple[bytes, bytes]:
         """Return the header and the arguments of a listed job that waits, for `ray_sched.testing`."""

@@ -34,6 +34,7 @@ _ARGUMENTS: Final[dict[str, tuple[Any, ...]]] = {
     "name": (),
     "status": (),
     "why": (str,),
+    "timeline": (int,),
     "prints": (str,),
     "logs": (dict, (int, type(None))),
     "app_logs": (str, dict, (int, type(None))),

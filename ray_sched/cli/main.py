@@ -317,6 +317,34 @@ def why(name: str, host: str | None, address: str | None, keys: Path | None, as_
         )
 
 
+@main.command()
+@click.argument("file", metavar="FILE")
+@host_option
+@_address
+@keys_option
+@click.option(
+    "--last-s",
+    metavar="SECONDS",
+    type=click.FloatRange(min=0, min_open=True),
+    help="Write only this many seconds, up to the end of the latest attempt.",
+)
+def timeline(
+    file: str, host: str | None, address: str | None, keys: Path | None, last_s: float | None
+) -> None:
+    """Write the latest attempts of all calls to a file in the Trace Event format.
+
+    Open the file in Perfetto (ui.perfetto.dev), or replay it with `ray-sched sim --trace FILE`.
+    """
+    from ray_sched.cli import reading
+    from ray_sched.observe.timeline import download, write
+
+    with reading.group_at(host, address, keys) as group:
+        run = download(group.timeline, last_s)
+    write(run, file)
+    dropped = f" {run.dropped} older ones were dropped." if run.dropped else ""
+    click.echo(f"{file} has {len(run.attempts)} attempt{'s' * (len(run.attempts) != 1)}.{dropped}")
+
+
 @main.group()
 def keys() -> None:
     """Create access keys, which authenticate clients to a group."""

@@ -1,4 +1,4 @@
-"""Finds the group for the commands that only read: `status`, `why` and `logs`.
+"""Finds the group for the commands that only read: `status`, `why`, `timeline` and `logs`.
 
 They ask the group over a client's connection. On the group's own machine, and with `--address`, they ask its
 actors through Ray. That needs no access keys, and also works while the Ingress hangs.

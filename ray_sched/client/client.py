@@ -5,10 +5,11 @@ from __future__ import annotations
 import builtins
 import concurrent.futures
 import contextlib
+import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from numbers import Integral
+from numbers import Integral, Real
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, overload
 
@@ -26,6 +27,7 @@ from ray_sched.client.peers.contact import Contact
 from ray_sched.client.request_builders import Continuation, by_function, check_consistency, check_replicas
 from ray_sched.client.shared_values import Shared
 from ray_sched.client.transport.connection import READ_ATTEMPTS
+from ray_sched.client.transport.replies import read_report
 from ray_sched.client.uploads.closures import Closures
 from ray_sched.client.uploads.deployments import Deployments
 from ray_sched.client.uploads.function_maker import FunctionMaker
@@ -498,6 +500,32 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         from ray_sched.client import joblib_backend
 
         return joblib_backend.config(self)
+
+    def timeline(
+        self, path: str | os.PathLike[str], *, last_s: float | None = None, timeout_s: float | None = None
+    ) -> None:
+        """Write the group's latest attempts to a file in the Trace Event format.
+
+        Open the file in Perfetto, or replay it with `ray-sched sim --trace`. See
+        [Find out why a run is slow](guides/slow-runs.md).
+
+        Args:
+            path: The file. An existing one is replaced.
+            last_s: Write only this many seconds, up to the end of the latest attempt.
+            timeout_s: The request timeout in seconds. Default: the client's timeout.
+
+        Raises:
+            InvalidArgumentError: The file cannot be written.
+            RefusedError: The group runs version 0.6 or earlier.
+        """
+        from ray_sched.observe import timeline
+
+        if not isinstance(path, (str, os.PathLike)):
+            raise InvalidArgumentError(f"path must be the name of a file, got {path!r}")
+        if last_s is not None and not (isinstance(last_s, Real) and last_s > 0):
+            raise InvalidArgumentError(f"last_s must be a number > 0, got {last_s!r}")
+        read_page = partial(read_report, self.router.request, self.timeout_or_default(timeout_s), "timeline")
+        timeline.write(timeline.download(read_page, last_s), path)
 
     def count_executors(self) -> ExecutorCounts:
         """Internal: return the group's current and maximum number of executors."""

@@ -207,6 +207,15 @@ class Group:
             "why", {role: (name,) for role in self.handles if role not in _WITHOUT_TRACE}, timeout_s
         )
 
+    def timeline(self, first: int) -> dict[str, Any]:
+        """Return a page of the timeline: see `timeline.as_json`. Raises NotRunningError."""
+        from ray_sched.observe import timeline  # few processes need it
+
+        found = self.ask("timeline", {names.INGRESS: (first,)})[names.INGRESS]
+        if isinstance(found, dict):
+            raise NotRunningError(f"the Ingress has not returned its timeline, try again: {found['error']}")
+        return timeline.as_json(found)
+
     def prints(self, call_id: str) -> list[str]:
         """Return what the executors remember of a call's prints."""
         answers = self.ask("prints", {role: (call_id,) for role in self.handles if names.is_executor(role)})

@@ -6,16 +6,13 @@ StatsReporter, which asks the actors (`actors/stats_reporter.py`). The reply is 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
 from ray_sched.client.transport.connection import Connection
-from ray_sched.client.transport.replies import body_in
+from ray_sched.client.transport.replies import read_report
 from ray_sched.cluster.call_trace import ActorTrace
 from ray_sched.observe.log_files import Offsets
-from ray_sched.wire import ports
-from ray_sched.wire.message_types import REPORT
 
 
 class RemoteGroup:
@@ -38,6 +35,10 @@ class RemoteGroup:
         found = self._report("why", name)
         return {role: each if "error" in each else ActorTrace(**each) for role, each in found.items()}
 
+    def timeline(self, first: int) -> dict[str, Any]:
+        found: dict[str, Any] = self._report("timeline", first)
+        return found
+
     def prints(self, call_id: str) -> list[str]:
         found: list[str] = self._report("prints", call_id)
         return found
@@ -59,6 +60,4 @@ class RemoteGroup:
         return self._report(method, *args)
 
     def _report(self, name: str, *args: Any) -> Any:
-        parts, what = [json.dumps([name, *args]).encode(), REPORT], f"read the group's {name}"
-        reply = self._connection.request(ports.FUNCTION_CALL, parts, what, self._timeout_s, attempts=2)
-        return json.loads(body_in(reply, what))
+        return read_report(self._connection.request, self._timeout_s, name, *args)

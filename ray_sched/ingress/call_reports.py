@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import os
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -39,6 +40,7 @@ from ray_sched.core.scheduling.oversized import described
 from ray_sched.core.slices import Work, in_slices
 from ray_sched.core.stats.history import MAX_FOUND, Ring, TraceLine
 from ray_sched.core.values.pacing import Unread
+from ray_sched.observe.timeline import Recorded
 from ray_sched.runtime.current_call import Progress, progress_in
 from ray_sched.runtime.remote_errors import title
 from ray_sched.wire import calls_pb2 as pb
@@ -215,6 +217,35 @@ def ended_calls(owner: CallOwner, after: int, now: float) -> tuple[int, list[Cal
         reports.append(_report(owner, call, [], now))
         number -= call.count
     return owner.table.ended, reports
+
+
+def timeline(
+    owner: CallOwner, executors: ExecutorTable, programs: dict[str, str], first: int, now: float
+) -> Recorded:
+    """Return the page of the timeline that begins with the chunk `first`."""
+    record = owner.stats.timeline
+    page = record.page(first)
+    running = record.running(() if page.has_more else _started_calls(owner, executors), now)
+    offset_s = owner.sessions.unix_offset_s
+    joined = {
+        "{}:{}".format(*address): int((session.began_at + offset_s) * 1e6)
+        for address, session in owner.sessions.by_address.items()
+        if address in executors.executors
+    }
+    memory = max((each.memory_bytes for each in executors.executors.values()), default=0)
+    return Recorded(page, running, f"{os.getpid()}/{offset_s}", offset_s, joined, memory, programs)
+
+
+def _started_calls(owner: CallOwner, executors: ExecutorTable) -> Iterator[Call]:
+    """Yield the calls that run, without those that were sent ahead."""
+    for address, session in owner.sessions.by_address.items():
+        executor = executors.executors.get(address)
+        ahead = max(0, len(executor.runs) - 1) if executor else 0
+        started = sum([call.count for call in session.calls.values()]) - ahead
+        for call in session.calls.values():
+            yield call
+            if (started := started - call.count) <= 0:
+                break
 
 
 def one_call(owner: CallOwner, name: str, now: float) -> CallReport | None:

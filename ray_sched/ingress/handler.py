@@ -63,6 +63,7 @@ from ray_sched.ingress.store_journal import StoreJournal
 from ray_sched.journal.record_file import PendingRecords
 from ray_sched.journal.runtime_folder import SCRATCH_FILE
 from ray_sched.observe.logs import entry_logger, fields, policy_error_logger
+from ray_sched.observe.timeline import Recorded
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire.codec import Reply
 
@@ -573,6 +574,9 @@ class CallHandler:
         """Return the report of a call, also of a job that is only a row: see `call_reports.one_call`."""
         self._ledger.find(name, now)
         return call_reports.one_call(self.owner, name, now)
+
+    def timeline(self, first: int, now: float) -> Recorded:
+        return call_reports.timeline(self.owner, self.table, dict(self.programs.names), first, now)
 
     def why(self, name: str, now: float) -> Work[ActorTrace]:
         policy = self._config.policy.name

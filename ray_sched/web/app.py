@@ -97,6 +97,7 @@ def create_app(config: Config, view: GroupView, calls: HttpCalls) -> Access:
         Route("/api/calls", pages.recent_calls),
         Route("/api/calls/{id:path}", pages.recent_call),
         *JobRoutes(calls).routes,
+        Route("/api/timeline", pages.timeline),
         Route("/api/history", pages.history),
         Route("/api/schedules", pages.schedules),
         Route("/api/schedules/{id:path}/run-now", partial(pages.run_now, is_schedule=True), methods=["POST"]),
@@ -325,6 +326,11 @@ class _Pages:
         if found is None:
             raise ProblemError(404, f"call {request.path_params['id']!r} is not in the recent history")
         return JSONResponse(found)
+
+    async def timeline(self, request: Request) -> Response:
+        first = int(number_in(request.query_params.get("first", "0"), "first", 0, 2**53))
+        text = await asyncio.to_thread(lambda: json.dumps(self._view.timeline(first), separators=(",", ":")))
+        return Response(text, media_type="application/json")
 
     async def history(self, request: Request) -> Response:
         query = request.query_params

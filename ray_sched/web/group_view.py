@@ -83,6 +83,10 @@ class GroupView:
         report, progress = CallReport(*fields), fields[CallReport._fields.index("progress")]
         return report._replace(progress=progress and Progress(**progress))
 
+    def timeline(self, first: int) -> dict[str, Any]:
+        """Return a page of the timeline: see `Group.timeline`. Raises NotRunningError."""
+        return self._attached().timeline(first)
+
     def runs_after(self, numbers: Mapping[str, int], most: int) -> dict[str, list[FinishedRun]]:
         """Return each executor's latest runs, by role: those after its serial number in `numbers`."""
         return self._ask("runs_after", {role: (number, most) for role, number in numbers.items()})

@@ -579,20 +579,34 @@ class Outcome(_message.Message):
     def __init__(self, run: _Optional[int] = ..., kind: _Optional[_Union[Outcome.Kind, str]] = ..., value: _Optional[bytes] = ..., error: _Optional[str] = ..., function: _Optional[str] = ..., lattice_type: _Optional[int] = ..., stored: _Optional[bytes] = ..., cannot_load: bool = ..., is_stored: bool = ..., occupancy: _Optional[int] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("number", "progress", "runs", "values", "outcomes", "missed")
+    __slots__ = ("number", "progress", "runs", "values", "outcomes", "missed", "notes")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     RUNS_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     OUTCOMES_FIELD_NUMBER: _ClassVar[int]
     MISSED_FIELD_NUMBER: _ClassVar[int]
+    NOTES_FIELD_NUMBER: _ClassVar[int]
     number: int
     progress: _containers.RepeatedCompositeFieldContainer[CallProgress]
     runs: _containers.RepeatedScalarFieldContainer[int]
     values: _containers.RepeatedScalarFieldContainer[bytes]
     outcomes: _containers.RepeatedCompositeFieldContainer[Outcome]
     missed: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, number: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[CallProgress, _Mapping]]] = ..., runs: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ..., outcomes: _Optional[_Iterable[_Union[Outcome, _Mapping]]] = ..., missed: _Optional[_Iterable[int]] = ...) -> None: ...
+    notes: _containers.RepeatedCompositeFieldContainer[RunNote]
+    def __init__(self, number: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[CallProgress, _Mapping]]] = ..., runs: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ..., outcomes: _Optional[_Iterable[_Union[Outcome, _Mapping]]] = ..., missed: _Optional[_Iterable[int]] = ..., notes: _Optional[_Iterable[_Union[RunNote, _Mapping]]] = ...) -> None: ...
+
+class RunNote(_message.Message):
+    __slots__ = ("run", "fetch_us", "overlaps", "has_waited")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    FETCH_US_FIELD_NUMBER: _ClassVar[int]
+    OVERLAPS_FIELD_NUMBER: _ClassVar[int]
+    HAS_WAITED_FIELD_NUMBER: _ClassVar[int]
+    run: int
+    fetch_us: int
+    overlaps: bool
+    has_waited: bool
+    def __init__(self, run: _Optional[int] = ..., fetch_us: _Optional[int] = ..., overlaps: bool = ..., has_waited: bool = ...) -> None: ...
 
 class KeptBlob(_message.Message):
     __slots__ = ("name", "is_missing", "error")

@@ -1,6 +1,7 @@
 import { useState } from "preact/hooks";
 import { type Call, type CallDetails, type Problem, type Step, cancel, isOpen, retry, runNow, usePolled } from "./api";
-import { clock, duration, exactMoment } from "./format";
+import { attemptsOf } from "./attempts";
+import { clock, duration, exactMoment, tickStep } from "./format";
 import { ProblemBox } from "./problem";
 import { ProgressBar } from "./progress";
 
@@ -127,6 +128,7 @@ export function CallPage({ id }: { id: string }) {
       <a href="#/calls">Calls</a>
     </p>
   );
+  if (!call && problem?.status === 404 && attemptsOf(id).length) return [back, <OldCall id={id} />];
   if (!call) return problem ? [back, <ProblemBox {...problem} />] : [back, <Loading />];
   const happened = call.events.filter(({ text }) => !call.why.includes(text));
   // Errors of earlier attempts are only in the timeline.
@@ -185,17 +187,43 @@ export function CallPage({ id }: { id: string }) {
   );
 }
 
+/** What the timeline has of a call that is too old for the recent history. */
+function OldCall({ id }: { id: string }) {
+  const attempts = attemptsOf(id);
+  return (
+    <>
+      <h1>{[...new Set(attempts.map((each) => each.name))].join(", ")}</h1>
+      <p class="muted">
+        Call <code>{id}</code> is no longer in the recent history. The timeline still has its attempts.
+      </p>
+      <ol class="card events">
+        {attempts.map((each) => (
+          <li>
+            <time>{exactMoment(each.start / 1000)}</time>
+            <span>
+              <State of={each.outcome} /> {each.name} ran on {each.executor} for {duration(each.end - each.start)},
+              after {duration(each.start - each.ready)} in the queue
+            </span>
+          </li>
+        ))}
+      </ol>
+    </>
+  );
+}
+
 /** A bar for each step, on one scale. */
 function Timeline({ call }: { call: CallDetails }) {
   const start = (step: Step) => 1000 * (step.began_at - call.came_at);
   const end = (step: Step) => start(step) + step.took_ms;
   const steps = call.state === "running" ? [...call.steps, runningStep(call)] : call.steps;
   const total = Math.max(0.001, ...steps.map(end));
+  const gap = tickStep(total, 5);
+  const ticks = Array.from({ length: Math.floor(total / gap) + 1 }, (_, index) => index * gap);
   const percent = (ms: number) => `${(100 * ms) / total}%`;
   return (
     <section class="card timeline" aria-label="Timeline">
       <div class="scale muted" aria-hidden="true">
-        {ticks(total).map((ms) => (
+        {ticks.map((ms) => (
           <span style={{ left: percent(ms) }}>{duration(ms)}</span>
         ))}
       </div>
@@ -225,11 +253,4 @@ function runningStep(call: CallDetails): Step {
   const began_at = Math.max(...call.steps.map((step) => step.began_at + step.took_ms / 1000));
   const took_ms = Math.max(0, Date.now() - 1000 * began_at);
   return { what: call.name, executor: call.executor, began_at, took_ms, error: "", traceback: "" };
-}
-
-/** Return three to five round numbers from 0 on. */
-function ticks(total: number) {
-  const power = 10 ** Math.floor(Math.log10(total / 2));
-  const step = power * [1, 2, 5].find((factor) => total / power / factor < 5)!;
-  return Array.from({ length: Math.floor(total / step) + 1 }, (_, index) => index * step);
 }

@@ -35,3 +35,9 @@ export function moment(unix_s: number): string {
 /** With milliseconds. */
 export const exactMoment = (unix_s: number) =>
   `${moment(unix_s)}.${String(Math.floor((unix_s % 1) * 1000)).padStart(3, "0")}`;
+
+/** Return a round distance between the marks of a scale, so that a span has fewer than `most` of them. */
+export function tickStep(span: number, most: number) {
+  const power = 10 ** Math.floor(Math.log10(span / most));
+  return power * ([1, 2, 5].find((factor) => span / power / factor < most) ?? 10);
+}

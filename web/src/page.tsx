@@ -6,9 +6,17 @@ import { HistoryPage } from "./history";
 import { JobsPage } from "./jobs";
 import { useLive } from "./live";
 import { Overview } from "./overview";
+import { TimelinePage } from "./timeline";
 
-const TABS = { "": "Overview", functions: "Functions", calls: "Calls", jobs: "Jobs", history: "History" };
-const KINDS = ["functions", "dags", "calls", "jobs", "history"];
+const TABS = {
+  "": "Overview",
+  timeline: "Timeline",
+  functions: "Functions",
+  calls: "Calls",
+  jobs: "Jobs",
+  history: "History",
+};
+const KINDS = ["timeline", "functions", "dags", "calls", "jobs", "history"];
 
 /** Return the parts of the address after `#/`, and its query. An unknown address shows the overview. */
 function useRoute() {
@@ -65,6 +73,7 @@ function App() {
           </p>
         )}
         {live && kind === "" && <Overview live={live} samples={samples} />}
+        {live && kind === "timeline" && <TimelinePage />}
         {live &&
           kind === "functions" &&
           (name ? <FunctionPage key={name} live={live} name={name} /> : <FunctionsPage live={live} />)}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+import json
+from collections.abc import Callable
+from typing import Any, Final
 
 from ray_sched.errors import (
     NotPrimaryError,
@@ -14,7 +16,9 @@ from ray_sched.errors import (
 )
 from ray_sched.runtime.remote_errors import without_hashes
 from ray_sched.wire import cloudburst_pb2 as cb
+from ray_sched.wire import ports
 from ray_sched.wire.codec import ERRORS, advised, parse
+from ray_sched.wire.message_types import REPORT
 
 _REASONS: Final[dict[int, str]] = {
     cb.FUNC_NOT_FOUND: "a function that it needs is not registered: register it first",
@@ -58,6 +62,12 @@ def body_in(reply: list[bytes], what: str) -> bytes:
     if any(reply[1:]):
         response_in(reply, what)
     return reply[0]
+
+
+def read_report(request: Callable[..., list[bytes]], timeout_s: float, name: str, *args: Any) -> Any:
+    """Return a report about the group (`actors/stats_reporter.py`). `request` is as `Connection.request`."""
+    parts, what = [json.dumps([name, *args]).encode(), REPORT], f"read the group's {name}"
+    return json.loads(body_in(request(ports.FUNCTION_CALL, parts, what, timeout_s, attempts=2), what))
 
 
 def refusal(code: int, reason: str, what: str, invalid: type[RefusedError] = RefusedError) -> RefusedError:

@@ -50,6 +50,7 @@ class ExecutorSession:
     def __init__(self, address: Address, id: int, sent: int, now: float) -> None:
         self.address = address
         self.id = id
+        self.began_at = now
         self.calls: dict[int, Call] = {}
         """The executor's calls, by the numbers of their runs. A block has the number of its first item."""
         self.cancelled: dict[int, pb.Cancellation.Scope] = {}

@@ -55,8 +55,8 @@ from ray_sched.wire.calls_pb2 import Cancellation
 SNAPSHOT_CALLS: Final = 1000
 LATEST_ENDED: Final = 300
 
-TransitionLog = defaultdict[tuple[Target, str], list[tuple[Transition, float, int]]]
-"""By target and event: the transition of each call, when the call came, and how many items it had."""
+TransitionLog = defaultdict[tuple[Target, str], list[tuple[Transition, Call, int]]]
+"""By target and event: each transition, its call, and how many items the call had."""
 
 _is_followed: Final = attrgetter("header.is_followed")
 _LEAVING: Final = FORGET, SHELVE
@@ -285,7 +285,7 @@ class CallTable:
                 if entry is None or entry.before is not call.latest:
                     entry = Transition(event, now, state, call.latest)
                 call.state, call.latest = state, entry
-                self.log[call.header.target, event].append((entry, call.came_at, call.count))
+                self.log[call.header.target, event].append((entry, call, call.count))
             if runs:
                 for position, call in enumerate(calls):
                     call.run = runs[position]

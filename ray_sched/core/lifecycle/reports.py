@@ -73,6 +73,8 @@ class RunReports:
             if session.reports.take(report.number, status.oldest_report):
                 if report.progress:
                     self._take_progress(session, report, now)
+                if report.notes:
+                    self._take_notes(session, report, now)
                 self._on_answers(session, report, now)
                 if report.outcomes or report.missed:
                     self._on_outcomes(session, report, now)
@@ -126,6 +128,12 @@ class RunReports:
                 session.recalled.discard(progress.run)
             if (call := self._splitter.of_run(session, progress.run, now)) is not None:
                 self._on_progress(call, progress.progress, now)
+
+    def _take_notes(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
+        # A note would keep its whole report in memory, with the results.
+        for note in pb.Report(notes=report.notes).notes:
+            if (call := self._splitter.of_run(session, note.run, now)) is not None:
+                self._stats.on_note(call, note)
 
     def _on_outcomes(self, session: ExecutorSession, report: pb.Report, now: float) -> None:
         returned = []

@@ -110,6 +110,8 @@ class RunRequest:
     """When a store key that an argument refers to was found missing, in monotonic seconds."""
     shown = ""
     """A short text of the arguments."""
+    note: pb.RunNote | None = None
+    """What the Ingress gets with the outcome, for the timeline: see `noted`."""
     failures = 0
     """How many attempts of the call the Ingress has seen fail."""
     types: Any = None
@@ -159,6 +161,12 @@ class RunRequest:
     def is_first(self) -> bool:
         """True if no other function of the call has run before this one."""
         return not self.position and (not self.header.is_step or self.header.fields.step.is_first)
+
+    def noted(self) -> pb.RunNote:
+        """Return the `note`, to fill it in."""
+        if self.note is None:
+            self.note = pb.RunNote(run=self.number)
+        return self.note
 
     def arguments(self) -> cb.Arguments:
         """Return the arguments of the present function, without `given`. Raises RaySchedError."""

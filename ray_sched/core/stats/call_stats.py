@@ -1,4 +1,4 @@
-"""Derives all counts of calls from the table's log of transitions.
+"""Derives all counts of calls, and the timeline, from the table's log of transitions.
 
 The table only appends to that log, so no count delays a message. The counts follow in bulk: at each
 heartbeat, when the log is long, and before anybody reads them.
@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Final
 
 from ray_sched.core.bounded_dict import BoundedDict
-from ray_sched.core.calls.call import Target
+from ray_sched.core.calls.call import Call, Target
 from ray_sched.core.calls.queue import WaitingCalls
 from ray_sched.core.calls.states import END, EXPAND, HAND_OVER, RETRY, SEND, Sent
 from ray_sched.core.calls.table import TransitionLog
@@ -22,7 +22,8 @@ from ray_sched.core.executors.executor import MAX_NAME
 from ray_sched.core.slices import SLICE
 from ray_sched.core.stats.arrivals import Arrivals
 from ray_sched.core.stats.tallies import Logged, Tallies, count_in
-from ray_sched.wire.calls_pb2 import Outcome
+from ray_sched.core.stats.timeline import Timeline
+from ray_sched.wire.calls_pb2 import Outcome, RunNote
 
 _HAS_RETURNED = Outcome.DONE, Outcome.INVALID
 MAX_TIMED: Final = 16
@@ -40,6 +41,7 @@ class CallStats:
         self._tallies = Tallies()
         self._arrivals = Arrivals()
         self._counts = CallCounts()
+        self._timeline = Timeline(plans)
         self._means = BoundedDict[str, tuple[float, int]](MAX_FUNCTIONS)
         """The mean run time of each function or chain in seconds, and the number of runs in it."""
 
@@ -61,6 +63,12 @@ class CallStats:
         self.update()
         return self._counts
 
+    @property
+    def timeline(self) -> Timeline:
+        """The latest attempts."""
+        self.update()
+        return self._timeline
+
     def update_if_long(self) -> None:
         """Keep the log short, so that no `update` stalls the Ingress."""
         if sum(map(len, self._log.values())) >= SLICE:
@@ -69,6 +77,7 @@ class CallStats:
     def update(self) -> None:
         """Count the logged transitions, and empty the log."""
         dag_calls = defaultdict[str, list[float]](list)
+        ended: list[Logged] = []
         for (target, event), logged in self._log.items():
             if event in (SEND, HAND_OVER, EXPAND):
                 self._tallies.on_begun(target, logged, is_handed_over=event == HAND_OVER)
@@ -78,13 +87,17 @@ class CallStats:
                     self._arrivals.on_function(target.name, count_in(logged))
             elif event == RETRY:
                 self._tallies.on_retried(target, logged)
+                ended += logged
             elif event == END:
+                ended += logged
                 self._note_run_times(target.name, logged[-MAX_TIMED:])
                 for (before, kind), count in _ends_in(logged).items():
                     self._tallies.on_ended(target, before, kind, count)
                     if before is Sent and kind in _HAS_RETURNED:
                         self.on_returned(target, count)
         self._log.clear()
+        if ended:
+            self._timeline.add(ended)
         for name, times in dag_calls.items():
             functions = self._plans[name].names if name in self._plans else ()
             self._arrivals.on_dag(name, functions, *sorted(times))
@@ -110,6 +123,10 @@ class CallStats:
         """Count runs in which a function, or each function of a chain, has returned."""
         for name in self._plans.functions_of(target) if count else ():
             self._counts.add(name, count, 0)
+
+    def on_note(self, call: Call, note: RunNote) -> None:
+        """Take an executor's note about an attempt whose outcome follows at once."""
+        self._timeline.notes[call] = note
 
     def on_failed(self, function: str) -> None:
         """Count a failed run. The log does not say which function of a chain has failed."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from operator import itemgetter, mul
 from typing import Final, NamedTuple
 
-from ray_sched.core.calls.call import Target
+from ray_sched.core.calls.call import Call, Target
 from ray_sched.core.calls.states import Ended, HandedOver, NeedsRules, Transition
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.executors.executor import MAX_NAME
@@ -21,8 +21,8 @@ OTHERS: Final = "(others)"
 
 _NO_FAILURES: Final = (Outcome.DONE, Outcome.CANCELLED)
 
-Logged = tuple[Transition, float, int]
-"""A call's transition, when the call came, and how many items it had."""
+Logged = tuple[Transition, Call, int]
+"""A transition, its call, and how many items the call had."""
 
 
 def count_in(logged: list[Logged]) -> int:
@@ -65,8 +65,8 @@ class Tallies:
         """Count the waits of calls whose attempts have begun."""
         tally = self._of(target)
         waits_s = [
-            entry.at - (came_at if entry.before is None else _ready_at(entry.before))
-            for entry, came_at, _ in logged
+            entry.at - (call.came_at if entry.before is None else _ready_at(entry.before))
+            for entry, call, _ in logged
         ]
         tally.waited_s += sum(map(mul, waits_s, map(itemgetter(2), logged)))
         tally.longest_wait_s = max(tally.longest_wait_s, *waits_s)

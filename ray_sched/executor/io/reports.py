@@ -231,6 +231,8 @@ class Reports:
             self._unsent_bytes += size
             if self._unsent_bytes >= DUE_BYTES:
                 self._make_space(size)
+            if request.note is not None and request.number in request.owner.open:
+                request.owner.next.notes.append(request.note)
             if isinstance(outcome, bytes):
                 self.outcomes.succeed(request, outcome)
             else:

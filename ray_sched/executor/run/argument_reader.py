@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain, repeat
 from typing import Any, Final
@@ -38,6 +39,8 @@ from ray_sched.wire.codec import parse
 
 logger = logging.getLogger(__name__)
 
+SHORTEST_FETCH_S: Final = 0.001
+"""The timeline does not show faster fetches, such as cache hits."""
 HASHES_TTL_S: Final = 7 * 86_400
 """How long argument hashes are stored from the start of their call, in addition to its `key_ttl_s`."""
 _MAY_REFER: Final = repeat((CloudburstReference, list))
@@ -220,13 +223,16 @@ class ArgumentReader:
             return partial(loads, answer)
         if answer_forms.is_blob(answer):
             try:
-                content = self._blobs.open_input(Ref.of_result(answer_forms.blob_in(answer)))
+                with _fetching(request):
+                    content = self._blobs.open_input(Ref.of_result(answer_forms.blob_in(answer)))
             except OSError as error:
                 raise NoInputError(id, b"" if isinstance(error, TimedOutError) else answer) from error
             self._files.append(content)
             return partial(from_content, content)
         key, is_there = answer_forms.at_key(answer)
-        if (lattice := self._cache.get_many({key: True})[key]) is None:
+        with _fetching(request):
+            lattice = self._cache.get_many({key: True})[key]
+        if lattice is None:
             if is_there:
                 raise KvsError(f"the result of call {id}, which this call needs, has expired")
             raise self._missing_keys.error_for(request, [key])
@@ -270,7 +276,8 @@ class ArgumentReader:
 
     def _content(self, value: cb.Value, request: RunRequest) -> shared_files.Content:
         def content_of(name: str, key: str) -> shared_files.Content:
-            return self._blobs.open_input(Ref.of_argument(name, key, request.header.fields.origin))
+            with _fetching(request):
+                return self._blobs.open_input(Ref.of_argument(name, key, request.header.fields.origin))
 
         try:
             if value.parts:
@@ -297,7 +304,8 @@ class ArgumentReader:
         if not keys:
             return prepared
         is_cloudburst = self._functions.is_cloudburst(requests[0].function)  # before the lock is released
-        found = self._cache.get_many(keys)
+        with _fetching(requests[0]):
+            found = self._cache.get_many(keys)
         self._cached.update({key: value for key, value in found.items() if isinstance(value, CachedValue)})
         for index, (request, given, references) in enumerate(zip(requests, prepared, wanted, strict=True)):
             try:
@@ -342,6 +350,15 @@ def _load_definitions(request: RunRequest, arguments: cb.Arguments) -> None:
     if arguments.definitions:
         with suppress(Exception):  # this executor may lack a package for a class that no input has
             unpickling.load(arguments.definitions)
+
+
+@contextmanager
+def _fetching(request: RunRequest) -> Iterator[None]:
+    """Note the time of a fetch for the timeline."""
+    began = time.monotonic()
+    yield
+    if (fetch_s := time.monotonic() - began) >= SHORTEST_FETCH_S:
+        request.noted().fetch_us += round(fetch_s * 1e6)
 
 
 def _unless_error(key: str, value: Any) -> Any:

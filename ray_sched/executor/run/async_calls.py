@@ -310,6 +310,7 @@ class AsyncCalls:
             request.function, (request,), header.depth, now, now + (header.time_limit_s or math.inf), thread,
             caller=caller, at_once=at_once,
         )  # fmt: skip
+        request.noted().overlaps = True
         self.all[call] = None
         self._count(call, 1)
         self._require_depth()

@@ -537,6 +537,8 @@ class RunThread:
         """Run other calls while a thread of this function waits for a call, or for its reader."""
         parts, programs = self._parts, self._parts.programs
         with parts.lock:
+            for request in () if for_reader else function.requests:
+                request.noted().has_waited = True
             needs = None if programs is None else programs.state
             if parts.stack.begin_wait(function, needs, for_reader=for_reader):
                 given = function, function.waits

@@ -1,0 +1,227 @@
+"""The timeline as its readers get it: pages of attempts, and files in the Trace Event format.
+
+The Ingress only hands out its record (`core/stats/timeline.py`). Other processes turn that into attempts.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from ray_sched.core.calls.programs import program_of
+from ray_sched.core.stats.timeline import TimelinePage
+from ray_sched.errors import ConfigError, InvalidArgumentError
+
+CATEGORY: Final = "attempt"
+
+
+class Attempt(NamedTuple):
+    """One bar of the timeline. `web/src/attempts.ts` reads the fields in this order."""
+
+    id: str
+    function: str
+    executor: str
+    start_us: int
+    """In Unix time."""
+    run_us: int
+    outcome: str
+    """Done, failed, cancelled or running."""
+    held_us: int = 0
+    """From the call's submission until it was ready: the wait for inputs, a limit or earlier attempts."""
+    queued_us: int = 0
+    """From then until the start: the wait for an executor."""
+    fetch_us: int = 0
+    """The part of `run_us` in which the executor fetched inputs."""
+    items: int = 1
+    inputs: Sequence[str] = ()
+    """The ids of the calls whose results it needed."""
+    dag_call: str = ""
+    """For a step of a DAG: the id of the DAG's call."""
+    overlaps: bool = False
+    """True for an async call or one with `threads`, which leaves its executor free for others."""
+    has_waited: bool = False
+    """True if the function has waited for other calls."""
+    priority: int = 0
+    num_cpus: float = 0
+    memory: int = 0
+
+    @property
+    def end_us(self) -> int:
+        return self.start_us + self.run_us
+
+    @property
+    def ready_us(self) -> int:
+        return self.start_us - self.queued_us
+
+    @property
+    def submitted_us(self) -> int:
+        return self.ready_us - self.held_us
+
+
+class Recorded(NamedTuple):
+    """What the Ingress returns for one page of its timeline."""
+
+    page: TimelinePage
+    running: str
+    """A chunk with the attempts that have not ended. Only the last page has any."""
+    epoch: str
+    """Changes when earlier pages no longer hold: after a restart of the Ingress, or a step of its clock."""
+    unix_offset_s: float
+    executors: dict[str, int]
+    """As in `Recording`."""
+    node_memory: int
+    programs: dict[str, str]
+    """The names of programs, by their ids without the last character."""
+
+
+class Recording(NamedTuple):
+    """A whole timeline."""
+
+    attempts: list[Attempt]
+    executors: dict[str, int]
+    """The present executors as IP:THREAD, and when each has joined, in microseconds."""
+    dropped: int = 0
+    """How many older attempts are missing."""
+    node_memory: int = 0
+    """The bytes that calls can reserve on the largest node."""
+
+
+def as_json(recorded: Recorded) -> dict[str, Any]:
+    """Return a page for the web page and for clients. Each attempt has the fields of an `Attempt`."""
+    page, offset_s = recorded.page, recorded.unix_offset_s
+    return {
+        "epoch": recorded.epoch,
+        "next": page.next,
+        "has_more": page.has_more,
+        "kept": page.kept,
+        "dropped": page.dropped,
+        "executors": recorded.executors,
+        "node_memory": recorded.node_memory,
+        "programs": recorded.programs,
+        "attempts": [*_attempts_in(page.chunks, offset_s)],
+        "running": [*_attempts_in([recorded.running], offset_s)],
+    }
+
+
+def _attempts_in(chunks: Iterable[str], offset_s: float) -> Iterator[tuple[Any, ...]]:
+    """Yield plain tuples, which are much faster to make. The items of a series share its time equally."""
+    offset_us = int(offset_s * 1e6)
+    for address, released_us, first_us, last_us, outcome, shared, calls in chain(*map(json.loads, chunks)):
+        function, is_step, overlaps, *options = shared
+        executor, all_items = f"{address[0]}:{address[1]}", sum([call[1] for call in calls])
+        done, start_us = 0, first_us
+        for id, items, came_us, inputs, note in calls:
+            done += items
+            end_us = last_us if overlaps else first_us + (last_us - first_us) * done // all_items
+            ready_us = came_us if released_us is None else released_us
+            fetch_us, has_waited = (min(note[0], end_us - start_us), note[1]) if note else (0, False)
+            dag_call = id.rsplit("/", 3)[0] if is_step else ""
+            yield (
+                id, function, executor, start_us + offset_us, end_us - start_us, outcome,
+                ready_us - came_us, start_us - ready_us, fetch_us, items, inputs, dag_call,
+                overlaps, has_waited, *options,
+            )  # fmt: skip
+            start_us = first_us if overlaps else end_us
+
+
+def download(read_page: Callable[[int], dict[str, Any]], last_s: float | None = None) -> Recording:
+    """Return a group's timeline. `read_page` returns `as_json` of the page that begins with a chunk number.
+
+    With `last_s`, return only the attempts that ended at most so long before the latest one.
+    """
+    page = read_page(0)
+    dropped, rows = page["dropped"], page["attempts"]
+    while page["has_more"]:
+        epoch, page = page["epoch"], read_page(page["next"])
+        if page["epoch"] != epoch:
+            return download(read_page, last_s)
+        rows += page["attempts"]
+    attempts = [*map(Attempt._make, rows + page["running"])]
+    if last_s is not None and attempts:
+        since_us = max(each.end_us for each in attempts) - last_s * 1e6
+        if (kept := [each for each in attempts if each.end_us >= since_us]) != attempts:
+            attempts, dropped = kept, 0
+    return Recording(attempts, page["executors"], dropped, page["node_memory"])
+
+
+# --- files ---
+
+_IN_ARGS: Final = ("id", *Attempt._fields[Attempt._fields.index("outcome") :])
+
+
+def node_of(executor: str) -> str:
+    return executor.rpartition(":")[0]
+
+
+def write(run: Recording, path: str | os.PathLike[str]) -> None:
+    """Write a file in the Trace Event format. Raises InvalidArgumentError if that is not possible."""
+    names = {*run.executors, *(each.executor for each in run.attempts)}
+    executors = sorted(names, key=lambda name: (node_of(name), len(name), name))
+    # As in an operating system, all these numbers differ, and none is 0.
+    pids = {node: number for number, node in enumerate(dict.fromkeys(map(node_of, executors)), 1)}
+    places = {name: {"pid": pids[node_of(name)], "tid": n} for n, name in enumerate(executors, len(pids) + 1)}
+    first_us = min((each.submitted_us for each in run.attempts), default=0)
+
+    events: list[dict[str, Any]] = [
+        {"ph": "M", "name": "process_name", "pid": pid, "args": {"name": node}} for node, pid in pids.items()
+    ]
+    for name, place in places.items():
+        joined = {"joined_us": max(0, run.executors.get(name, 0) - first_us)}
+        events.append({"ph": "M", "name": "thread_name", **place, "args": {"name": name, **joined}})
+    events += [
+        {"ph": "X", "cat": CATEGORY, "name": each.function, **places[each.executor]}
+        | {"ts": each.start_us - first_us, "dur": each.run_us, "args": _args_of(each)}
+        for each in sorted(run.attempts, key=lambda each: (each.start_us, -each.run_us))
+    ]
+    about = {"started_at": first_us / 1e6, "dropped_attempts": run.dropped, "node_memory": run.node_memory}
+    lines = ",\n".join(map(json.dumps, events))
+    try:
+        Path(path).write_text(
+            f'{{"otherData": {json.dumps(about)}, "traceEvents": [\n{lines}\n]}}\n', "ascii"
+        )
+    except OSError as error:
+        raise InvalidArgumentError(f"the timeline cannot be written to {path}: {error.strerror}") from None
+
+
+def _args_of(attempt: Attempt) -> dict[str, Any]:
+    values = {name: getattr(attempt, name) for name in _IN_ARGS} | {"program": program_of(attempt.id)}
+    return {name: value for name, value in values.items() if value}
+
+
+def read(path: str) -> Recording:
+    """Return the timeline in a file of `write`. Raises ConfigError."""
+    try:
+        content = json.loads(Path(path).read_bytes())
+        events = content["traceEvents"]
+        threads = [each for each in events if each["ph"] == "M" and each["name"] == "thread_name"]
+        executors = {each["tid"]: str(each["args"]["name"]) for each in threads}
+        joined = {executors[each["tid"]]: int(each["args"]["joined_us"]) for each in threads}
+        attempts = [_attempt_of(each, executors) for each in events if each.get("cat") == CATEGORY]
+        about = content["otherData"]
+        return Recording(attempts, joined, int(about["dropped_attempts"]), int(about["node_memory"]))
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}") from None
+    except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError) as error:
+        problem = f"{error} is missing" if isinstance(error, KeyError) else str(error)
+        raise ConfigError(f"{path} is not a file of `ray-sched timeline`: {problem}") from None
+
+
+def _attempt_of(event: dict[str, Any], executors: dict[int, str]) -> Attempt:
+    args = {name: value for name, value in event["args"].items() if name in _IN_ARGS}
+    args["inputs"] = [*map(str, args.get("inputs", ()))]
+    place = {"executor": executors[event["tid"]], "start_us": event["ts"], "run_us": event["dur"]}
+    attempt = Attempt(function=event["name"], **place, **args)
+    for name, value in zip(Attempt._fields, attempt, strict=True):
+        if name in ("id", "function", "outcome", "dag_call"):
+            if not isinstance(value, str):
+                raise ValueError(f"{name} must be a string, got {value!r}")
+        elif name not in ("executor", "inputs"):
+            least = -math.inf if name == "priority" else 0
+            if not (isinstance(value, (int, float)) and least <= value < math.inf):
+                raise ValueError(f"{name} of call {attempt.id} must be a number >= 0, got {value!r}")
+    return attempt

@@ -1,0 +1,100 @@
+"""The timeline of all calls: in a real browser, and as a file."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from ray_sched.client.client import Client
+from ray_sched.errors import InvalidArgumentError
+from ray_sched.reference import CloudburstReference
+from tests.system.web_page.navigation import open_tab
+
+pytestmark = pytest.mark.slow
+
+MARKUP = "<img src=x onerror=alert(1)><b>slow"
+
+
+def show_only(page: Page, call_id: str, function: str) -> None:
+    open_tab(page, "Timeline")
+    page.get_by_label("Filter by programs").select_option(call_id[:15])
+    page.get_by_label("Filter by functions").select_option(function)
+
+
+def test_the_timeline_follows_a_chain_zooms_and_opens_a_call(page: Page, client: Client) -> None:
+    before = client.function(lambda: time.sleep(0.2), name="before")
+    slow = client.function(lambda _: time.sleep(1), name=MARKUP)
+    last = slow(before())
+    show_only(page, last.id, MARKUP)
+    last.result()
+    expect(page.get_by_label("Longest calls").get_by_role("link")).to_have_text([MARKUP])
+    expect(page.get_by_label("Chain").get_by_role("link", name="before")).to_be_visible()
+    expect(page.get_by_label("Legend")).to_contain_text(MARKUP)
+
+    canvas = page.locator("canvas")
+    box = canvas.bounding_box()
+    assert box is not None
+    page.mouse.move(box["x"] + box["width"] - 8, box["y"] + 5)
+    page.mouse.down()
+    page.mouse.move(box["x"] + box["width"] - 2, box["y"] + 5)
+    page.mouse.up()
+    expect(page.get_by_role("button", name="Show all")).to_be_visible()
+    expect(page.get_by_label("Chain").get_by_role("link")).to_have_text([MARKUP])
+
+    executor = page.evaluate(f"fetch('api/calls/{last.id}').then(r => r.json())")["executor"]
+    lane = page.locator(".executor").get_by_text(executor[executor.rindex(":") :], exact=True).bounding_box()
+    assert lane is not None
+    page.mouse.move(box["x"] + 20, lane["y"] + lane["height"] / 2)
+    expect(page.get_by_role("tooltip")).to_contain_text(MARKUP)
+    assert not page.locator("main img, main b").count()
+    page.mouse.down()
+    page.mouse.up()
+    expect(page.get_by_role("heading", name=MARKUP, level=1)).to_be_visible()
+    expect(page.get_by_text(last.id).first).to_be_visible()
+
+
+def test_a_call_that_has_left_the_recent_history_shows_its_attempts(page: Page, client: Client) -> None:
+    future = client.function(lambda: 1 / 0, name="forgotten")()
+    future.exception()
+    page.route("**/api/calls/*", lambda route: route.fulfill(status=404, json={"title": "Not Found"}))
+    show_only(page, future.id, "forgotten")
+    expect(page.get_by_label("Busy", exact=True)).to_contain_text("1 failed")
+    page.get_by_label("Longest calls").get_by_role("link").click()
+    expect(page.get_by_role("listitem")).to_contain_text("failed forgotten ran on")
+
+
+def test_the_timeline_needs_the_token(page: Page, address: str) -> None:
+    url = address.partition("?")[0] + "api/timeline"
+    assert page.request.get(url).status == 200
+    page.goto("about:blank")
+    page.context.clear_cookies()
+    assert page.request.get(url).status == 401
+
+
+def test_a_file_has_what_only_executors_know(client: Client, tmp_path: Path) -> None:
+    async def overlapping() -> None:
+        await asyncio.sleep(0.01)
+
+    size = client.function(len, name="size")
+    client.put("timeline/large", bytes(30_000_000))
+    futures = {
+        "overlaps": client.submit(overlapping),
+        "has_waited": client.submit(lambda: client.submit(time.sleep, 0.1).result()),
+        "fetch_us": size(CloudburstReference("timeline/large")),
+    }
+    for future in futures.values():
+        future.result()
+    client.delete("timeline/large")
+    client.timeline(file := tmp_path / "run.json")
+    events: list[dict[str, Any]] = json.loads(file.read_text())["traceEvents"]
+    args = {each["args"]["id"]: each["args"] for each in events if each["ph"] == "X"}
+    for name, future in futures.items():
+        assert args[future.id].keys() & futures.keys() == {name}
+    with pytest.raises(InvalidArgumentError, match="last_s must be a number > 0"):
+        client.timeline(file, last_s=0)

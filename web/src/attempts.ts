@@ -1,0 +1,215 @@
+/** The attempts of the timeline, and what follows from them. Times are Unix milliseconds. */
+
+import { useEffect, useState } from "preact/hooks";
+import { type Problem, request } from "./api";
+
+const PERIOD_MS = 1000;
+const PROGRAM_LENGTH = 16;
+
+export interface Attempt {
+  id: string;
+  /** The id of its call. For a step of a DAG, that of the DAG's call. */
+  call: string;
+  /** Empty for Cloudburst's clients. A program's jobs count as that program. */
+  program: string;
+  name: string;
+  executor: string;
+  submitted: number;
+  /** From then on, it waited only for an executor. */
+  ready: number;
+  start: number;
+  end: number;
+  fetch: number;
+  outcome: "done" | "failed" | "cancelled" | "running";
+  items: number;
+  inputs: string[];
+}
+
+export interface Recorded {
+  /** About in the order of their ends. Running ones come last. */
+  attempts: Attempt[];
+  /** The present ones, and when each has joined, in microseconds. */
+  executors: Record<string, number>;
+  programs: Record<string, string>;
+  dropped: number;
+}
+
+/** The first fields of `Attempt` in `ray_sched/observe/timeline.py`. */
+type Row = [string, string, string, number, number, Attempt["outcome"], number, number, number, number, string[], string];
+
+interface Page extends Omit<Recorded, "attempts"> {
+  epoch: string;
+  next: number;
+  has_more: boolean;
+  kept: number;
+  attempts: Row[];
+  running: Row[];
+}
+
+function attemptOf(row: Row): Attempt {
+  const [id, name, executor, start_us, run_us, outcome, held_us, queued_us, fetch_us, items, inputs, dag_call] = row;
+  return {
+    id,
+    call: dag_call || id,
+    program: id[PROGRAM_LENGTH] === "-" ? id.slice(0, PROGRAM_LENGTH - 1) : "",
+    name,
+    executor,
+    submitted: (start_us - queued_us - held_us) / 1000,
+    ready: (start_us - queued_us) / 1000,
+    start: start_us / 1000,
+    end: (start_us + run_us) / 1000,
+    fetch: fetch_us / 1000,
+    outcome,
+    items,
+    inputs,
+  };
+}
+
+/** What was read so far. It outlives the timeline's page, so that a return to it reads only the news. */
+let copy = { epoch: "", next: 0, ended: [] as Attempt[], recorded: undefined as Recorded | undefined };
+
+export const attemptsOf = (call: string) => copy.ended.filter((each) => each.call === call);
+
+/** Read the new attempts. The result is the same object as before if nothing has changed. */
+async function readNews(): Promise<Recorded> {
+  let { epoch, next, ended, recorded } = copy;
+  let page: Page;
+  for (;;) {
+    page = await (await request(`api/timeline?first=${next}`)).json();
+    if (page.epoch !== epoch && next) {
+      [epoch, next, ended, recorded] = [page.epoch, 0, [], undefined];
+      continue;
+    }
+    [epoch, next] = [page.epoch, page.next];
+    if (page.attempts.length) ended = ended.concat(page.attempts.map(attemptOf));
+    if (!page.has_more) break;
+  }
+  if (ended.length > page.kept) ended = ended.slice(ended.length - page.kept);
+  const { executors, programs, dropped, running } = page;
+  const hasNews = ended !== copy.ended || running.length || recorded?.attempts.length !== ended.length;
+  if (!recorded || hasNews || JSON.stringify(executors) !== JSON.stringify(recorded.executors))
+    recorded = { attempts: ended.concat(running.map(attemptOf)), executors, programs, dropped };
+  copy = { epoch, next, ended, recorded };
+  return recorded;
+}
+
+export function useRecorded() {
+  const [state, setState] = useState<{ recorded?: Recorded; problem?: Problem }>({ recorded: copy.recorded });
+  useEffect(() => {
+    let timer = 0;
+    let left = false;
+    const read = async () => {
+      const next = await readNews().then(
+        (recorded) => ({ recorded }),
+        (problem) => ({ recorded: copy.recorded, problem }),
+      );
+      if (left) return;
+      setState(next);
+      timer = setTimeout(read, PERIOD_MS);
+    };
+    read();
+    return () => {
+      left = true;
+      clearTimeout(timer);
+    };
+  }, []);
+  return state;
+}
+
+export interface Span {
+  from: number;
+  to: number;
+}
+
+export const nodeOf = (executor: string) => executor.slice(0, executor.lastIndexOf(":"));
+export const length = (attempt: Attempt) => attempt.end - attempt.start;
+
+export function groupBy<T>(items: Iterable<T>, keyOf: (item: T) => string) {
+  const groups = new Map<string, T[]>();
+  for (const item of items) {
+    const key = keyOf(item);
+    const group = groups.get(key);
+    if (group) group.push(item);
+    else groups.set(key, [item]);
+  }
+  return groups;
+}
+
+export function spanOf(attempts: Attempt[]): Span {
+  const from = attempts.reduce((least, each) => Math.min(least, each.start), Infinity);
+  return { from, to: attempts.reduce((most, each) => Math.max(most, each.end), from + 0.01) };
+}
+
+/** Return for how long an executor had any of these attempts within a span. They are sorted by their starts. */
+export function busyTime(attempts: Attempt[], { from, to }: Span) {
+  let total = 0;
+  let until = from;
+  for (const each of attempts) {
+    const end = Math.min(each.end, to);
+    total += Math.max(0, end - Math.max(each.start, until));
+    until = Math.max(until, end);
+  }
+  return total;
+}
+
+export function longest(attempts: Attempt[], count: number) {
+  const found: Attempt[] = [];
+  for (const each of attempts) {
+    if (found.length === count && length(each) <= length(found[count - 1]!)) continue;
+    found.push(each);
+    found.sort((a, b) => length(b) - length(a)).splice(count);
+  }
+  return found;
+}
+
+const median = (values: number[]) => Float64Array.from(values).sort()[values.length >> 1]!;
+const timePerItem = (attempt: Attempt) => length(attempt) / attempt.items;
+
+/** Return the median run time of one call of each function. */
+export function usualTimes(attempts: Attempt[]) {
+  const done = attempts.filter((each) => each.outcome === "done");
+  return new Map([...groupBy(done, (each) => each.name)].map(([name, own]) => [name, median(own.map(timePerItem))]));
+}
+
+const LEAST_COMPARED = 3;
+const SHORTEST_COMPARED_MS = 5; // shorter times are mostly those of the network
+
+/** Return how many times as long as on the fastest node the same functions take on each node. */
+export function slowdowns(attempts: Attempt[]) {
+  const ratios: [node: string, ratio: number][] = [];
+  const done = attempts.filter((each) => each.outcome === "done");
+  for (const own of groupBy(done, (each) => each.name).values()) {
+    const times = [...groupBy(own, (each) => nodeOf(each.executor))]
+      .filter(([, here]) => here.length >= LEAST_COMPARED)
+      .map(([node, here]) => [node, Math.max(median(here.map(timePerItem)), SHORTEST_COMPARED_MS)] as const);
+    const least = Math.min(...times.map(([, time]) => time));
+    if (times.length > 1 && times.some(([, time]) => time > SHORTEST_COMPARED_MS))
+      for (const [node, time] of times) ratios.push([node, time / least]);
+  }
+  return new Map([...groupBy(ratios, ([node]) => node)].map(([node, own]) => [node, median(own.map(([, r]) => r))]));
+}
+
+/**
+ * Return the chain that leads to `last`, the earliest attempt first.
+ *
+ * Before an attempt stands the input, or its own earlier attempt, that ended last. If there is none, or the call was
+ * submitted later, that is the last attempt of its program before it was ready: the program, or a lock, may have
+ * waited for that one.
+ */
+export function chainTo(last: Attempt, attempts: Attempt[]) {
+  const own = attempts.filter((each) => each.program === last.program).sort((a, b) => a.end - b.end);
+  const chain = [last];
+  for (let position = own.lastIndexOf(last) - 1; position >= 0; position--) {
+    const next = chain.at(-1)!;
+    while (position >= 0 && own[position]!.end > next.ready + 0.001) position--;
+    const needed = new Set([next.id, ...next.inputs]);
+    const isNeeded = (each: Attempt) => needed.has(each.id) || needed.has(each.call);
+    for (let at = position; at >= 0 && own[at]!.end >= next.submitted - 0.001; at--) {
+      if (!isNeeded(own[at]!)) continue;
+      position = at;
+      break;
+    }
+    if (position >= 0) chain.push(own[position]!);
+  }
+  return chain.reverse();
+}

@@ -1,0 +1,266 @@
+/** The page that shows where the time of a run went. */
+
+import { useMemo, useState } from "preact/hooks";
+import {
+  type Attempt,
+  type Recorded,
+  type Span,
+  busyTime,
+  chainTo,
+  groupBy,
+  length,
+  longest,
+  nodeOf,
+  slowdowns,
+  spanOf,
+  useRecorded,
+  usualTimes,
+} from "./attempts";
+import { Loading } from "./calls";
+import { duration, moment, number } from "./format";
+import { type Lane, Lanes, linkTo } from "./lanes";
+import { Load } from "./load";
+import { ProblemBox } from "./problem";
+
+const COLORS = 8;
+const LISTED = 4;
+const IN_LEGEND = 12;
+const SLOW = 1.5;
+const LATE = 0.05;
+
+const percent = (part: number) => `${Math.round(100 * part)} %`;
+const counted = (count: number, what: string) => `${number(count)} ${what}${count === 1 ? "" : "s"}`;
+const sum = <T,>(items: T[], of: (item: T) => number) => items.reduce((total, each) => total + of(each), 0);
+const byName = new Intl.Collator("en", { numeric: true }).compare;
+
+/** A function keeps its colour for as long as the tab is open. */
+const colors = new Map<string, number>();
+const colorOf = (name: string) => colors.get(name) ?? colors.set(name, colors.size % COLORS).get(name)!;
+
+/** The user's choices. They outlive the page, so that it looks the same after a visit to a call. */
+let chosen: { name: string; program: string; zoom?: Span } = { name: "", program: "" };
+
+export function TimelinePage() {
+  const { recorded, problem } = useRecorded();
+  const [choice, setChoice] = useState(chosen);
+  const choose = (change: Partial<typeof chosen>) => setChoice((chosen = { ...chosen, ...change }));
+  const attempts = recorded?.attempts ?? [];
+  const ofProgram = useMemo(
+    () => attempts.filter((each) => !choice.program || each.program === choice.program),
+    [recorded, choice.program],
+  );
+  const programs = useMemo(() => [...new Set(attempts.map((each) => each.program))].filter(Boolean), [recorded]);
+  const names = useMemo(() => [...new Set(ofProgram.map((each) => each.name))], [ofProgram]);
+  names.forEach(colorOf);
+  return (
+    <>
+      <header class="title">
+        <h1>Timeline</h1>
+        <Select
+          of="programs"
+          value={choice.program}
+          values={[...programs].reverse()}
+          text={(id) => `${recorded?.programs[id] ?? "program"} (${id.slice(0, 6)})`}
+          onChange={(program) => choose({ program, zoom: undefined })}
+        />
+        <Select of="functions" value={choice.name} values={[...names].sort(byName)} onChange={(name) => choose({ name })} />
+        {choice.zoom && (
+          <button type="button" onClick={() => choose({ zoom: undefined })}>
+            Show all, and follow
+          </button>
+        )}
+      </header>
+      {problem && <ProblemBox {...problem} />}
+      {!recorded && !problem && <Loading />}
+      {recorded && !ofProgram.length && <p class="card muted">No attempts are recorded. Each call that runs appears here.</p>}
+      {recorded && ofProgram.length > 0 && (
+        <Run recorded={recorded} all={ofProgram} {...choice} onZoom={(zoom) => choose({ zoom })} />
+      )}
+    </>
+  );
+}
+
+interface SelectProps {
+  of: string;
+  value: string;
+  values: string[];
+  text?: (value: string) => string;
+  onChange: (value: string) => void;
+}
+
+const Select = ({ of, value, values, text = String, onChange }: SelectProps) => (
+  <select aria-label={`Filter by ${of}`} value={value} onChange={(event) => onChange(event.currentTarget.value)}>
+    <option value="">All {of}</option>
+    {[...new Set([...values, value])].filter(Boolean).map((each) => (
+      <option key={each} value={each}>
+        {text(each)}
+      </option>
+    ))}
+  </select>
+);
+
+type BusyLane = Lane & { busy_ms: number };
+
+/** Return the lane of an executor. One that has left has no `joined_us`, and counts only while it had attempts. */
+function laneOf(executor: string, attempts: Attempt[], joined_us: number | undefined, span: Span): BusyLane {
+  attempts.sort((a, b) => a.start - b.start || a.end - b.end);
+  const used = spanOf(attempts);
+  const from = Math.max(span.from, Math.min(used.from, (joined_us ?? Infinity) / 1000));
+  const present = { from, to: joined_us === undefined ? Math.min(used.to, span.to) : span.to };
+  return { executor, attempts, present, busy_ms: busyTime(attempts, span) };
+}
+
+const busyShare = (lanes: BusyLane[]) =>
+  sum(lanes, (lane) => lane.busy_ms) / (sum(lanes, ({ present }) => present.to - present.from) || 1);
+
+interface RunProps {
+  recorded: Recorded;
+  /** The attempts of the chosen program. */
+  all: Attempt[];
+  name: string;
+  zoom?: Span;
+  onZoom: (span?: Span) => void;
+}
+
+/** Everything here is about the attempts within the visible span. */
+function Run({ recorded, all, name, zoom, onZoom }: RunProps) {
+  const whole = useMemo(() => spanOf(all), [all]);
+  const span = zoom ?? whole;
+  const { shown, nodes, lanes, chain, onChain, usual } = useMemo(() => {
+    const shown = all.filter((each) => (!name || each.name === name) && each.end >= span.from && each.start <= span.to);
+    const byExecutor = groupBy(shown, (each) => each.executor);
+    const executors = new Set([...Object.keys(recorded.executors), ...byExecutor.keys()]);
+    const lanes = [...executors]
+      .sort(byName)
+      .map((executor) => laneOf(executor, byExecutor.get(executor) ?? [], recorded.executors[executor], span))
+      .filter((lane) => lane.present.from <= span.to);
+    const byNode = groupBy(lanes, (lane) => nodeOf(lane.executor));
+    const slow = slowdowns(byNode.size > 1 ? shown : []);
+    const nodes = [...byNode].map(([node, lanes]) => {
+      const isSlow = (slow.get(node) ?? 1) >= SLOW;
+      const busy = `${percent(busyShare(lanes))} busy`;
+      const text = `${busy}, ${counted(sum(lanes, (lane) => lane.attempts.length), "attempt")}`;
+      const slower = `. Calls take ${number(slow.get(node) ?? 1)} times as long as on the fastest node.`;
+      return { node, lanes, isSlow, text: isSlow ? text + slower : text };
+    });
+    const last = shown.reduce((latest, each) => (each.end >= latest!.end ? each : latest), shown[0]);
+    const chain = last ? chainTo(last, all).filter((each) => each.end >= span.from) : [];
+    return { shown, nodes, lanes, chain, onChain: new Set(chain), usual: usualTimes(shown) };
+  }, [all, name, span]);
+  const functions = useMemo(() => timesOf(shown), [shown]);
+
+  return (
+    <>
+      <section class="facts">
+        <Busy lanes={lanes} span={span} attempts={shown} />
+        <Longest attempts={shown} usual={usual} />
+        <Chain chain={chain} />
+      </section>
+      <section class="card" aria-label="Attempts">
+        <Lanes nodes={nodes} span={span} origin={whole.from} chain={onChain} colorOf={colorOf} onZoom={onZoom} />
+        <ul class="legend" aria-label="Legend">
+          {functions.slice(0, IN_LEGEND).map(({ name }) => (
+            <li key={name}>
+              <Swatch of={name} /> {name}
+            </li>
+          ))}
+          {functions.length > IN_LEGEND && <li class="muted">and {functions.length - IN_LEGEND} more</li>}
+          {["fetching inputs", "failed", "cancelled", "idle", "on the chain"].map((what) => (
+            <li class="muted">
+              <i class={`swatch is-${what.split(" ")[0]}`} /> {what}
+            </li>
+          ))}
+        </ul>
+      </section>
+      <p class="muted">
+        0 s is {moment(whole.from / 1000)}. Drag or Ctrl+scroll to zoom. Click a bar to open its call.
+        {recorded.dropped > 0 && <span class="amber"> {counted(recorded.dropped, "older attempt")} dropped.</span>}
+      </p>
+    </>
+  );
+}
+
+const Swatch = ({ of }: { of: string }) => <i class="swatch" style={{ background: `var(--series-${colorOf(of)})` }} />;
+
+/** Return the attempts of each function with their total time, the largest first. */
+const timesOf = (attempts: Attempt[]) =>
+  [...groupBy(attempts, (each) => each.name)]
+    .map(([name, own]) => ({ name, own, time: sum(own, length) }))
+    .sort((a, b) => b.time - a.time);
+
+function Busy({ lanes, span, attempts }: { lanes: BusyLane[]; span: Span; attempts: Attempt[] }) {
+  const busy = busyShare(lanes);
+  const late = lanes.filter((lane) => lane.present.from - span.from > LATE * (span.to - span.from)).length;
+  const failed = attempts.filter((each) => each.outcome === "failed").length;
+  const fetching = sum(attempts, (each) => each.fetch) / sum(attempts, length);
+  return (
+    <section class="card" aria-label="Busy">
+      <h2>Executors were {percent(busy)} busy</h2>
+      <Load part={busy} />
+      <p>
+        {counted(attempts.length, "attempt")} on {counted(lanes.length, "executor")} in {duration(span.to - span.from)}
+      </p>
+      {late > 0 && <p>{counted(late, "executor")} joined later</p>}
+      {fetching >= 0.01 && <p>{percent(fetching)} of their time went into fetching inputs</p>}
+      {failed > 0 && <p class="red">{number(failed)} failed</p>}
+    </section>
+  );
+}
+
+const Line = ({ of, note, time }: { of: Attempt; note: string; time: number }) => (
+  <li>
+    <Swatch of={of.name} />
+    <a href={linkTo(of)}>{of.name}</a>
+    <small class="muted">{note}</small>
+    <span>{duration(time)}</span>
+  </li>
+);
+
+function Longest({ attempts, usual }: { attempts: Attempt[]; usual: Map<string, number> }) {
+  const noteOn = (each: Attempt) => {
+    if (each.items > 1) return counted(each.items, "item");
+    if (each.outcome !== "done") return each.outcome;
+    return length(each) >= SLOW * usual.get(each.name)! ? `usually ${duration(usual.get(each.name)!)}` : "";
+  };
+  return (
+    <section class="card" aria-label="Longest calls">
+      <h2>Longest calls</h2>
+      <ol>
+        {longest(attempts, LISTED).map((each) => (
+          <Line of={each} note={noteOn(each)} time={length(each)} />
+        ))}
+      </ol>
+    </section>
+  );
+}
+
+/** The functions that take most of the chain's time, in the order in which they first appear in it. */
+function Chain({ chain }: { chain: Attempt[] }) {
+  const functions = timesOf(chain);
+  const listed = functions.slice(0, functions.length > LISTED ? LISTED - 1 : LISTED);
+  const others = functions.slice(listed.length);
+  listed.sort((a, b) => a.own[0]!.start - b.own[0]!.start);
+  const queued = sum(chain, (each) => each.start - each.ready);
+  const between = sum([...chain.keys()].slice(1), (at) => Math.max(0, chain[at]!.ready - chain[at - 1]!.end));
+  return (
+    <section class="card" aria-label="Chain">
+      <h2>The chain that ended last</h2>
+      <ol>
+        {listed.map(({ own, time }) => (
+          <Line of={longest(own, 1)[0]!} note={own.length > 1 ? counted(own.length, "call") : ""} time={time} />
+        ))}
+        {others.length > 0 && (
+          <li>
+            {counted(others.length, "other function")} <span>{duration(sum(others, (each) => each.time))}</span>
+          </li>
+        )}
+        <li class="muted">
+          waiting for an executor <span>{duration(queued)}</span>
+        </li>
+        <li class="muted">
+          between calls <span>{duration(between)}</span>
+        </li>
+      </ol>
+    </section>
+  );
+}
