@@ -123,7 +123,7 @@ def as_tables(state: dict[str, Any]) -> str:
             executor["type"] + (" (extra)" if executor.get("extra") else ""),
             ", ".join(executor["functions"]) or "-",
             f"{executor['utilization']:.0%}",
-            ", ".join(f"{run['function']} for {run['seconds']:.1f} s" for run in executor["doing"]) or "-",
+            ", ".join(map(_running, executor["doing"])) or "-",
         )
         for executor in state["executors"]
     ]
@@ -214,6 +214,11 @@ def as_tables(state: dict[str, Any]) -> str:
     if url := state["actors"].get("web", {}).get("url"):
         heading += f"\nWeb page: {url}"
     return "\n\n".join([heading, *("\n".join(table_lines(head, rows)) for head, rows in tables if rows)])
+
+
+def _running(run: dict[str, Any]) -> str:
+    id = run.get("call", run.get("id"))  # the executors of 0.6 have only `id`
+    return f"{run['function']} for {run['seconds']:.1f} s" + (f" (call {id})" if id else "")
 
 
 def _amount(number: int, item: str) -> str:

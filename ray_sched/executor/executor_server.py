@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from ray_sched.config import Config
-from ray_sched.core.calls.programs import program_of
+from ray_sched.core.calls.programs import dag_call_of, program_of
 from ray_sched.core.catalog import nameless_releases
 from ray_sched.core.catalog.releases import ReleaseLoad, table_key
 from ray_sched.core.runs.events import DepartArrived
@@ -144,6 +144,7 @@ class ExecutorServer:
                 {
                     "function": each.function,
                     "id": (id := each.requests[0].id if each.requests else ""),
+                    "call": dag_call_of(id) if id and each.requests[0].header.is_step else id,
                     "arguments": each.requests[0].shown if each.requests else "",
                     "program": program_of(id),
                     "seconds": round(now - each.began, 3),

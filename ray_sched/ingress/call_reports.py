@@ -18,7 +18,7 @@ from ray_sched.cluster.call_trace import ActorTrace, actor_trace
 from ray_sched.cluster.messages import Supply
 from ray_sched.core.calls import states as events
 from ray_sched.core.calls.call import Call
-from ray_sched.core.calls.programs import program_of
+from ray_sched.core.calls.programs import dag_call_of, program_of
 from ray_sched.core.calls.queue import DeferredQueue
 from ray_sched.core.calls.states import (
     SENT,
@@ -344,7 +344,7 @@ def _forgotten_steps(owner: CallOwner, call: Call) -> list[Call]:
 
 def _whole_id(call: Call) -> str:
     """Return the id by which a caller knows a call, or the DAG call of which it is a step."""
-    return call.id.rsplit("/", 3)[0] if call.header.is_step else call.id
+    return dag_call_of(call.id) if call.header.is_step else call.id
 
 
 def _executors_of(call: Call) -> list[str]:
@@ -370,7 +370,11 @@ def trace(
     found = (yield from _named(owner, name))[-MAX_FOUND:]
     lines = [line for call in _without_copies(found) for line in _lines(owner, call, policy, executors)]
     current = [text for call in found if (text := _current(owner, call, now))]
-    if any(isinstance(call.state, Queued) for call in found):
+    causes = yield from _causes(owner, found)
+    current += [f"it is held up because {_current(owner, call, now)}" for call in causes[:MAX_INPUTS_SHOWN]]
+    if (more := len(causes) - MAX_INPUTS_SHOWN) > 0:
+        current.append(f"it is held up by {more} more call{'s' * (more > 1)}")
+    if any(isinstance(call.state, Queued) for call in (*found, *causes)):
         current += [
             f"{kinds.label(kind)} executors: {of_kind.wanted} wanted, {of_kind.there} there, "
             f"{of_kind.starting} starting ({of_kind.why or of_kind.to_add})"
@@ -400,6 +404,24 @@ def _named(owner: CallOwner, name: str) -> Work[list[Call]]:
     return found[::-1]
 
 
+def _causes(owner: CallOwner, calls: list[Call]) -> Work[list[Call]]:
+    """Return the direct and indirect inputs of these calls that are pending, and wait for no other call.
+
+    Those that run come first, and among them the one that has run longest.
+    """
+    seen, to_visit, causes = {*calls}, [*calls], list[Call]()
+    while to_visit:
+        call = to_visit.pop()
+        needed = (*owner.inputs.of.get(call, ()), *owner.dag_runs.steps_of(call))
+        pending = [each for each in needed if not each.is_over]
+        if not (pending or call.is_over or call in calls):
+            causes.append(call)
+        to_visit += [each for each in pending if each not in seen]
+        seen.update(pending)
+        yield 1 + len(needed)
+    return sorted(causes, key=lambda call: (not isinstance(call.state, Sent), call.changed_at))
+
+
 def _without_copies(calls: list[Call]) -> Iterator[Call]:
     """Yield each call once. A job that comes back from its row is a second record, with a shorter history."""
     came_at: dict[str, list[float]] = defaultdict(list)
@@ -426,10 +448,10 @@ def _label(call: Call) -> str:
 def _has_name(owner: CallOwner, call: Call, name: str) -> bool:
     header = call.header
     return (
-        name in (header.name, header.key, header.to.key)
+        name in (header.name, title(header.name), header.key, header.to.key)
         or _has_id(call, name)
         or (header.is_step and name == _whole_id(call))
-        or (header.is_dag and name in owner.plans.functions_of(header.target))
+        or (header.is_dag and any(name in (f, title(f)) for f in owner.plans.functions_of(header.target)))
         or (":" in name and name in _executors_of(call))
     )
 

@@ -13,7 +13,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ray_sched.core.calls.programs import program_of
+from ray_sched.core.calls.programs import dag_call_of, program_of
 from ray_sched.core.stats.timeline import TimelinePage
 from ray_sched.errors import ConfigError, InvalidArgumentError
 
@@ -120,7 +120,7 @@ def _attempts_in(chunks: Iterable[str], offset_s: float) -> Iterator[tuple[Any, 
             end_us = last_us if overlaps else first_us + (last_us - first_us) * done // all_items
             ready_us = came_us if released_us is None else released_us
             fetch_us, has_waited = (min(note[0], end_us - start_us), note[1]) if note else (0, False)
-            dag_call = id.rsplit("/", 3)[0] if is_step else ""
+            dag_call = dag_call_of(id) if is_step else ""
             yield (
                 id, function, executor, start_us + offset_us, end_us - start_us, outcome,
                 ready_us - came_us, start_us - ready_us, fetch_us, items, inputs, dag_call,

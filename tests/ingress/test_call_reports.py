@@ -105,3 +105,23 @@ def test_only_the_last_calls_are_remembered() -> None:
         group.confirm()
     assert trace(group, "0") == [] and trace(group, "1")[0] == "call 1 of f came"
     assert [bool(call_reports.one_call(group.owner, id, group.now)) for id in "012"] == [False, True, True]
+
+
+def test_why_names_the_calls_that_hold_up_the_inputs_of_a_call() -> None:
+    group = Group(1)
+    group.call("slow", "first")
+    group.call("other", "second")
+    group.call("middle", "between", inputs=[["second", "first"]])
+    group.call("end", "last", inputs=[["between"]])
+    group.later(2)
+    assert trace(group, "last")[1:] == [
+        "call last of end is held: it waits for the result of call between of middle",
+        "it is held up because call first of slow is sent: 10.0.0.1:0 has had it for 2.000 s",
+        "it is held up because " + trace(group, "second")[-1],
+    ]
+
+
+def test_why_finds_a_function_by_its_name_in_the_source() -> None:
+    group = Group(1)
+    group.call("resize~0123456789ab", "a")
+    assert trace(group, "resize") == trace(group, "a") != []

@@ -44,6 +44,11 @@ MAX_NAMES: Final = 1000
 MAX_GOODBYES: Final = 10_000
 
 
+def dag_call_of(step_id: str) -> str:
+    """Return the id of the DAG call to which a step belongs."""
+    return step_id.rsplit("/", 3)[0]
+
+
 def program_of(call_id: str) -> str:
     """Return the id of the program that made a call; "" if the call has an id of another kind."""
     return call_id[:ID_LENGTH] if call_id[ID_LENGTH : ID_LENGTH + 1] == "-" else ""
