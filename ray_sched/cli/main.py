@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 import click
+from click.core import ParameterSource
 
 from ray_sched.cli import apps, job_commands, schedule_commands, tokens
 from ray_sched.cli.common import (
@@ -484,11 +485,12 @@ def sim(
     \b
     ray-sched sim
     ray-sched sim --references 2 --skew 1.2 --csv sim.csv
+    ray-sched sim --trace run.json --vary executors=4,8,16
     ray-sched sim --vary load=0.3,0.5,0.7,0.9
     ray-sched sim --schedulers 4 --statuses all --vary gossip.period_s=1,5,20
     ray-sched sim --policy locality --arrivals day --duration-s 7200 --service-ms 5000 --node-start-s 60
     """
-    from ray_sched.sim import report
+    from ray_sched.sim import replay, report
     from ray_sched.sim.world import simulate
 
     def load(fields: dict[str, tuple[str, Any]]) -> Config:
@@ -496,17 +498,26 @@ def sim(
 
     names = [load({"policy.name": ("--policy", name)}).policy.name for name in policies]
     varied, to_run = cases(scenario, settings, vary, load)
+    if is_replay := any(case.scenario.trace.lower().endswith(".json") for case in to_run):
+        source = click.get_current_context().get_parameter_source
+        chosen = {name for name in scenario if source(name) != ParameterSource.DEFAULT}
+        chosen.add(varied.replace("-", "_"))
+        to_run = [case._replace(scenario=replay.fitted(case.scenario, chosen)) for case in to_run]
+        title = "\n".join(map(replay.heading, dict.fromkeys(case.scenario.trace for case in to_run)))
+    else:
+        title = report.heading([case.scenario for case in to_run])
     compared = [
         (case, with_checked_policy(config)) for case in to_run for config in each_policy(case.config, names)
     ]
-    has_label = any(case.scenario.label for case in to_run)
-    title = report.heading([case.scenario for case in to_run])
+    columns = [*(report.REPLAY_TABLE if is_replay else report.TABLE)]
+    columns += [report.LABELLED] * any(case.scenario.label for case in to_run)
     width = max(12, *(len(config.policy.name) for _, config in compared))
-    click.echo(f"{title}\n\n{report.header(varied, width, has_label=has_label)}")
+    click.echo(f"{title}\n\n{report.header(varied, width, columns)}")
     runs = []
     for case, config in compared:
-        runs.append(report.Simulated(config.policy.name, case.value, simulate(case.scenario, config)))
-        click.echo(report.line(runs[-1], varied, width, has_label=has_label))
+        outcome = (replay.replay if is_replay else simulate)(case.scenario, config)
+        runs.append(report.Simulated(config.policy.name, case.value, outcome))
+        click.echo(report.line(runs[-1], varied, width, columns))
     if csv_file:
         report.write_csv(csv_file, runs, varied)
     if timeline:

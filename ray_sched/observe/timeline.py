@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from ray_sched.core.calls.programs import dag_call_of, program_of
 from ray_sched.core.stats.timeline import TimelinePage
 from ray_sched.errors import ConfigError, InvalidArgumentError
+from ray_sched.wire.calls_pb2 import CallOptions
 
 CATEGORY: Final = "attempt"
 
@@ -224,4 +225,5 @@ def _attempt_of(event: dict[str, Any], executors: dict[int, str]) -> Attempt:
             least = -math.inf if name == "priority" else 0
             if not (isinstance(value, (int, float)) and least <= value < math.inf):
                 raise ValueError(f"{name} of call {attempt.id} must be a number >= 0, got {value!r}")
+    CallOptions(priority=attempt.priority, memory=attempt.memory)  # raises unless a call can have them
     return attempt

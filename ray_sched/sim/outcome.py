@@ -14,11 +14,13 @@ class SimulationResult:
 
     def __init__(self, executors: Iterable[Address], warm_up_s: float, duration_s: float) -> None:
         self._warm_up_s = warm_up_s
-        self._duration_s = duration_s
+        self.duration_s = duration_s
         self.all_arrivals = self.all_completed = self.all_refused = 0
         self.all_in_flight = 0
         """Calls that had not ended when the simulation did."""
         self.arrivals = self.refused = 0
+        self.makespan_s = math.nan
+        """When the last result came."""
         self.hits = self.misses = 0
         self.labelled: set[Address] = set()
         """The executors on nodes with the scenario's label."""
@@ -44,11 +46,12 @@ class SimulationResult:
 
     def on_result(self, arrived_s: float, now: float) -> None:
         self.all_completed += 1
+        self.makespan_s = now
         if arrived_s >= self._warm_up_s:
             self.latencies_s.append(now - arrived_s)
 
     def on_run(self, address: Address, began_s: float, now: float, hits: int, misses: int) -> None:
-        self._busy_s[address] += max(0.0, min(now, self._duration_s) - max(began_s, self._warm_up_s))
+        self._busy_s[address] += max(0.0, min(now, self.duration_s) - max(began_s, self._warm_up_s))
         if began_s >= self._warm_up_s:
             self.hits += hits
             self.misses += misses
@@ -57,13 +60,13 @@ class SimulationResult:
 
     def on_second(self, now: float, overloaded: float) -> None:
         """Record one second's sample: the share of executors that the first group considers overloaded."""
-        if self._warm_up_s <= now < self._duration_s:
+        if self._warm_up_s <= now < self.duration_s:
             self._overloaded.append(overloaded)
 
     def finish(self, in_flight: int, scheduler_busy_s: Iterable[float]) -> None:
         self.all_in_flight = in_flight
         self.latencies_s.sort()
-        self.scheduler_utilization = max(scheduler_busy_s) / self._duration_s
+        self.scheduler_utilization = max(scheduler_busy_s) / self.duration_s
 
     @property
     def completed(self) -> int:
@@ -86,7 +89,7 @@ class SimulationResult:
     @property
     def utilizations(self) -> list[float]:
         """The busy share of each executor while calls arrive."""
-        return [busy_s / (self._duration_s - self._warm_up_s) for busy_s in self._busy_s.values()]
+        return [busy_s / (self.duration_s - self._warm_up_s) for busy_s in self._busy_s.values()]
 
     @property
     def utilization(self) -> float:

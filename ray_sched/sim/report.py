@@ -38,6 +38,7 @@ CSV_COLUMNS: Final[dict[str, Callable[[SimulationResult], float]]] = {
     "scheduler_utilization": lambda o: o.scheduler_utilization,
     "labelled_share": lambda o: o.labelled_share,
     "policy_errors": lambda o: o.policy_errors,
+    "makespan_s": lambda o: o.makespan_s,
 }
 _Column = tuple[str, int, Callable[[SimulationResult], str]]
 TABLE: Final[tuple[_Column, ...]] = (
@@ -51,6 +52,12 @@ TABLE: Final[tuple[_Column, ...]] = (
     ("scheduler", 10, lambda o: _percent(o.scheduler_utilization)),
 )
 """Title, width and text of each column."""
+REPLAY_TABLE: Final[tuple[_Column, ...]] = (
+    ("completed", 11, lambda o: str(o.completed)),
+    ("makespan s", 12, lambda o: "-" if math.isnan(o.makespan_s) else f"{o.makespan_s:.2f}"),
+    ("utilization", 13, lambda o: _percent(o.utilization)),
+)
+LABELLED: Final[_Column] = ("labelled", 10, lambda o: _percent(o.labelled_share))
 
 
 def heading(scenarios: Sequence[Scenario]) -> str:
@@ -69,14 +76,14 @@ def heading(scenarios: Sequence[Scenario]) -> str:
     )
 
 
-def header(varied: str, width: int, *, has_label: bool = False) -> str:
+def header(varied: str, width: int, columns: Sequence[_Column]) -> str:
     """Return the titles of the table. `width` is that of the first column."""
-    titles = "".join(f"{title:>{size}}" for title, size, _ in _columns(has_label))
+    titles = "".join(f"{title:>{size}}" for title, size, _ in columns)
     return f"{'policy':<{width}}{_varied(varied, varied)}{titles}"
 
 
-def line(run: Simulated, varied: str, width: int, *, has_label: bool = False) -> str:
-    cells = "".join(f"{text(run.outcome):>{size}}" for _, size, text in _columns(has_label))
+def line(run: Simulated, varied: str, width: int, columns: Sequence[_Column]) -> str:
+    cells = "".join(f"{text(run.outcome):>{size}}" for _, size, text in columns)
     return f"{run.policy:<{width}}{_varied(varied, run.value)}{cells}"
 
 
@@ -88,11 +95,6 @@ def policy_errors(runs: Iterable[Simulated], varied: str) -> list[str]:
         for policy, value, outcome in runs
         if outcome.policy_errors
     ]
-
-
-def _columns(has_label: bool) -> Sequence[_Column]:
-    labelled: _Column = ("labelled", 10, lambda o: _percent(o.labelled_share))
-    return (*TABLE, labelled) if has_label else TABLE
 
 
 def _varied(varied: str, text: str) -> str:

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from ray_sched.config import Config, setting
 from ray_sched.errors import ConfigError
 
-NODE_MEMORY_BYTES = 16 * 10**9
 ANY_MANAGEMENT = "192.0.2.1"
 """A placeholder address for the management node. It turns cluster mode on, and gets no message."""
 
@@ -19,6 +18,7 @@ ANY_MANAGEMENT = "192.0.2.1"
 class Scenario:
     executors: int = setting(30, "Number of executors.", minimum=1, maximum=60_000)
     per_node: int = setting(3, "Executors on each node; they share its cache.", minimum=1, maximum=1000)
+    node_memory_gb: float = setting(16.0, "Memory of each node, gigabytes.", minimum=0.001, maximum=1e6)
     label: str = setting("", "Give some nodes this label, and show the share of calls that ran on them.")
     labelled_nodes: int = setting(1, "Number of nodes that have --label.", minimum=0)
     node_start_s: float = setting(
@@ -61,7 +61,8 @@ class Scenario:
     )
     trace: str = setting(
         "",
-        "CSV file of calls to use instead of --arrivals; columns: time_s, optionally dag, keys, service_ms.",
+        "Replay a .json file of `ray-sched timeline`, by default on the recorded cluster. Or a CSV file of "
+        "calls to use instead of --arrivals; columns: time_s, optionally dag, keys, service_ms.",
     )
     load: float = setting(
         0.5,

@@ -19,7 +19,6 @@ from ray_sched.core.runs.requests import CloudburstRequest, DagRequest, RunReque
 from ray_sched.core.runs.run_queue import ExecutorQueue
 from ray_sched.core.values.references import references_of
 from ray_sched.sim.clock import Clock
-from ray_sched.sim.scenario import NODE_MEMORY_BYTES
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.internal_pb2 import PinFunction, ThreadStatus
@@ -63,6 +62,9 @@ class Surroundings(Protocol):
     """What an executor needs of its world."""
 
     def run_time_s(self, id: str, function: str, misses: int) -> float: ...
+    def overlap_s(self, id: str) -> float:
+        """Return for how long a call goes on after it has left its executor free for others."""
+
     def fetch_time_s(self) -> float: ...
     def send(self, address: Address, kind: str | bytes, message: bytes) -> None: ...
     def send_answer(self, id: str, answer: bytes) -> None: ...
@@ -84,6 +86,7 @@ class SimulatedExecutor:
     ) -> None:
         self.address = address
         self.labels: tuple[tuple[str, str], ...] = ()
+        self.memory_bytes = 0
         self._groups = groups
         self._cache = cache
         self._clock = clock
@@ -147,7 +150,7 @@ class SimulatedExecutor:
             for group in self._groups:
                 self._world.on_report(group, status, None)
             return
-        load = ThreadStatus(running=self.is_there, busy=utilization, memory_bytes=NODE_MEMORY_BYTES)
+        load = ThreadStatus(running=self.is_there, busy=utilization, memory_bytes=self.memory_bytes)
         self._load.fill_state(load)
         load.MergeFromString(
             self._load.take_runs(self._queue.queued + self._utilization.working, self._clock.now)
@@ -191,6 +194,10 @@ class SimulatedExecutor:
             self._outcomes.end(request, pb.Outcome(kind=pb.Outcome.RETURNED))
         self.report()
 
+    def _end_overlap(self, request: RunRequest) -> None:
+        self._outcomes.succeed(request, b"")
+        self.report()
+
     def _end(
         self, request: RunRequest, run_times_s: dict[str, float], began_s: float, hits: int, misses: int
     ) -> None:
@@ -198,7 +205,9 @@ class SimulatedExecutor:
         self._utilization.end(now)
         self._load.is_late = False
         self._world.on_run(self.address, began_s, hits, misses)
-        if request.owner is not None:
+        if overlap_s := self._world.overlap_s(request.id):
+            self._clock.after(overlap_s, self._end_overlap, request)
+        elif request.owner is not None:
             self._outcomes.succeed(request, b"")
         elif isinstance(request, DagRequest) and request.sinks:
             for sink, place in request.sinks:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ray_sched.config import Config
@@ -71,8 +71,11 @@ class SimulatedGroup:
         """Return how many executors the calls can use."""
         return self._owner.dispatcher.needed(self._plans, self._clock.now).get(CPU, 0)
 
-    def submit(self, header: Header, id: str, arguments: bytes) -> None:
-        if self._owner.submit(header, [id], [arguments], self._clock.now):
+    def submit(self, header: Header, id: str, arguments: bytes, inputs: Sequence[str] = ()) -> None:
+        pending = [
+            each for each in inputs if self._owner.find(each)
+        ]  # a client has the results of the others
+        if self._owner.submit(header, [id], [arguments], self._clock.now, b"", [pending] if pending else ()):
             self._world.send_answer(id, b"refused")
         self._flush()
 
@@ -85,6 +88,7 @@ class SimulatedGroup:
     def _flush(self) -> None:
         """Send the calls for which there is capacity, and the answers. Nothing is stored."""
         now, effects = self._clock.now, self._owner.effects
+        self._owner.release_due(now)
         while self._owner.send_waiting(now):
             pass
         for address, message, message_type in effects.to_executors:
@@ -96,7 +100,7 @@ class SimulatedGroup:
         for done in (effects.to_executors, effects.to_cloudburst, effects.to_callers, effects.writes):
             done.clear()
         self._owner.table.records.clear()
-        due_at = self._owner.dispatcher.due_at() if self.waiting else math.inf
+        due_at = self._owner.due_at()
         if due_at < math.inf and not now < self._wakes_at_s <= due_at:
             self._wakes_at_s = due_at
             self._clock.at(self._wakes_at_s, self._flush)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from ray_sched.errors import ConfigError
-from ray_sched.sim.scenario import NODE_MEMORY_BYTES, Scenario
+from ray_sched.sim.scenario import Scenario
 from ray_sched.sim.traces import TraceRow, read_trace
 
 
@@ -72,7 +72,7 @@ def _fill_in(rows: Iterable[TraceRow], scenario: Scenario) -> Iterator[Arrival]:
                 for _ in range(functions)
             ),
             for_sizes.randint(1, scenario.max_cpus) if scenario.max_cpus > 1 else 0,
-            int(for_sizes.random() * scenario.max_memory * NODE_MEMORY_BYTES),
+            int(for_sizes.random() * scenario.max_memory * scenario.node_memory_gb * 1e9),
         )
 
 

@@ -71,6 +71,7 @@ class World:
                 (ip, tid), groups, self._caches[ip], self._clock, self, scenario.reports == "load"
             )
             self._executors[ip, tid].labels = scenario.labels_of(node)
+            self._executors[ip, tid].memory_bytes = round(scenario.node_memory_gb * 1e9)
         self._outcome = SimulationResult(self._executors, scenario.warm_up_s, scenario.duration_s)
         self._outcome.labelled = {address for address, each in self._executors.items() if each.labels}
 
@@ -84,15 +85,20 @@ class World:
         else:
             self._pin_functions()
         self._start_periods()
-        self._schedule_next_call()
-        clock.run(scenario.duration_s)
-        busy_s = [group.busy_s - group.backlog_s() for group in self._groups]
-        clock.run(scenario.duration_s + scenario.drain_s, lambda: not self._calls)
+        busy_s = self._make_calls()
         self._outcome.finish(len(self._calls), busy_s)
         for policy in (group.policy for group in self._groups if group.policy.errors):
             self._outcome.policy_errors += policy.errors
             self._outcome.last_policy_error = policy.last_error
         return self._outcome
+
+    def _make_calls(self) -> list[float]:
+        """Run to the end. Return for how long each group has worked while calls arrived."""
+        self._schedule_next_call()
+        self._clock.run(self._scenario.duration_s)
+        busy_s = [group.busy_s - group.backlog_s() for group in self._groups]
+        self._clock.run(self._scenario.duration_s + self._scenario.drain_s, lambda: not self._calls)
+        return busy_s
 
     def _pin_functions(self) -> None:
         """Pin the functions in random order. A group's order of candidates follows from this: if it were
@@ -111,6 +117,9 @@ class World:
         scenario, call = self._scenario, self._calls.get(id)  # its group may have given it up
         service_s = call.service_s[self._positions[function]] if call else 0.0
         return service_s + scenario.overhead_ms / 1e3 + misses * self.fetch_time_s()
+
+    def overlap_s(self, id: str) -> float:
+        return 0.0
 
     def fetch_time_s(self) -> float:
         return self._scenario.miss_ms / 1e3

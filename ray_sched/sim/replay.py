@@ -1,0 +1,182 @@
+"""Replays a recorded timeline: its calls with their run times, inputs, priorities and sizes.
+
+A timeline does not say when a program has waited for results. `submissions` infers that from the times.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import math
+from bisect import bisect_right
+from collections import Counter, defaultdict, deque
+from collections.abc import Collection, Iterator
+from typing import Final, NamedTuple
+
+from ray_sched.config import Config
+from ray_sched.core.calls.call import header_of
+from ray_sched.core.calls.programs import program_of
+from ray_sched.errors import ConfigError
+from ray_sched.observe import timeline
+from ray_sched.observe.timeline import Attempt, Recording
+from ray_sched.sim.outcome import SimulationResult
+from ray_sched.sim.scenario import Scenario
+from ray_sched.sim.traffic import Arrival
+from ray_sched.sim.world import World
+from ray_sched.wire import calls_pb2 as pb
+
+REACTION_US: Final = 20_000
+"""A program that pauses for longer, and makes a call within this time after a result, has waited for it."""
+
+
+class Submission(NamedTuple):
+    """A call. Its program makes it `pause_s` after the call before, and after `results` calls have ended."""
+
+    call: Attempt
+    results: int
+    pause_s: float
+
+
+def replay(scenario: Scenario, config: Config) -> SimulationResult:
+    """Replay `scenario.trace` with the policy and the limits of a configuration. Raises ConfigError."""
+    scenario.check()
+    return Replay(scenario, scenario.config(config)).run()
+
+
+@functools.cache  # all policies get the same calls
+def recording_at(path: str) -> Recording:
+    """Return the timeline in a file. Raises ConfigError."""
+    if not (run := timeline.read(path)).attempts:
+        raise ConfigError(f"{path} has no attempts: write the timeline after the run")
+    return run
+
+
+def fitted(scenario: Scenario, chosen: Collection[str]) -> Scenario:
+    """Return a scenario with the recorded cluster in the fields that the user has not `chosen`."""
+    run = recording_at(scenario.trace)
+    per_node = Counter(map(timeline.node_of, run.executors))
+    recorded = {
+        "executors": len(run.executors),
+        "per_node": max(per_node.values()),
+        "node_memory_gb": run.node_memory / 1e9 or scenario.node_memory_gb,
+        "network_ms": 0.0,  # the recorded run times include it
+    }
+    own: dict[str, object] = {name: value for name, value in recorded.items() if name not in chosen}
+    if (scenario.mode, scenario.schedulers, scenario.reports) != ("local", 1, "load"):
+        raise ConfigError("a timeline is replayed with --mode local, --schedulers 1 and --reports load")
+    return dataclasses.replace(scenario, **own)  # type: ignore[arg-type]
+
+
+def heading(path: str) -> str:
+    """Return what a reader must know about the recorded run."""
+    run = recording_at(path)
+    calls = _calls_of(run)
+    took_us = max(each.end_us for each in run.attempts) - calls[0].submitted_us
+    text = f"{path}: {len(calls)} calls took {took_us / 1e6:.2f} s on {len(run.executors)} executors."
+    if run.dropped:
+        text += f"\n{run.dropped} older attempts are not in the file."
+    if beside := sum(map(_shares_executor, calls)):
+        text += f"\n{beside} calls were async, had threads or waited for others. Here they need no executor."
+    return text
+
+
+def _shares_executor(call: Attempt) -> bool:
+    return call.overlaps or call.has_waited
+
+
+def _calls_of(run: Recording) -> list[Attempt]:
+    """Return the calls in the order of their submission, each as one attempt with the time of all its own."""
+    calls: dict[str, Attempt] = {}
+    for each in sorted(run.attempts, key=lambda each: (each.submitted_us, each.start_us)):
+        first = calls.setdefault(each.id, each)
+        if first is not each:
+            run_us = first.run_us + each.run_us
+            start_us = each.end_us - run_us
+            calls[each.id] = first._replace(
+                start_us=start_us, queued_us=start_us - first.ready_us, run_us=run_us
+            )
+    return [*calls.values()]
+
+
+def submissions(calls: list[Attempt], began_us: int) -> Iterator[Submission]:
+    """Yield how one program has made its calls.
+
+    It has waited for results if none of its calls was pending, or if it has reacted to a result.
+    """
+    ends_us, previous_us = sorted(call.end_us for call in calls), began_us
+    for made, call in enumerate(calls):
+        at_us = call.submitted_us
+        results = min(made, bisect_right(ends_us, at_us))
+        result_us = ends_us[results - 1] if results else -math.inf
+        has_reacted = at_us - result_us <= REACTION_US < at_us - previous_us
+        if result_us > previous_us and (results == made or has_reacted):
+            yield Submission(call, results, (at_us - result_us) / 1e6)
+        else:
+            yield Submission(call, 0, (at_us - previous_us) / 1e6)
+        previous_us = at_us
+
+
+@dataclasses.dataclass
+class _Program:
+    to_make: deque[Submission]
+    results: int = 0
+    is_waiting: bool = False
+
+
+class Replay(World):
+    """A simulation whose clients are the recorded programs."""
+
+    def __init__(self, scenario: Scenario, config: Config) -> None:
+        calls = _calls_of(recording_at(scenario.trace))
+        super().__init__(dataclasses.replace(scenario, trace=""), config)
+        self._outcome = SimulationResult(self._executors, 0.0, math.inf)
+        self._recorded = {call.id: call for call in calls}
+        self._steps, by_program = defaultdict[str, list[str]](list), defaultdict[str, list[Attempt]](list)
+        for call in calls:
+            self._steps[call.dag_call].append(call.id)
+            by_program[program_of(call.id)].append(call)
+        self._programs = {
+            id: _Program(deque(submissions(own, calls[0].submitted_us))) for id, own in by_program.items()
+        }
+        serial_us = calls[-1].submitted_us - calls[0].submitted_us + sum(call.run_us for call in calls)
+        costs_s = (
+            len(calls) * (scenario.overhead_ms + 4 * scenario.network_ms + scenario.call_cost_us / 1e3) / 1e3
+        )
+        self._longest_s = serial_us / 1e6 + costs_s + scenario.node_start_s + scenario.drain_s
+
+    def _make_calls(self) -> list[float]:
+        outcome, count = self._outcome, len(self._recorded)
+        for program in self._programs.values():
+            self._clock.at(0.0, self._go_on, program)
+        self._clock.run(self._longest_s, lambda: outcome.all_completed + outcome.all_refused == count)
+        outcome.duration_s = max(self._clock.now, 1e-6)
+        return [group.busy_s for group in self._groups]
+
+    def run_time_s(self, id: str, function: str, misses: int) -> float:
+        return self._recorded[id].run_us / 1e6 - self.overlap_s(id) + self._scenario.overhead_ms / 1e3
+
+    def overlap_s(self, id: str) -> float:
+        return self._recorded[id].run_us / 1e6 if _shares_executor(self._recorded[id]) else 0.0
+
+    def _go_on(self, program: _Program) -> None:
+        program.is_waiting = bool(program.to_make) and program.results < program.to_make[0].results
+        if program.to_make and not program.is_waiting:
+            self._clock.after(program.to_make[0].pause_s, self._submit, program)
+
+    def _submit(self, program: _Program) -> None:
+        call, (group,) = program.to_make.popleft().call, self._groups
+        self._outcome.on_arrival(self._clock.now)
+        self._calls[call.id] = Arrival(self._clock.now, 0, (), ())
+        inputs = [id for each in call.inputs for id in self._steps.get(each, (each,))]
+        options = pb.CallOptions(priority=call.priority, num_cpus=call.num_cpus, memory=call.memory)
+        header = pb.CallHeader(name=call.function, reply_to="client", options=options)
+        made = header_of(header.SerializeToString()), call.id, b"", inputs
+        group.work(self._scenario.call_cost_us / 1e6, group.submit, *made)
+        self._go_on(program)
+
+    def _on_answer(self, id: str, answer: bytes) -> None:
+        super()._on_answer(id, answer)
+        program = self._programs[program_of(id)]
+        program.results += 1
+        if program.is_waiting:
+            self._go_on(program)
