@@ -448,12 +448,18 @@ def _label(call: Call) -> str:
 def _has_name(owner: CallOwner, call: Call, name: str) -> bool:
     header = call.header
     return (
-        name in (header.name, title(header.name), header.key, header.to.key)
+        name in (header.key, header.to.key)
+        or _is_function(name, header.name)
         or _has_id(call, name)
         or (header.is_step and name == _whole_id(call))
-        or (header.is_dag and any(name in (f, title(f)) for f in owner.plans.functions_of(header.target)))
+        or (header.is_dag and any(_is_function(name, f) for f in owner.plans.functions_of(header.target)))
         or (":" in name and name in _executors_of(call))
     )
+
+
+def _is_function(name: str, function: str) -> bool:
+    """Return whether a name stands for a function. Its hash and its module may be left out."""
+    return name in function and (name == function or f".{title(function)}".endswith(f".{name}"))
 
 
 def _current(owner: CallOwner, call: Call, now: float) -> str:

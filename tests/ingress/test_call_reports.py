@@ -123,5 +123,6 @@ def test_why_names_the_calls_that_hold_up_the_inputs_of_a_call() -> None:
 
 def test_why_finds_a_function_by_its_name_in_the_source() -> None:
     group = Group(1)
-    group.call("resize~0123456789ab", "a")
-    assert trace(group, "resize") == trace(group, "a") != []
+    group.call("shop.images.resize~0123456789ab", "a")
+    assert trace(group, "resize") == trace(group, "shop.images.resize") == trace(group, "a") != []
+    assert not trace(group, "size")

@@ -5,6 +5,7 @@ import { type Problem, request } from "./api";
 
 const PERIOD_MS = 1000;
 const PROGRAM_LENGTH = 16;
+const BETWEEN_RUNS_MS = 60_000;
 
 export interface Attempt {
   id: string;
@@ -52,7 +53,7 @@ function attemptOf(row: Row): Attempt {
     id,
     call: dag_call || id,
     program: id[PROGRAM_LENGTH] === "-" ? id.slice(0, PROGRAM_LENGTH - 1) : "",
-    name,
+    name: name.replace(/^__main__\./, ""),
     executor,
     submitted: (start_us - queued_us - held_us) / 1000,
     ready: (start_us - queued_us) / 1000,
@@ -123,6 +124,7 @@ export interface Span {
 
 export const nodeOf = (executor: string) => executor.slice(0, executor.lastIndexOf(":"));
 export const length = (attempt: Attempt) => attempt.end - attempt.start;
+export const sum = <T,>(items: T[], of: (item: T) => number) => items.reduce((total, each) => total + of(each), 0);
 
 export function groupBy<T>(items: Iterable<T>, keyOf: (item: T) => string) {
   const groups = new Map<string, T[]>();
@@ -138,6 +140,29 @@ export function groupBy<T>(items: Iterable<T>, keyOf: (item: T) => string) {
 export function spanOf(attempts: Attempt[]): Span {
   const from = attempts.reduce((least, each) => Math.min(least, each.start), Infinity);
   return { from, to: attempts.reduce((most, each) => Math.max(most, each.end), from + 0.01) };
+}
+
+/** Return the attempts since the last long time without any call. */
+export function latestRun(attempts: Attempt[]) {
+  let first = attempts.length;
+  let began = attempts.at(-1)?.end ?? 0;
+  while (first > 0 && attempts[first - 1]!.end > began - BETWEEN_RUNS_MS)
+    began = Math.min(began, attempts[--first]!.ready);
+  return first ? attempts.slice(first) : attempts;
+}
+
+/** Return for how long within a span no attempt ran, and for how long only one did. */
+export function quietTimes(attempts: Attempt[], { from, to }: Span): [none: number, one: number] {
+  const starts = new Float64Array(attempts.map((each) => Math.max(from, each.start))).sort();
+  const ends = new Float64Array(attempts.map((each) => Math.min(to, each.end))).sort();
+  const times: [number, number] = [to - (ends.at(-1) ?? from), 0];
+  for (let started = 0, ended = 0, now = from; ended < ends.length; ) {
+    const running = started - ended;
+    const next = started < starts.length && starts[started]! <= ends[ended]! ? starts[started++]! : ends[ended++]!;
+    if (running < 2) times[running as 0 | 1] += next - now;
+    now = next;
+  }
+  return times;
 }
 
 /** Return for how long an executor had any of these attempts within a span. They are sorted by their starts. */
@@ -162,31 +187,41 @@ export function longest(attempts: Attempt[], count: number) {
   return found;
 }
 
-const median = (values: number[]) => Float64Array.from(values).sort()[values.length >> 1]!;
-const timePerItem = (attempt: Attempt) => length(attempt) / attempt.items;
+const quantile = (sorted: Float64Array, part: number) => sorted[Math.floor(sorted.length * part)]!;
+const timesPerItem = (attempts: Attempt[]) => new Float64Array(attempts.map((each) => length(each) / each.items)).sort();
 
 /** Return the median run time of one call of each function. */
 export function usualTimes(attempts: Attempt[]) {
   const done = attempts.filter((each) => each.outcome === "done");
-  return new Map([...groupBy(done, (each) => each.name)].map(([name, own]) => [name, median(own.map(timePerItem))]));
+  return new Map([...groupBy(done, (each) => each.name)].map(([name, own]) => [name, quantile(timesPerItem(own), 0.5)]));
 }
 
 const LEAST_COMPARED = 3;
 const SHORTEST_COMPARED_MS = 5; // shorter times are mostly those of the network
 
-/** Return how many times as long as on the fastest node the same functions take on each node. */
+/**
+ * Return how many times as long as on the fastest node the calls of each node take.
+ *
+ * Functions count by their time. One counts as slower only if that holds for most of its calls, not by chance.
+ */
 export function slowdowns(attempts: Attempt[]) {
-  const ratios: [node: string, ratio: number][] = [];
+  const sums = new Map<string, { real: number; atBest: number }>();
   const done = attempts.filter((each) => each.outcome === "done");
   for (const own of groupBy(done, (each) => each.name).values()) {
-    const times = [...groupBy(own, (each) => nodeOf(each.executor))]
-      .filter(([, here]) => here.length >= LEAST_COMPARED)
-      .map(([node, here]) => [node, Math.max(median(here.map(timePerItem)), SHORTEST_COMPARED_MS)] as const);
-    const least = Math.min(...times.map(([, time]) => time));
-    if (times.length > 1 && times.some(([, time]) => time > SHORTEST_COMPARED_MS))
-      for (const [node, time] of times) ratios.push([node, time / least]);
+    const nodes = [...groupBy(own, (each) => nodeOf(each.executor))].map(([node, here]) => {
+      const times = timesPerItem(here);
+      const median = Math.max(quantile(times, 0.5), SHORTEST_COMPARED_MS);
+      return { node, here, times, median, isCompared: here.length >= LEAST_COMPARED };
+    });
+    const [fastest] = nodes.filter((each) => each.isCompared).sort((a, b) => a.median - b.median);
+    for (const { node, here, times, median, isCompared } of nodes) {
+      const isSlower = fastest && isCompared && quantile(times, 0.25) > quantile(fastest.times, 0.75);
+      const time = sum(here, length);
+      const { real, atBest } = sums.get(node) ?? { real: 0, atBest: 0 };
+      sums.set(node, { real: real + time, atBest: atBest + (isSlower ? (time * fastest.median) / median : time) });
+    }
   }
-  return new Map([...groupBy(ratios, ([node]) => node)].map(([node, own]) => [node, median(own.map(([, r]) => r))]));
+  return new Map([...sums].map(([node, { real, atBest }]) => [node, real / atBest]));
 }
 
 /**

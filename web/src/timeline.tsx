@@ -8,11 +8,14 @@ import {
   busyTime,
   chainTo,
   groupBy,
+  latestRun,
   length,
   longest,
   nodeOf,
+  quietTimes,
   slowdowns,
   spanOf,
+  sum,
   useRecorded,
   usualTimes,
 } from "./attempts";
@@ -26,11 +29,10 @@ const COLORS = 8;
 const LISTED = 4;
 const IN_LEGEND = 12;
 const SLOW = 1.5;
-const LATE = 0.05;
+const NOTABLE = 0.1; // of the visible time
 
 const percent = (part: number) => `${Math.round(100 * part)} %`;
 const counted = (count: number, what: string) => `${number(count)} ${what}${count === 1 ? "" : "s"}`;
-const sum = <T,>(items: T[], of: (item: T) => number) => items.reduce((total, each) => total + of(each), 0);
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 /** A function keeps its colour for as long as the tab is open. */
@@ -38,7 +40,7 @@ const colors = new Map<string, number>();
 const colorOf = (name: string) => colors.get(name) ?? colors.set(name, colors.size % COLORS).get(name)!;
 
 /** The user's choices. They outlive the page, so that it looks the same after a visit to a call. */
-let chosen: { name: string; program: string; zoom?: Span } = { name: "", program: "" };
+let chosen: { name: string; program: string; zoom?: Span; hasEarlier?: boolean } = { name: "", program: "" };
 
 export function TimelinePage() {
   const { recorded, problem } = useRecorded();
@@ -50,7 +52,9 @@ export function TimelinePage() {
     [recorded, choice.program],
   );
   const programs = useMemo(() => [...new Set(attempts.map((each) => each.program))].filter(Boolean), [recorded]);
-  const names = useMemo(() => [...new Set(ofProgram.map((each) => each.name))], [ofProgram]);
+  const latest = useMemo(() => latestRun(ofProgram), [ofProgram]);
+  const all = choice.hasEarlier ? ofProgram : latest;
+  const names = useMemo(() => timesOf(all).map((each) => each.name), [all]);
   names.forEach(colorOf);
   return (
     <>
@@ -64,6 +68,11 @@ export function TimelinePage() {
           onChange={(program) => choose({ program, zoom: undefined })}
         />
         <Select of="functions" value={choice.name} values={[...names].sort(byName)} onChange={(name) => choose({ name })} />
+        {latest !== ofProgram && (
+          <button type="button" onClick={() => choose({ hasEarlier: !choice.hasEarlier, zoom: undefined })}>
+            {choice.hasEarlier ? "Hide" : "Show"} earlier runs
+          </button>
+        )}
         {choice.zoom && (
           <button type="button" onClick={() => choose({ zoom: undefined })}>
             Show all, and follow
@@ -74,7 +83,7 @@ export function TimelinePage() {
       {!recorded && !problem && <Loading />}
       {recorded && !ofProgram.length && <p class="card muted">No attempts are recorded. Each call that runs appears here.</p>}
       {recorded && ofProgram.length > 0 && (
-        <Run recorded={recorded} all={ofProgram} {...choice} onZoom={(zoom) => choose({ zoom })} />
+        <Run recorded={recorded} all={all} {...choice} onZoom={(zoom) => choose({ zoom })} />
       )}
     </>
   );
@@ -148,28 +157,39 @@ function Run({ recorded, all, name, zoom, onZoom }: RunProps) {
     return { shown, nodes, lanes, chain, onChain: new Set(chain), usual: usualTimes(shown) };
   }, [all, name, span]);
   const functions = useMemo(() => timesOf(shown), [shown]);
+  const total = sum(functions, (each) => each.time) || 1;
+  const marks = {
+    "fetching inputs": shown.some((each) => each.fetch),
+    failed: shown.some((each) => each.outcome === "failed"),
+    cancelled: shown.some((each) => each.outcome === "cancelled"),
+    idle: true,
+    "on the chain": true,
+  };
 
   return (
     <>
       <section class="facts">
         <Busy lanes={lanes} span={span} attempts={shown} />
-        <Longest attempts={shown} usual={usual} />
+        <Longest attempts={shown} all={all} usual={usual} />
         <Chain chain={chain} />
       </section>
       <section class="card" aria-label="Attempts">
         <Lanes nodes={nodes} span={span} origin={whole.from} chain={onChain} colorOf={colorOf} onZoom={onZoom} />
         <ul class="legend" aria-label="Legend">
-          {functions.slice(0, IN_LEGEND).map(({ name }) => (
+          {functions.slice(0, IN_LEGEND).map(({ name, time }) => (
             <li key={name}>
-              <Swatch of={name} /> {name}
+              <Swatch of={name} /> {name} <span class="muted">{percent(time / total)}</span>
             </li>
           ))}
           {functions.length > IN_LEGEND && <li class="muted">and {functions.length - IN_LEGEND} more</li>}
-          {["fetching inputs", "failed", "cancelled", "idle", "on the chain"].map((what) => (
-            <li class="muted">
-              <i class={`swatch is-${what.split(" ")[0]}`} /> {what}
-            </li>
-          ))}
+          {Object.entries(marks).map(
+            ([what, isShown]) =>
+              isShown && (
+                <li class="muted">
+                  <i class={`swatch is-${what.split(" ")[0]}`} /> {what}
+                </li>
+              ),
+          )}
         </ul>
       </section>
       <p class="muted">
@@ -190,9 +210,11 @@ const timesOf = (attempts: Attempt[]) =>
 
 function Busy({ lanes, span, attempts }: { lanes: BusyLane[]; span: Span; attempts: Attempt[] }) {
   const busy = busyShare(lanes);
-  const late = lanes.filter((lane) => lane.present.from - span.from > LATE * (span.to - span.from)).length;
+  const late = lanes.filter((lane) => lane.present.from - span.from > NOTABLE * (span.to - span.from)).length;
   const failed = attempts.filter((each) => each.outcome === "failed").length;
   const fetching = sum(attempts, (each) => each.fetch) / sum(attempts, length);
+  const [none, one] = useMemo(() => quietTimes(attempts, span), [attempts]);
+  const notable = NOTABLE * (span.to - span.from);
   return (
     <section class="card" aria-label="Busy">
       <h2>Executors were {percent(busy)} busy</h2>
@@ -200,6 +222,8 @@ function Busy({ lanes, span, attempts }: { lanes: BusyLane[]; span: Span; attemp
       <p>
         {counted(attempts.length, "attempt")} on {counted(lanes.length, "executor")} in {duration(span.to - span.from)}
       </p>
+      {lanes.length > 1 && one > notable && <p class="amber">For {duration(one)}, only one call ran</p>}
+      {none > notable && <p class="amber">For {duration(none)}, no call ran</p>}
       {late > 0 && <p>{counted(late, "executor")} joined later</p>}
       {fetching >= 0.01 && <p>{percent(fetching)} of their time went into fetching inputs</p>}
       {failed > 0 && <p class="red">{number(failed)} failed</p>}
@@ -216,11 +240,15 @@ const Line = ({ of, note, time }: { of: Attempt; note: string; time: number }) =
   </li>
 );
 
-function Longest({ attempts, usual }: { attempts: Attempt[]; usual: Map<string, number> }) {
+function Longest({ attempts, all, usual }: { attempts: Attempt[]; all: Attempt[]; usual: Map<string, number> }) {
+  // A first call also loads the function, and its imports.
+  const isFirst = ({ name, executor, start }: Attempt) =>
+    !all.some((other) => other.start < start && other.executor === executor && other.name === name);
   const noteOn = (each: Attempt) => {
     if (each.items > 1) return counted(each.items, "item");
     if (each.outcome !== "done") return each.outcome;
-    return length(each) >= SLOW * usual.get(each.name)! ? `usually ${duration(usual.get(each.name)!)}` : "";
+    if (length(each) < SLOW * usual.get(each.name)!) return "";
+    return `usually ${duration(usual.get(each.name)!)}${isFirst(each) ? "; first on its executor" : ""}`;
   };
   return (
     <section class="card" aria-label="Longest calls">

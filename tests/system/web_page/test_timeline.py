@@ -13,6 +13,7 @@ from playwright.sync_api import Page, expect
 
 from ray_sched.client.client import Client
 from ray_sched.errors import InvalidArgumentError
+from ray_sched.observe.timeline import Attempt
 from ray_sched.reference import CloudburstReference
 from tests.system.web_page.navigation import open_tab
 
@@ -67,6 +68,26 @@ def test_a_call_that_has_left_the_recent_history_shows_its_attempts(page: Page, 
     expect(page.get_by_label("Busy", exact=True)).to_contain_text("1 failed")
     page.get_by_label("Longest calls").get_by_role("link").click()
     expect(page.get_by_role("listitem")).to_contain_text("failed forgotten ran on")
+
+
+def test_the_latest_run_is_shown_with_its_slow_node_and_serial_time(page: Page) -> None:
+    def attempt(node: int, start_s: float, run_s: float) -> Attempt:
+        times = round(start_s * 1e6), round(run_s * 1e6)
+        return Attempt(f"{node}-{start_s}", "f", f"10.0.0.{node}:0", *times, "done")
+
+    attempts = [attempt(1, 0, 1), *(attempt(1, 100 + n, 1) for n in range(4))]
+    attempts += [attempt(2, 100 + 3 * n, 3) for n in range(3)]
+    recorded = {"epoch": "", "next": 1, "has_more": False, "kept": 8, "dropped": 5, "running": []}
+    recorded |= {"executors": {"10.0.0.1:0": 0, "10.0.0.2:0": 0}, "programs": {}, "attempts": attempts}
+    page.route("**/api/timeline*", lambda route: route.fulfill(json=recorded))
+    open_tab(page, "Timeline")
+    busy = page.get_by_label("Busy", exact=True)
+    expect(busy).to_contain_text("72 % busy")
+    expect(busy).to_contain_text("For 5 s, only one call ran")
+    expect(page.get_by_role("heading", name="3 times as long")).to_contain_text("10.0.0.2")
+    expect(page.get_by_text("5 older attempts dropped")).to_be_visible()
+    page.get_by_role("button", name="Show earlier runs").click()
+    expect(busy).to_contain_text("no call ran")
 
 
 def test_the_timeline_needs_the_token(page: Page, address: str) -> None:
