@@ -18,7 +18,7 @@ import sys
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from operator import attrgetter, methodcaller
-from types import BuiltinFunctionType, CodeType, FunctionType, MappingProxyType, ModuleType
+from types import CodeType, FunctionType, MappingProxyType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
@@ -32,7 +32,7 @@ from ray_sched.serialization.pickler import REDUCERS, Pickler
 OnBuffer = Callable[[pickle.PickleBuffer], Any]
 References = Mapping[int, tuple[str, str]]
 """By id: the objects that are variables of the program's modules, each with its module and name."""
-_CACHED: Final = type(functools.cache(len))
+CACHED: Final = type(functools.cache(len))
 _GENERIC: Final[Any] = functools.singledispatch(len)
 _OF_MEMBERS: Final = frozenset(("_name_", "_value_", "_sort_order_", "_inverted_", "__objclass__"))
 """The attributes that Python gives to the members of an enum."""
@@ -126,6 +126,11 @@ def take_if_large(taken: list[memoryview], buffer: pickle.PickleBuffer) -> bool:
 def bytes_opcode(content: bytes) -> bytes:
     """Return the opcode that pushes bytes on the unpickler's stack."""
     return pickle.BINBYTES8 + len(content).to_bytes(8, "little") + content
+
+
+def global_opcode(module: str, name: str) -> bytes:
+    """Return the opcode that imports an object, and pushes it on the unpickler's stack."""
+    return pickle.GLOBAL + f"{module}\n{name}\n".encode()
 
 
 def function_opcodes(function: Callable[..., Any], fallback: Callable[..., Any]) -> bytes:
@@ -351,96 +356,6 @@ class ByName(_WithCode):
         return Variable(*self.references[id(value)])
 
 
-class _NotBuiltinError(Exception):
-    """Ends a pickle that has begun without `ByValuePickler.dump`."""
-
-
-class _LimitedFile:
-    """A file that refuses large pickles."""
-
-    def __init__(self, max_bytes: int) -> None:
-        self.parts: list[Any] = []
-        self._max_bytes = max_bytes
-
-    def write(self, part: Any) -> None:
-        self.parts.append(part)
-        if sum(map(len, self.parts)) > self._max_bytes:
-            raise ValueError("the value belongs into a file")
-
-
-class ItemPickler(ByName):
-    """A base class for picklers of many small values. It looks at each class and function only once.
-
-    Use it in one thread at a time.
-    """
-
-    def __init__(self, max_bytes: int, *, keeps_files: bool) -> None:
-        super().__init__(5, _refuse_if_large, _LimitedFile(max_bytes), keeps_files=keeps_files)
-        self._reduced: dict[int, tuple[Any, Any]] = {}
-        """By id: each class and function that is pickled as a name, with its reduce value."""
-        self.has_only_builtins = True
-        """Whether all values so far had only the types that pickle handles itself."""
-        self._ordinary: set[type] = set()
-        """The classes whose objects have no reducer but their own. Looking for another one is slow."""
-        own_modules.find()
-
-    def dumps_item(self, obj: Any, memo: dict[int, tuple[int, Any]]) -> bytes:
-        """Return an object's pickle, which continues from a `memo`.
-
-        Raises ValueError if it is too large or has code without a name, and what pickling it raises.
-        """
-        self.memo: Any = memo  # `clear_memo` would keep the size of the largest one
-        try:
-            if self.has_only_builtins:  # `dump` would double the time, and makes no difference for them
-                pickle.Pickler.dump(self, obj)
-            else:
-                self.dump(obj)
-            return b"".join(self.file.parts)
-        except _NotBuiltinError:
-            self.file.parts.clear()
-            return self.dumps_item(obj, memo)
-        finally:
-            self.file.parts.clear()
-
-    def reduce_code(self, obj: Any) -> Any:
-        """Return the reduce value for a function, a class or a module. Subclasses name further ones."""
-        reduced = super().reducer_override(obj)
-        if _is_by_value(reduced):
-            raise ValueError("the code would be pickled by value")
-        return reduced
-
-    def reducer_override(self, obj: Any) -> Any:
-        if (kind := type(obj)) in self._ordinary:
-            return obj.__reduce_ex__(5)
-        if (known := self._reduced.get(id(obj))) is not None:
-            return known[1]
-        if self.has_only_builtins:
-            self.has_only_builtins = False
-            raise _NotBuiltinError
-        is_builtin_function = kind is BuiltinFunctionType and type(obj.__self__) is ModuleType
-        if is_builtin_function or isinstance(obj, (type, FunctionType, ModuleType, _CACHED)):
-            reduced = self.reduce_code(obj)
-            if not _is_by_value(reduced):
-                self._reduced[id(obj)] = obj, reduced
-            return reduced
-        reduced = super().reducer_override(obj)
-        depends_on_object = kind is object or callable(obj) or isinstance(obj, arrays.classes())
-        if reduced is NotImplemented and not depends_on_object and kind not in self.dispatch_table:
-            self._ordinary.add(kind)
-        return reduced
-
-
-def _is_by_value(reduced: Any) -> bool:
-    """Return whether the reduce value of a function or class has its code, which is in the state."""
-    return type(reduced) is tuple and len(reduced) > 2
-
-
-def _refuse_if_large(buffer: pickle.PickleBuffer) -> bool:
-    if buffer.raw().nbytes >= arrays.LARGE_BYTES:
-        raise ValueError("the array belongs into a file")
-    return True
-
-
 def note_code(obj: Any) -> None:
     """Add a function or class of the program to `met_code`."""
     if (met := met_code.get()) is not None:
@@ -591,7 +506,7 @@ def _reduce_missing(missing: object) -> Any:
 REDUCERS.update(
     {
         CodeType: _reduce_code,
-        _CACHED: _reduce_cached,
+        CACHED: _reduce_cached,
         functools.cached_property: _reduce_cached_property,
         type(dataclasses.MISSING): _reduce_missing,
     }

@@ -34,7 +34,7 @@ from ray_sched.core.catalog.registry import EXPIRES_S
 from ray_sched.errors import KeyMissingError, RaySchedError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
-from ray_sched.pickling import note_code
+from ray_sched.pickling import global_opcode, note_code
 from ray_sched.runtime import nesting
 from ray_sched.runtime.remote_errors import shared_value_gone
 
@@ -61,7 +61,7 @@ class Shared(Generic[T]):
 
         The scheduler does not look for keys in this form, so the value has no effect on placement.
         """
-        function = f"c{__name__}\n{_value_of.__name__}\n".encode()
+        function = global_opcode(__name__, _value_of.__name__)
         key = pickle.SHORT_BINUNICODE + bytes([len(self.key)]) + self.key.encode()
         return function + key + pickle.TUPLE1 + pickle.REDUCE
 

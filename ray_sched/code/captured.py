@@ -16,7 +16,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 from types import (
     BuiltinFunctionType,
     CellType,
@@ -41,7 +41,7 @@ from ray_sched.serialization.pickler import Pickler
 log = logging.getLogger(__name__)
 
 MISSING: Final = object()
-CACHED: Final[Any] = type(cache(len))
+CACHED: Final[Any] = pickling.CACHED
 SMALL_ITEMS: Final = 4000
 SMALL_BYTES: Final = 1 << 16
 LARGE_ITEMS: Final = 100_000

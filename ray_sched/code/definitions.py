@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import enum
 import inspect
-import operator
 import pickle
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -53,9 +52,6 @@ DIGEST_AT: Final = len(unpickling.DEFINITIONS) + len(pickling.bytes_opcode(b""))
 """Where a pickle of definitions has its hash. The pickle of their `stamps` follows."""
 DIGEST_BYTES: Final = len(digest(b""))
 _LOAD: Final = pickling.function_opcodes(unpickling.load, pickle.loads)
-_TABLE: Final[list[Any]] = []
-"""Stands for the tuple of an argument's definitions, which is the first entry of the unpickler's memo."""
-MEMO: Final = {id(_TABLE): (0, _TABLE)}
 _OF_HANDLES: Final = placeholders.__name__.encode(), b"ray_sched.client."
 """The pickles of futures and shared values name these modules."""
 _COMPREHENSIONS: Final = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
@@ -65,6 +61,11 @@ ReachedCode = frozenset[Any]
 
 _generation = 0
 _large_checks: Final = Counter[str]()
+
+
+def definition_at(position: int) -> Any:
+    """Stands for the function that returns a definition of an argument. It is the first entry of the memo."""
+    raise NotImplementedError
 
 
 def expire_hashes() -> None:
@@ -137,7 +138,7 @@ class Definitions:
         pickler = pickling.ByName(5, pickling.collecting(self.buffers))
         prepare(pickler, self.captured, sent)
         with placeholders.using(pickling.met_code, None):
-            body = pickler.dumps(named)
+            body = pickler.dumps(named.__getitem__)
         stamps = pickle.dumps(self._stamps(), 5)
         version = digest(stamps + body + checksum_of([*map(pickle.PickleBuffer, self.buffers)]))
         return unpickling.DEFINITIONS + pickling.bytes_opcode(version.encode() + stamps) + pickle.POP + body
@@ -171,12 +172,14 @@ class Definitions:
         if not self.pickled:
             return self.prefix
         buffers = pickle.MARK + pickle.NEXT_BUFFER * len(self.buffers) + pickle.TUPLE if self.buffers else b""
-        return self.prefix + loading(pickling.bytes_opcode(self.pickled) + buffers)
+        return (
+            self.prefix + loading(pickling.bytes_opcode(self.pickled) + buffers) + pickle.MEMOIZE + pickle.POP
+        )
 
 
 def loading(arguments: bytes) -> bytes:
-    """Return the opcodes that put the result of `unpickling.load` into the memo. `arguments` are opcodes."""
-    return _LOAD + pickle.MARK + arguments + pickle.TUPLE + pickle.REDUCE + pickle.MEMOIZE + pickle.POP
+    """Return the opcodes that push the result of `unpickling.load`. `arguments` are opcodes."""
+    return _LOAD + pickle.MARK + arguments + pickle.TUPLE + pickle.REDUCE
 
 
 def _has_identity(value: Any) -> bool:
@@ -264,7 +267,7 @@ class ArgumentNames:
         if (position := self._positions.setdefault(id(definition), len(self.named))) == len(self.named):
             self.named.append(definition)
         pickling.note_code(definition)
-        return PickledCall(operator.getitem, _TABLE, position)
+        return PickledCall(definition_at, position)
 
     def note(self, obj: Any) -> None:
         """Collect an object if it is code of the program, whose variables have to be sent."""
@@ -275,7 +278,7 @@ class ArgumentNames:
 
 
 class _HasDefinitionError(Exception):
-    """Ends a pickle that has begun without the `MEMO`."""
+    """Ends a pickle that has begun without `definition_at` in its memo."""
 
 
 class _ArgumentPickler(pickling.ByName):
@@ -314,7 +317,7 @@ def _dumps_argument(obj: Any, protocol: int, buffers: list[memoryview] | None) -
         body = pickler.dumps(obj)
     except _HasDefinitionError:
         pickler = _ArgumentPickler(protocol, buffers)
-        pickler.has_table, pickler.memo = True, MEMO
+        pickler.has_table, pickler.memo = True, {id(definition_at): (0, definition_at)}
         body = pickler.dumps(obj)
     names = pickler.names
     if not names.named and not pickler.needs_modules:

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from itertools import repeat
 from types import ModuleType
 from typing import Any, Final
 
@@ -38,6 +39,10 @@ if not _needed.issubset(_namespace):
 
 _deciders: Final[list[Callable[[ModuleType], bool]]] = [_namespace[_DECIDE]]
 """cloudpickle's own function, and then `_is_by_value` for each dump in progress. The last one applies."""
+# `map` is lazy, so the read and the write are one atomic step. A lock could be held during a fork.
+_apply_last_decider: Final = map(
+    _namespace.__setitem__, repeat(_DECIDE), map(_deciders.__getitem__, repeat(-1))
+).__next__
 _is_dumping: Final = ContextVar("is_dumping", default=False)
 _is_executor = False
 
@@ -84,11 +89,6 @@ def switch_class(cls: type, is_wanted: Callable[[type], bool]) -> None:
         class_id = ids[cls]
         del classes[class_id]
         classes.update((each, copy) for copy, each in ids.items() if each == class_id and is_wanted(copy))
-
-
-def _apply_last_decider() -> None:
-    # `map` is lazy, so the read and the write are one atomic step. A lock could be held during a fork.
-    _namespace.update(zip([_DECIDE], map(_deciders.__getitem__, [-1]), strict=True))
 
 
 def _is_by_value(module: ModuleType) -> bool:

@@ -42,9 +42,11 @@ def dumps_items(items: Sequence[Sequence[Any]]) -> list[bytes] | None:
 
 def loads_arguments(raw: bytes) -> list[Any] | None:
     """Return the objects in serialized `Arguments`; None unless all are short pickles."""
+    if (first_size := _SIZES_IN_ARGUMENTS.get(raw[:4])) is None:
+        return None if raw else []
     objects, at, end = [], 0, len(raw)
     try:
-        if _SIZES_IN_ARGUMENTS.get(raw[:4]) == end - 4:  # most maps have one iterable
+        if first_size == end - 4:  # most maps have one iterable
             return [pickle.loads(raw[4:])]
         while at < end:
             start = at + 4

@@ -3,9 +3,8 @@
 The bytes load as those of `arguments.py` do. An item that needs more, such as a future or a file, is left to
 that module.
 
-Each pickle continues from a memo whose entries are the *common values*: the script's definitions, and the
-large objects that many items contain. A prefix loads those that the pickle uses, so each item has its own
-copy.
+The common values of their pickles (see `serialization/item_pickler.py`) are the script's definitions, and the
+large objects that many items contain. Each item loads its own copy of such an object.
 """
 
 from __future__ import annotations
@@ -24,7 +23,8 @@ from ray_sched.code.captured import CONSTANTS, is_code
 from ray_sched.code.contents import Contents
 from ray_sched.core.values.references import may_refer
 from ray_sched.runtime.placeholders import using
-from ray_sched.serialization import arrays
+from ray_sched.serialization import arrays, unpickling
+from ray_sched.serialization.item_pickler import ItemPickler
 from ray_sched.serialization.values import dumps_small
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import delimited
@@ -43,9 +43,7 @@ ITEMS_BEFORE_UPLOAD: Final = 8
 CANDIDATES: Final = 4
 _VALUES: Final = cb.Arguments.VALUES_FIELD_NUMBER
 _BODY: Final = cb.Value.BODY_FIELD_NUMBER
-_UNUSED: Final = pickle.NONE + pickle.MEMOIZE + pickle.POP
-_START: Final = pickle.PROTO + b"\x05"
-_NO_COMMON_VALUES: Final = _START + _UNUSED
+_LOAD: Final = pickling.global_opcode(unpickling.__name__, unpickling.load.__name__)
 
 Memo = Mapping[int, tuple[int, Any]]
 Share = Callable[[Any], Shared[Any] | None]
@@ -64,19 +62,18 @@ class _Repeated(NamedTuple):
     contents: Contents
     inner: Set[int]
     """The ids of the mutable objects in it."""
-    opcodes: bytes
-    """Puts a copy into the memo."""
 
 
-class _Pickler(pickling.ItemPickler):
+class _Pickler(ItemPickler):
     def __init__(self) -> None:
         super().__init__(MAX_COMMON_BYTES, keeps_files=True)
         self.names = definitions.ArgumentNames()
+        self.set_common(definitions.definition_at, pickle.NONE)
 
-    def reducer_override(self, obj: Any) -> Any:
+    def reduce_object(self, obj: Any) -> Any:
         if type(obj) is Shared:
             raise ValueError("the call may need the definitions of a shared value")
-        return super().reducer_override(obj)
+        return super().reduce_object(obj)
 
     def reduce_code(self, obj: Any) -> Any:
         if self.names.is_definition(obj) and not definitions.has_defaults_by_value(obj):
@@ -99,21 +96,22 @@ class ItemPacker:
         self._share = share
         self._is_passive = is_passive
         self._compared_arrays: dict[int, Any] | None = {} if is_passive else None
-        self._pickler = _Pickler()
-        self._code_count = 0
-        """How many functions and classes the pickler had met when `_version` was chosen."""
-        self._version: definitions.Definitions | None = None
-        self._definitions = _UNUSED
-        """Puts `_version` into the memo."""
-        self._carried_bytes = 0
-        """How much of `_version` the items have carried; -1 after its upload."""
-        self._repeated: list[_Repeated] = []
-        self._memo: dict[int, tuple[int, Any]] = {**definitions.MEMO}
+        self._reset()
         self._uploads: list[Shared[Any] | None] = []
         """They are removed from the store after the map."""
         self._latest_large: Memo = {}
         self._large_items = 0
         self._misses = self._pause = 0
+
+    def _reset(self) -> None:
+        """Forget the common values."""
+        self._pickler = _Pickler()
+        self._code_count = 0
+        """How many functions and classes the pickler had met when `_version` was chosen."""
+        self._version: definitions.Definitions | None = None
+        self._carried_bytes = 0
+        """How much of `_version` the items have carried; -1 after its upload."""
+        self._repeated: list[_Repeated] = []
 
     def pack(self, item: Sequence[Any]) -> Any:
         """Return what `pack_alone` does."""
@@ -134,38 +132,36 @@ class ItemPacker:
 
     def _arguments(self, item: Sequence[Any]) -> bytes | None:
         if self._repeated and not self._is_passive and not all(e.contents.is_same() for e in self._repeated):
-            self._repeated, self._memo = [], {**definitions.MEMO}
-        arguments, memos = b"", []
+            self._reset()
+        arguments, memos, pickler = b"", [], self._pickler
         for argument in item:
             if (value := dumps_small(argument)) is None:
-                body = self._pickler.dumps_item(argument, self._memo)
-                if not self._pickler.has_only_builtins:
+                body = pickler.dumps_item(argument)
+                if not pickler.has_only_builtins:
                     self._update_version()
                 if len(body) >= COMMON_BYTES and self._has_found_repeated():
                     return self._arguments(item)
-                if len(item) > 1 or self._repeated or (self._version and self._version.objects):
+                version = self._version
+                has_variables = (
+                    version and version.objects and not version.objects.isdisjoint(pickler.memo.copy())
+                )
+                if len(item) > 1 or self._repeated or has_variables:
                     memos.append(self._objects_in(body))
-                value = delimited(_BODY, self._prefix_for(body) + body)
+                body = pickler.completed(body)
+                value = delimited(_BODY, version.prefix + body if version else body)
             arguments += delimited(_VALUES, value)
         if len(arguments) > MAX_ITEM_BYTES or may_refer(arguments) or (memos and self._share_objects(memos)):
             return None
         return arguments
 
-    def _prefix_for(self, body: bytes) -> bytes:
-        if self._version is None and not self._repeated:
-            return _NO_COMMON_VALUES
-        prefix = self._version.prefix + _START if self._version else _START
-        prefix += self._definitions if _may_use(0, body) else _UNUSED
-        for index, each in enumerate(self._repeated, 1):
-            prefix += each.opcodes if _may_use(index, body) else _UNUSED
-        return prefix
-
     def _objects_in(self, body: bytes) -> Memo:
         """Return the objects in the latest pickle."""
         memo: dict[int, tuple[int, Any]] = self._pickler.memo.copy()
-        for key, (index, _) in self._memo.items():
-            if not (index and _may_use(index, body)):
-                del memo[key]
+        for key in self._pickler.common:
+            del memo[key]
+        for each in self._repeated:
+            if self._pickler.may_use(each.original, body):
+                memo[id(each.original)] = 0, each.original
         return memo
 
     def _share_objects(self, memos: Sequence[Memo]) -> bool:
@@ -189,18 +185,22 @@ class ItemPacker:
         if count != self._code_count or not self._is_passive:
             version = definitions.definitions_for(names.named, names.others) if count <= MAX_CODE else None
             if version is None or version.buffers or not version.is_reusable:
-                self._pickler, self._code_count, self._version = _Pickler(), 0, None
+                self._reset()
                 raise ValueError("the items cannot share their definitions")
             if version is not self._version:
                 self._version, self._carried_bytes = version, 0
-                self._definitions = definitions.loading(pickling.bytes_opcode(version.pickled))
+                if version.pickled:
+                    self._set_definitions(definitions.loading(pickling.bytes_opcode(version.pickled)))
             self._code_count = count
         if self._version is not None and self._carried_bytes >= 0:
             self._carried_bytes += len(self._version.pickled)
             if self._carried_bytes >= UPLOAD_AFTER_BYTES:
                 self._carried_bytes = -1
                 if shared := self._upload(self._version.pickled):
-                    self._definitions = definitions.loading(shared)
+                    self._set_definitions(_loading(shared))
+
+    def _set_definitions(self, opcodes: bytes) -> None:
+        self._pickler.set_common(definitions.definition_at, opcodes)
 
     def _upload(self, value: Any) -> bytes:
         """Upload a value, and return the opcodes that push it; b"" if it has to stay in the items."""
@@ -218,38 +218,38 @@ class ItemPacker:
         if not is_due or len(self._uploads) >= MAX_UPLOADS:
             return False
         memo = self._pickler.memo.copy()
-        common = sorted(memo[key] for key in (memo.keys() & before.keys()) - self._memo.keys())
+        common = sorted(memo[key] for key in (memo.keys() & before.keys()) - self._pickler.common.keys())
         objects = [obj for _, obj in common if _may_be_large(obj)]
         # A pickler notes most objects before their parts, and a tuple after them.
         candidates = {id(each): each for each in (*objects[:CANDIDATES], *objects[-CANDIDATES:])}
-        sizes = [(len(self._pickler.dumps_item(each, self._memo)), key) for key, each in candidates.items()]
+        sizes = [(len(self._pickler.dumps_item(each)), key) for key, each in candidates.items()]
         size, key = max(sizes, default=(0, 0))
         if size >= COMMON_BYTES // 2:
             self._add_repeated(candidates[key])
         return True  # the pickler's memo has changed in any case
 
     def _add_repeated(self, original: Any) -> None:
-        inner = self._objects_in(self._pickler.dumps_item(original, self._memo))
+        inner = self._objects_in(self._pickler.dumps_item(original))
         if self._share_objects([inner]) or any(id(each.original) in inner for each in self._repeated):
             return
         if _is_flat(original):  # a shallow copy takes a twentieth of the time of unpickling
-            copy = f"cbuiltins\n{type(original).__name__}.copy\n".encode()
+            copy = pickling.global_opcode("builtins", f"{type(original).__name__}.copy")
             shared = self._upload(original)
-            opcodes = copy + shared + pickle.TUPLE1 + pickle.REDUCE + pickle.MEMOIZE + pickle.POP
+            opcodes = copy + shared + pickle.TUPLE1 + pickle.REDUCE
         else:
             with using(arrays.in_arguments, True):
                 shared = self._upload(pickling.dumps(original, 5, by_name=True))
-            opcodes = definitions.loading(shared)
+            opcodes = _loading(shared)
         if shared:
             parts = {key for key, (_, obj) in inner.items() if obj is not original and has_state(obj)}
-            self._repeated.append(_Repeated(original, Contents([original]), parts, opcodes))
-            self._memo[id(original)] = len(self._memo), original
+            self._repeated.append(_Repeated(original, Contents([original]), parts))
+            self._pickler.set_common(original, opcodes)
             self._large_items = 0
 
 
-def _may_use(index: int, body: bytes) -> bool:
-    """Return False if a pickle certainly does not use an entry of its memo."""
-    return body.find(pickle.BINGET + bytes([index])) >= 0
+def _loading(shared: bytes) -> bytes:
+    """Return the opcodes that push the object in an uploaded pickle."""
+    return _LOAD + shared + pickle.TUPLE1 + pickle.REDUCE
 
 
 def _may_be_large(obj: Any) -> bool:

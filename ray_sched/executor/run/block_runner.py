@@ -22,11 +22,11 @@ from ray_sched.executor.run.call_stack import RunningFunction
 from ray_sched.executor.run.function_runner import STARTED, FunctionRunner
 from ray_sched.executor.run.invocation import UNFINISHED, Failed, call, is_plain, unwrapped
 from ray_sched.executor.run.previews import in_short
-from ray_sched.pickling import ItemPickler
 from ray_sched.runtime import nesting
 from ray_sched.serialization import unpickling
+from ray_sched.serialization.item_pickler import ItemPickler
 from ray_sched.serialization.small_values import loads_arguments
-from ray_sched.serialization.values import dumps_small
+from ray_sched.serialization.values import as_error, dumps_small
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.codec import delimited
 
@@ -36,6 +36,7 @@ RESULT_BYTES: Final = 1 << 14
 """An item with a larger result ends as any other call."""
 LOGGED_S: Final = 0.0001
 """Among items that succeed in less time, only the first of a series is listed in the recent runs."""
+_BODY: Final = cb.Value.BODY_FIELD_NUMBER
 
 
 class _ResultPickler(ItemPickler):
@@ -148,9 +149,11 @@ class BlockRunner:
         """Return a result as a serialized `Value`; None unless it is small, and only names its classes."""
         if pickler.has_missed or result is STARTED or type(result) in (Failed, str, bytes):
             return None
+        if type(result) is tuple and as_error(result):  # a prefix would hide it
+            return None
         self._parts.lock.release()
         try:
-            return delimited(cb.Value.BODY_FIELD_NUMBER, pickler.dumps_item(unwrapped(result), {}))
+            return delimited(_BODY, pickler.completed(pickler.dumps_item(unwrapped(result))))
         except BaseException:  # `_end` takes the result, or reports the error
             pickler.has_missed = True
             return None
