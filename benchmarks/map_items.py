@@ -72,7 +72,6 @@ def rows() -> dict[str, Row]:
     array = np.random.default_rng(0).random(12_500_000)
     words = {f"word{number}": number for number in range(4300)}
     return {
-        "numbers": Row(same, [range(10 * ITEMS)]),
         "a script's dataclass": Row(same, [[Point(n, "tea") for n in numbers]]),
         "a pydantic model": Row(same, [[Order(number=n, article="tea") for n in numbers]]),
         "named tuples": Row(same, [[Pair(n, "tea") for n in numbers]]),
