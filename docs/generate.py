@@ -172,7 +172,7 @@ def main(check: bool) -> None:
     parts = [
         (DOCS / "settings.md", "settings", settings()),
         (DOCS / "cli.md", "commands", commands()),
-        (DOCS / "metrics.md", "metrics", metrics()),
+        (DOCS / "operate.md", "metrics", metrics()),
         (DOCS / "python.md", "errors", errors()),
         (DOCS / "options.md", "call-options", options()),
         (DOCS / "http.md", "options-by-name", options_by_name()),

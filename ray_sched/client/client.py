@@ -473,7 +473,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         )
 
     def delete_dag(self, name: str, *, timeout_s: float = 60.0) -> None:
-        """[Delete a DAG](dags.md#delete-a-dag). Its pins are released after its pending calls finish.
+        """[Delete a DAG](pipelines.md#delete-a-dag). Its pins are released after its pending calls finish.
 
         Raises:
             NoSuchDagError: No DAG with that name exists.
@@ -489,7 +489,7 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
     def joblib(self) -> contextlib.AbstractContextManager[Any]:
         """Return a context manager in which joblib and scikit-learn's `n_jobs` use the executors.
 
-        See [joblib and scikit-learn](joblib.md).
+        See [joblib and scikit-learn](dask.md#joblib-and-scikit-learn).
 
         Example:
             ```python

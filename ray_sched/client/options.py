@@ -176,7 +176,7 @@ class Options:
         Name('the name of an executor kind, such as "gpu"'),
         "kind",
         Where.DASK,
-        'The [kind](kinds.md) (executor pool) that runs the call, such as `"gpu"`.',
+        'The [kind](executors.md#kinds) (executor pool) that runs the call, such as `"gpu"`.',
     )
     delay_s: float | None = _option(
         None,

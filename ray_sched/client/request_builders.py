@@ -31,7 +31,7 @@ class DagFunction:
         batching: Run it once for a batch of calls. Each argument is then a list with one item per call.
         multiexec: Run it once for each upstream result, until it returns a valid result.
         invalid_results: With `multiexec`, the return values that count as invalid.
-        executor: The [kind](kinds.md) (executor pool) that runs it. `gpu=True` means "gpu".
+        executor: The [kind](executors.md#kinds) (executor pool) that runs it. `gpu=True` means "gpu".
         num_cpus: The [CPUs](sizes.md) that it holds while it runs.
         memory: The memory that is reserved for it: bytes, or a size such as `"8GB"`.
 

@@ -184,11 +184,13 @@ class ExecutorConfig:
     gpu_count: int = setting(
         0,
         "How many of the executors on the head node are GPU executors. Each has [its own "
-        "GPU](kinds.md#gpus).",
+        "GPU](executors.md#gpus).",
         minimum=0,
     )
     kinds: Mapping[str, KindConfig] = setting(
-        {}, "The [kinds](kinds.md) (executor pools), by name. In an environment variable, write them as JSON."
+        {},
+        "The [kinds](executors.md#kinds) (executor pools), by name. In an environment variable, write them "
+        "as JSON.",
     )
     max_async_calls: int = setting(
         100, "The maximum number of concurrent calls of async functions per executor.", minimum=1

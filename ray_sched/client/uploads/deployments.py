@@ -126,7 +126,7 @@ class Deployments(Jobs):
                 attempt](jobs.md#per-attempt-hooks) of the app's functions.
             executors: The minimum and maximum number of executors. A maximum of None means as many as the
                 kind allows.
-            kind: The [kind](kinds.md) (executor pool) that defines the resources of each executor.
+            kind: The [kind](executors.md#kinds) (executor pool) that defines the resources of each executor.
             threads: The number of calls that each executor runs at once, in [threads](executors.md#threads).
                 A function's own `threads` overrides it. Default: 1.
             max_calls: Recycle an executor after this many calls.

@@ -169,7 +169,7 @@ class FunctionMaker(Session):
             function: A Python function, or the name of a registered function.
             name: Register the function under this name, so that other programs can call it. An existing
                 function with that name is replaced. Without a name, it is private to this program.
-            executor: The [kind](kinds.md) (executor pool) that runs it, such as "gpu".
+            executor: The [kind](executors.md#kinds) (executor pool) that runs it, such as "gpu".
             consistency: "single" or "multi" for [causal values](cloudburst.md#function-semantics).
             batch_size: The maximum size of a [batch](models.md) of calls. The function takes and returns
                 lists.
