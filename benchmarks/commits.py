@@ -32,8 +32,6 @@ from benchmarks.starts import SETTLE_S, cpu_s, memory_mb
 
 ROOT: Final = Path(__file__).parents[1]
 MOST_TIMES: Final = 1.1
-SINCE_TRICKS: Final = {"start and first call, s": 1.8, "its processor time, s": 1.8, "memory, MB": 1.6}
-"""The limits against versions up to 0.6.0, which kept Ray from importing packages and starting processes."""
 
 Pairs = list[dict[Path, float]]
 """For each round, the figure of each version."""
@@ -97,8 +95,7 @@ def report(what: str, pairs: Pairs, earlier: Path) -> bool:
     """Print a row, and return whether it is within the limit."""
     before, now = (statistics.median(pair[version] for pair in pairs) for version in (earlier, ROOT))
     ratios = [pair[ROOT] / pair[earlier] for pair in pairs]
-    had_tricks = (earlier / "ray_sched/cluster/signal_polling.py").exists()
-    check = Check.of_rounds("times", ratios, SINCE_TRICKS.get(what, MOST_TIMES) if had_tricks else MOST_TIMES)
+    check = Check.of_rounds("times", ratios, MOST_TIMES)
     print(f"{what:<32}{before:>8.4g}, now {now:>8.4g}   {check}", flush=True)
     return check.passed
 
