@@ -59,7 +59,7 @@ LOCAL_TESTS := tests/local_mode tests/core/scheduling/test_dispatch.py tests/cor
 IN_BOTH_MODES := $(addprefix tests/system/test_,$(addsuffix .py,api work generators batches shared_values cloudburst_api))
 
 METRICS_VENV := .venv-metrics
-METRICS_TESTS := tests/metrics/test_endpoint.py tests/nodes/test_tour.py
+METRICS_TESTS := tests/cluster/test_metrics_publisher.py tests/nodes/test_tour.py
 
 # Containers that need no Docker.
 PLAYED := tests/deploy/played
@@ -87,7 +87,7 @@ WHEEL := build/wheel-to-test
 
 # What depends on the version of Python or of a library: pickles, captured code, the executor, the web server,
 # Django, Dask and joblib. The tests in `programs` share one real group.
-VERSION_TESTS := tests/serialization tests/code tests/wire_format tests/executor/run tests/executor/code tests/web \
+VERSION_TESTS := tests/serialization tests/code $(addprefix tests/wire/test_,$(addsuffix .py,channels local_channels ports vectors)) tests/executor/run tests/executor/code tests/web \
 	tests/client/test_versions.py tests/core/jobs tests/kvs/test_client.py tests/cli/test_arguments.py \
 	$(addprefix tests/programs/test_,$(addsuffix .py,kinds_of_code modules dask joblib frameworks pytest_plugin))
 
@@ -95,9 +95,9 @@ VERSION_TESTS := tests/serialization tests/code tests/wire_format tests/executor
 BUDGET_TESTS := tests/actors/test_call_budget.py
 
 # They need no Ray cluster, and wait for sockets and timers more than half of the time. So four run at once.
-COMPONENT_TESTS := $(addprefix tests/,actors blobs client executor fuzz ingress kvs local_mode relay testing web wire)
+COMPONENT_TESTS := $(addprefix tests/,actors blobs client executor fuzz ingress kvs local_mode relay scheduler testing web wire)
 
-UNIT_TESTS := $(addprefix tests/,core wire_format config serialization code web journal runtime test_architecture.py)
+UNIT_TESTS := $(addprefix tests/,core config serialization code web journal runtime test_architecture.py)
 
 # Code that uses the public types.
 FOR_USERS := examples tests/client/check_types.py

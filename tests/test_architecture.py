@@ -112,6 +112,16 @@ def test_each_folder_says_what_it_holds() -> None:
         assert ast.get_docstring(ast.parse(init.read_text())), init
 
 
+def test_the_folders_of_the_tests_mirror_the_package() -> None:
+    tests = Path(__file__).parent
+    table = (tests.parent / "CONTRIBUTING.md").read_text().partition("| folder | content |")[2]
+    listed = re.findall(r"`(\w+)`", table.partition("\n\n")[0])
+    folders = {file.parent.relative_to(tests) for file in tests.glob("*/**/test_*.py")}
+    for folder in folders:
+        is_mirror = (ROOT / folder).is_dir() or (ROOT / folder).with_suffix(".py").is_file()
+        assert is_mirror or folder.parts[0] in listed or "scripts" in folder.parts, folder
+
+
 @pytest.mark.parametrize("former", MOVED)
 def test_a_former_name_gives_the_module_that_has_moved(former: str) -> None:
     assert importlib.import_module(former) is importlib.import_module(MOVED[former])

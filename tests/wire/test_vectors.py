@@ -16,7 +16,7 @@ from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import internal_pb2 as internal
 from ray_sched.wire import shared_pb2 as shared
 
-VECTORS = json.loads((Path(__file__).parents[1] / "wire" / "vectors.json").read_text())["messages"]
+VECTORS = json.loads((Path(__file__).parent / "vectors.json").read_text())["messages"]
 MODULES = {"anna.proto": anna, "cloudburst.proto": cb, "internal.proto": internal, "shared.proto": shared}
 
 
