@@ -27,7 +27,7 @@ jobs:
       matrix:
         include:
           - { python: "3.11", target: check demo test }
-          - { python: "3.11", target: test-slow, as_root: true }
+          - { python: "3.11", target: 'test test-metrics MARKS="slow and not nightly"', as_root: true }
           - { python: "3.11", target: test-deploy test-cluster QUICK=1, as_root: true }
           - { python: "3.10", target: test-lowest }
           - { python: "3.12", target: test-latest LATEST_PYTHON=3.12 }
