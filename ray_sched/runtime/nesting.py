@@ -286,10 +286,12 @@ def held_locks() -> dict[str, tuple[str, bool]]:
 
     Each lock comes with the id of its call, and with whether that call belongs to this thread.
     """
-    function, locks = current(), {}
-    for request in function.requests if function is not None else ():
+    if (function := current()) is None:
+        return {}
+    locks = {}
+    for request in function.requests:
         locks.update({lock: (id, False) for lock, id in request.header.fields.outer_locks.items()})
-    for request in function.requests if function is not None else ():
+    for request in function.requests:
         if lock := request.header.options.lock:
             locks[lock] = request.id, True
     return locks

@@ -92,10 +92,9 @@ class Snapshot:
         self._contents = None if captured or self.captured.is_constant else _CheckedContents(self.captured)
 
     def is_current(self) -> bool:
-        if self._is_checked:
-            return self._program == self._version()
-        is_same = self.captured.is_same() and (self._contents is None or self._contents.is_same())
-        return is_same and self._program == self._version()
+        if self._contents is not None and not self._contents.is_same():
+            return False
+        return (self._is_checked or self.captured.is_same()) and self._program == self._version()
 
     @functools.cached_property
     def fingerprint(self) -> str:
