@@ -64,7 +64,7 @@ def during(client: ray_sched.Client, act: Callable[[], object]) -> tuple[float, 
 
 def open_timeline(page: Page) -> None:
     page.get_by_role("link", name="Timeline").click()
-    page.wait_for_selector("canvas")
+    page.wait_for_selector(".plot canvas")
     page.evaluate("new Promise(requestAnimationFrame)")
 
 

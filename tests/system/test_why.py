@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
+import threading
 from typing import Any
 
 import pytest
 
 import ray_sched
-from ray_sched.cli import trace_report
+from ray_sched.cli import group_status, trace_report
 from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from tests.system.conftest import CONFIG
@@ -61,3 +62,18 @@ def test_dags(client: Client, group: Group) -> None:
     with pytest.raises(ray_sched.FunctionNotFoundError):
         client.register_dag("why_refused", ["why_nothing"])
     trace(group, "why_refused", "why_refused", "why_nothing")
+
+
+def test_status_shows_the_id_that_cancels_a_running_step(client: Client, group: Group) -> None:
+    client.register(lambda library: 1, "status_first")
+    for name in ("status_left", "status_right"):
+        client.register(lambda library, x: threading.Event().wait(WAIT_S), name)
+    links = [("status_first", "status_left"), ("status_first", "status_right")]
+    client.register(lambda library, x, y: x, "status_last")
+    links += [("status_left", "status_last"), ("status_right", "status_last")]
+    client.register_dag("status_fork", ["status_first", "status_left", "status_right", "status_last"], links)
+    call = client.call_dag("status_fork", {})
+    shown = re.compile(rf"status_(left|right) for [\d.]+ s \(call {re.escape(call.id)}\)")
+    eventually(lambda: shown.search(group_status.as_tables(group_status.of_group(group))))
+    client.cancel(call.id)
+    client.delete_dag("status_fork")

@@ -67,6 +67,7 @@ class CallStats:
     def timeline(self) -> Timeline:
         """The latest attempts."""
         self.update()
+        self._timeline.flush()
         return self._timeline
 
     def update_if_long(self) -> None:
@@ -77,7 +78,6 @@ class CallStats:
     def update(self) -> None:
         """Count the logged transitions, and empty the log."""
         dag_calls = defaultdict[str, list[float]](list)
-        ended: list[Logged] = []
         for (target, event), logged in self._log.items():
             if event in (SEND, HAND_OVER, EXPAND):
                 self._tallies.on_begun(target, logged, is_handed_over=event == HAND_OVER)
@@ -87,17 +87,17 @@ class CallStats:
                     self._arrivals.on_function(target.name, count_in(logged))
             elif event == RETRY:
                 self._tallies.on_retried(target, logged)
-                ended += logged
+                self._timeline.add(target, logged)
             elif event == END:
-                ended += logged
+                self._timeline.add(target, logged)
                 self._note_run_times(target.name, logged[-MAX_TIMED:])
                 for (before, kind), count in _ends_in(logged).items():
                     self._tallies.on_ended(target, before, kind, count)
                     if before is Sent and kind in _HAS_RETURNED:
                         self.on_returned(target, count)
         self._log.clear()
-        if ended:
-            self._timeline.add(ended)
+        if self._timeline.is_due:
+            self._timeline.flush()
         for name, times in dag_calls.items():
             functions = self._plans[name].names if name in self._plans else ()
             self._arrivals.on_dag(name, functions, *sorted(times))
@@ -126,7 +126,7 @@ class CallStats:
 
     def on_note(self, call: Call, note: RunNote) -> None:
         """Take an executor's note about an attempt whose outcome follows at once."""
-        self._timeline.notes[call] = note
+        self._timeline.notes[call, call.latest] = note
 
     def on_failed(self, function: str) -> None:
         """Count a failed run. The log does not say which function of a chain has failed."""

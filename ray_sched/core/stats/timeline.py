@@ -17,11 +17,12 @@ from itertools import groupby, islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from ray_sched.core.calls.call import Call
+from ray_sched.core.calls.call import Call, Target
 from ray_sched.core.calls.states import MARKS, RETURN, SEND, Ended, Sent, Transition
 from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.executors.executor import MAX_NAME, Address
+from ray_sched.core.slices import SLICE
 from ray_sched.core.stats.tallies import Logged
 from ray_sched.wire.calls_pb2 import Outcome, RunNote
 
@@ -54,8 +55,11 @@ class TimelinePage(NamedTuple):
 
 class Timeline:
     def __init__(self, plans: Plans) -> None:
-        self.notes: Final[dict[Call, RunNote]] = {}
-        """What executors have said about the attempts that the next `add` gets."""
+        self.notes: Final[dict[tuple[Call, Transition | None], RunNote]] = {}
+        """What executors have said about the attempts of the next chunk, by their calls' last transitions."""
+        self.is_due = False
+        """True if the next chunk should be made now."""
+        self._ended: list[Logged] = []
         self._plans = plans
         self._chunks = deque[tuple[int, str]]()
         """Each chunk, after the number of its attempts."""
@@ -65,8 +69,15 @@ class Timeline:
         self._latest: dict[Address, tuple[float, float]] = {}
         """For each executor: when the last attempt that has occupied it was sent, and when it ended."""
 
-    def add(self, ended: list[Logged]) -> None:
-        """Record the attempts that these transitions have ended. Other transitions are ignored."""
+    def add(self, target: Target, ended: list[Logged]) -> None:
+        """Take transitions that may have ended attempts."""
+        self._ended += ended
+        if target.is_step or len(self._ended) >= SLICE:  # a step's DAG may be deleted soon
+            self.is_due = True
+
+    def flush(self) -> None:
+        """Make a chunk of what `add` has got. That must be all attempts that have ended by now."""
+        ended, self._ended, self.is_due = self._ended, [], False
         together = [(entry, [*logged]) for entry, logged in groupby(ended, itemgetter(0))]
         together.sort(key=lambda each: each[0].at)
         chunk, count = [], 0
@@ -104,11 +115,12 @@ class Timeline:
         return TimelinePage(chunks, following, following < end, self._kept, self._dropped)
 
     def _series(self, sent: Transition, ended_at: float, outcome: str, logged: Sequence[Logged]) -> Series:
+        last = sent
         while sent.event in MARKS and sent.before is not None:
             sent = sent.before
         assert isinstance(sent.state, Sent)
         executor, notes, first = sent.state.executor, self.notes, logged[0][1]
-        header, note = first.header, notes.get(first)
+        header, note = first.header, notes.get((first, last))
         overlaps = note is not None and note.overlaps
 
         started_at = sent.at
@@ -124,7 +136,7 @@ class Timeline:
                 items,
                 int(call.came_at * 1e6),
                 self._inputs_of_step(call) if header.is_step else call.inputs,
-                (notes[call].fetch_us, notes[call].has_waited) if call in notes else None,
+                (own.fetch_us, own.has_waited) if notes and (own := notes.get((call, last))) else None,
             )
             for _, call, items in logged
         ]

@@ -53,11 +53,13 @@ def test_each_attempt_of_a_call_is_there_and_a_call_that_never_ran_is_not() -> N
     [run] = group.call("f", "a", retries=1)
     group.call("f", "never")
     group.cancel("never")
+    run.owner.next.notes.add(run=run.number, has_waited=True)
     group.end(run, error="a secret")
     [run] = group.later(10)
     assert [each.outcome for each in run_of(group).attempts] == ["failed", "running"]
     group.end(run, pb.Outcome.CANCELLED)
     assert [(e.id, e.outcome) for e in run_of(group).attempts] == [("a", "failed"), ("a", "cancelled")]
+    assert [each.has_waited for each in run_of(group).attempts] == [True, False]
     assert "secret" not in repr(run_of(group))
 
 
@@ -109,6 +111,7 @@ def test_the_oldest_attempts_are_dropped_and_counted(
 ) -> None:
     monkeypatch.setattr(record, limit, value)
     monkeypatch.setattr(record, "PAGE_BYTES", 1)
+    monkeypatch.setattr(record, "SLICE", 1)
     group = Group(1)
     for number in range(20):
         [run] = group.call("f", f"{number:02}")
