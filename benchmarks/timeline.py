@@ -7,7 +7,8 @@
 other. Limit: 2 s until the picture is drawn. The longest call is compared with that of an equal time before.
 
 `replay` runs three programs of sleeping calls on 4 executors, replays their timelines with 8, and then runs
-them on 8. WORKFLOW is a file as in `workflows.py`. Limit: an error of 15 %.
+them on 8. WORKFLOW is a file as in `workflows.py`. Limit: an error of 15 %. The executors are warmed up
+first: their imports would compete for the cores, which a replay does not model.
 """
 
 from __future__ import annotations
@@ -118,21 +119,24 @@ def measure_replays(file: Path, folder: str) -> None:
         "mixed sizes": mixed_sizes,
         file.stem.partition("-")[0]: partial(workflow, file),
     }
-    for name, program in programs.items():
-        real_s = []
-        for executors in EXECUTORS, 2 * EXECUTORS:
-            with ray_sched.start(executors=executors) as client:
-                while client.count_executors()[0] < executors:
-                    time.sleep(0.1)
+    real_s = {name: list[float]() for name in programs}
+    for executors in EXECUTORS, 2 * EXECUTORS:
+        with ray_sched.start(executors=executors) as client:
+            while client.count_executors()[0] < executors:
+                time.sleep(0.1)
+            list(client.map(workflows.sleeper("warm"), [1.0] * 2 * executors))  # each one imports Dask
+            for name, program in programs.items():
+                time.sleep(1)
                 began = time.perf_counter()
                 program(client)
-                real_s.append(time.perf_counter() - began)
-                client.timeline(f"{folder}/{name}{executors}.json")
+                real_s[name].append(took_s := time.perf_counter() - began)
+                client.timeline(f"{folder}/{name}{executors}.json", last_s=took_s + 0.5)
+    for name, (recorded_s, doubled_s) in real_s.items():
         doubled = Scenario(trace=f"{folder}/{name}{EXECUTORS}.json", executors=executors, per_node=executors)
         predicted_s = replay.replay(replay.fitted(doubled, {"executors", "per_node"}), Config()).makespan_s
-        error = Check("error in %", 100 * abs(predicted_s / real_s[1] - 1), 15, at_least=False)
+        error = Check("error in %", 100 * abs(predicted_s / doubled_s - 1), 15, at_least=False)
         print(
-            f"{name:<12} recorded {real_s[0]:.2f} s, predicted {predicted_s:.2f} s, real {real_s[1]:.2f} s; "
+            f"{name:<12} recorded {recorded_s:.2f} s, predicted {predicted_s:.2f} s, real {doubled_s:.2f} s; "
             f"{error}; load {os.getloadavg()[0]:.1f}",
             flush=True,
         )

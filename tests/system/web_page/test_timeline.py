@@ -9,12 +9,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 from playwright.sync_api import Page, expect
 
+from ray_sched.cli.main import main
 from ray_sched.client.client import Client
 from ray_sched.errors import InvalidArgumentError
+from ray_sched.observe import timeline
 from ray_sched.observe.timeline import Attempt
 from ray_sched.reference import CloudburstReference
+from tests.system.conftest import CONFIG
 from tests.system.web_page.navigation import open_tab
 
 pytestmark = pytest.mark.slow
@@ -119,3 +123,11 @@ def test_a_file_has_what_only_executors_know(client: Client, tmp_path: Path) -> 
         assert args[future.id].keys() & futures.keys() == {name}
     with pytest.raises(InvalidArgumentError, match="last_s must be a number > 0"):
         client.timeline(file, last_s=0)
+
+
+def test_the_command_writes_a_file_over_a_connection(client: Client, tmp_path: Path) -> None:
+    (future := client.submit(abs, 1)).result()
+    file = tmp_path / "run.json"
+    result = CliRunner().invoke(main, ["timeline", str(file), "--host", CONFIG.host, "--last-s", "60"])
+    assert result.output.startswith(f"{file} has "), result.output
+    assert future.id in {each.id for each in timeline.read(str(file)).attempts}
