@@ -16,7 +16,6 @@ from ray_sched.core.calls.notices import Unsendable
 from ray_sched.core.calls.queue import CallQueue, FunctionQueue
 from ray_sched.core.catalog.dag_plans import Plan
 from ray_sched.core.cloudburst.cloudburst_executors import CloudburstExecutors
-from ray_sched.core.executors.availability import LONG_US
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling import release_switch
@@ -261,13 +260,13 @@ class Dispatcher:
         A producer of large results (`pacing.py`) counts for the executor's whole capacity. Otherwise many
         would be sent before the first result shows a backlog.
 
-        A call counts as long on an executor where its function has just failed. Failures are fast, so the
-        measured time would give that executor capacity for many further calls.
+        So does a call on an executor where its function has just failed. Failures are fast, so the measured
+        time would give that executor capacity for many further calls.
         """
-        if self.health.is_in_doubt(call.header.name, executor):
-            return LONG_US
         run_us = self._executors.work_us(resolved.functions)
-        return max(run_us, self._executors.capacity_us(executor)) if is_producer else run_us
+        if is_producer or self.health.is_in_doubt(call.header.name, executor):
+            return max(run_us, self._executors.capacity_us(executor))
+        return run_us
 
     def _send(
         self,
