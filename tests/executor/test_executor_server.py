@@ -41,8 +41,8 @@ def square(library, number):  # type: ignore[no-untyped-def]
 def test_an_executor_reports_its_start(bench: Bench) -> None:
     bench.start(3, kind="gpu")
     (status,) = bench.statuses()
-    assert status.session and status.state_number
-    for name in ("session", "state_number", "oldest_report", "last_run_age_us"):
+    assert status.session and status.state_number and status.memory_bytes
+    for name in ("session", "state_number", "oldest_report", "last_run_age_us", "memory_bytes"):
         status.ClearField(name)
     assert status.origin.startswith(f"tcp://{bench.ip}:")
     status.ClearField("origin")
