@@ -476,7 +476,9 @@ def _why_in_state(owner: CallOwner, call: Call, now: float) -> str:
             waited = (
                 f"it has waited for {_awaited(call)}{_for_size(owner, call)} for {now - call.came_at:.3f} s"
             )
-            return f"{waited}; {owner.dispatcher.waiting.count} calls are queued in total"
+            reservations = owner.dispatcher.sizes.reservations.values()
+            reserved = "".join(f", and has reserved {each.ip}" for each in reservations if each.call is call)
+            return f"{waited}{reserved}; {owner.dispatcher.waiting.count} calls are queued in total"
         case Sent():
             return f"{_executors_of(call)[0]} has had it for {now - (call.sent_at() or now):.3f} s"
         case Delayed(until):
@@ -507,8 +509,7 @@ def _for_size(owner: CallOwner, call: Call) -> str:
     sizes = owner.dispatcher.sizes
     if call.header.size is None:
         return f" that no larger call holds or has reserved{_rule('size')}" if sizes.is_active else ""
-    reserved = "".join(f", and has reserved {e.ip}" for e in sizes.reservations.values() if e.call is call)
-    return f" on a node with {described(call.header.size)} to spare{reserved}{_rule('size')}"
+    return f" on a node with {described(call.header.size)} to spare{_rule('size')}"
 
 
 def _rule(name: str) -> str:

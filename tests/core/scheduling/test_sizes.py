@@ -44,7 +44,7 @@ def test_memory_is_shared_by_all_kinds_of_a_node():
     group.join(2, kind="gpu")
     [first] = group.call(memory=10 * GB)
     assert group.call("f", "2", memory=10 * GB, kind="gpu") == []
-    assert f"on a node with 10.0 GB to spare, and has reserved {ip(0)}" in why(group, "2")
+    assert f"10.0 GB to spare (rule: size) for 0.000 s, and has reserved {ip(0)};" in why(group, "2")
     assert ids(group.call("g", "states none")) == ["states none"]
     assert ids(group.finish(first)) == ["2"]
 
