@@ -226,7 +226,7 @@ def timeline(
     record = owner.stats.timeline
     page = record.page(first)
     running = record.running(() if page.has_more else _started_calls(owner, executors), now)
-    offset_s = owner.sessions.unix_offset_s
+    offset_s = record.steady_offset_s(owner.sessions.unix_offset_s)
     joined = {
         "{}:{}".format(*address): int((session.began_at + offset_s) * 1e6)
         for address, session in owner.sessions.by_address.items()

@@ -21,6 +21,7 @@ from ray_sched.core.calls.call import Call, Target
 from ray_sched.core.calls.states import MARKS, RETURN, SEND, Ended, Sent, Transition
 from ray_sched.core.catalog.plans import Plans
 from ray_sched.core.catalog.registry import GENERATED_MARK
+from ray_sched.core.clock import STEP_S
 from ray_sched.core.executors.executor import MAX_NAME, Address
 from ray_sched.core.slices import SLICE
 from ray_sched.core.stats.tallies import Logged
@@ -60,6 +61,7 @@ class Timeline:
         self.is_due = False
         """True if the next chunk should be made now."""
         self._ended: list[Logged] = []
+        self._unix_offset_s = 0.0
         self._plans = plans
         self._chunks = deque[tuple[int, str]]()
         """Each chunk, after the number of its attempts."""
@@ -91,6 +93,12 @@ class Timeline:
         self.notes.clear()
         if chunk:
             self._keep(count, _encode(chunk))
+
+    def steady_offset_s(self, unix_offset_s: float) -> float:
+        """Return the same offset to Unix time until the clock makes a step, so that pages fit together."""
+        if abs(unix_offset_s - self._unix_offset_s) > STEP_S:
+            self._unix_offset_s = unix_offset_s
+        return self._unix_offset_s
 
     def running(self, calls: Iterable[Call], now: float) -> str:
         """Return a chunk with the present attempts of calls that are `Sent`."""

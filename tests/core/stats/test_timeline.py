@@ -131,3 +131,11 @@ def test_a_restarted_ingress_records_only_what_ends_from_then_on() -> None:
     group.later(1)
     group.finish(run)
     assert times(run_of(group).attempts) == [("b", 0, 1)]
+
+
+def test_readers_begin_again_after_a_step_of_the_clock_but_not_after_its_jitter() -> None:
+    group, epochs = Group(1), []
+    for change_s in 0, 1e-6, 60:
+        group.owner.sessions.unix_offset_s += change_s
+        epochs.append(group.handler.timeline(0, group.now).epoch)
+    assert epochs[0] == epochs[1] != epochs[2]
