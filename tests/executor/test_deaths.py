@@ -18,6 +18,7 @@ import pytest
 
 from ray_sched.errors import ExecutionError, ExecutorDiedError
 from ray_sched.executor.process import memory_guard
+from ray_sched.executor.process.previous_process import STATE_MEMORY
 from ray_sched.runtime.remote_errors import error_of
 from ray_sched.serialization.values import to_value
 from ray_sched.wire import calls_pb2 as pb
@@ -119,7 +120,7 @@ def test_the_next_process_says_what_happened_to_each_call(bench: Bench) -> None:
     journal.with_suffix(memory_guard.SUFFIX).write_text("1 2\nmemory ran out")
     with program(bench, owns_process=True):
         assert ingress.result(done) == "done"
-        assert failure(ingress.result(greedy)) == ("ERROR: memory ran out", cb.EXECUTION_ERROR)
+        assert failure(ingress.result(greedy)) == (f"ERROR: memory ran out{STATE_MEMORY}", cb.EXECUTION_ERROR)
         assert cb.Value.FromString(ingress.outcome(greedy).value).error.cause == cb.RemoteError.OUT_OF_MEMORY
         assert [ingress.outcome(run).kind for run in (greedy, behind)] == [
             pb.Outcome.FAILED,
