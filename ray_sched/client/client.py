@@ -524,6 +524,8 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             raise InvalidArgumentError(f"path must be the name of a file, got {path!r}")
         if last_s is not None and not (isinstance(last_s, Real) and last_s > 0):
             raise InvalidArgumentError(f"last_s must be a number > 0, got {last_s!r}")
+        if self.group is not None:  # `start` returns before the actor for reports runs
+            self.group.wait_for("ready")
         read_page = partial(read_report, self.router.request, self.timeout_or_default(timeout_s), "timeline")
         timeline.write(timeline.download(read_page, last_s), path)
 

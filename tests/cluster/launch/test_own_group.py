@@ -280,3 +280,11 @@ def test_the_group_starts_below_uv_run_and_ends_with_a_program_that_is_killed(tm
 def test_connect_names_both_ways_to_a_group():
     with pytest.raises(ray_sched.NotRunningError, match=r"`ray-sched up` .* or use ray_sched\.start\(\)"):
         ray_sched.connect("127.0.8.99", timeout_s=0.1)
+
+
+def test_a_timeline_can_be_written_at_once_and_without_the_page(tmp_path, monkeypatch):
+    monkeypatch.setenv("RAY_SCHED_STATE_DIR", str(tmp_path))
+    with ray_sched.start({"web.port": 0}, executors=1) as client:
+        (future := client.submit(abs, 1)).result()
+        client.timeline(tmp_path / "run.json")
+    assert future.id in (tmp_path / "run.json").read_text()
