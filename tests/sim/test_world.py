@@ -52,6 +52,20 @@ def test_all_costs_add_to_the_latency() -> None:
     assert outcome.hit_rate == 0
 
 
+@pytest.mark.parametrize(
+    ("size", "must_wait"), [({}, False), ({"max_cpus": 2}, True), ({"max_memory": 1.0}, True)]
+)
+def test_drawn_sizes_overload_a_node_that_suffices_without_them(
+    size: dict[str, Any], must_wait: bool
+) -> None:
+    outcome = run(
+        "locality", executors=2, per_node=2, call="one-shot", arrivals="constant", rate_per_s=19,
+        service="constant", service_ms=100, duration_s=20, **size,
+    )  # fmt: skip
+    assert outcome.refused == 0
+    assert (outcome.mean_s > 0.2) == must_wait
+
+
 # --- policies and settings ---
 
 
