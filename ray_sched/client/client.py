@@ -75,6 +75,9 @@ class OwnGroup(Protocol):
     def url(self) -> str:
         """The URL of the group's web page, including the token."""
 
+    def wait_for(self, name: str) -> None:
+        """Internal: wait for an event of the group's start."""
+
     def stop(self) -> None: ...
 
 
