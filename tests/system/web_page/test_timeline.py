@@ -71,7 +71,7 @@ def test_a_call_that_has_left_the_recent_history_shows_its_attempts(page: Page, 
     show_only(page, future.id, "forgotten")
     expect(page.get_by_label("Busy", exact=True)).to_contain_text("1 failed")
     page.get_by_label("Longest calls").get_by_role("link").click()
-    expect(page.get_by_role("listitem")).to_contain_text("failed forgotten ran on")
+    expect(page.get_by_role("listitem").filter(has_text="failed forgotten ran on")).to_be_visible()
 
 
 def test_the_latest_run_is_shown_with_its_slow_node_and_serial_time(page: Page) -> None:
