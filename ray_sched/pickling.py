@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from operator import attrgetter, methodcaller
 from types import CodeType, FunctionType, MappingProxyType, ModuleType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NewType
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 import cloudpickle
@@ -282,7 +282,7 @@ class _WithCode(Pickler):
         if isinstance(obj, type):
             sent_classes.add(obj)
             attributes = self._imported(_attributes_of(obj, attributes))
-            if members := _member_attributes(obj):
+            if members := member_attributes(obj):
                 state = {ENUM_MEMBERS: members}
             return make, _constructor_arguments(obj, arguments), (attributes, state), *rest
         state = {
@@ -425,7 +425,7 @@ def _attributes_of(cls: type, sent: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in (own | sent).items() if name not in members}
 
 
-def _member_attributes(cls: type) -> dict[str, dict[str, Any]]:
+def member_attributes(cls: type) -> dict[str, dict[str, Any]]:
     """Return what the members of an enum have besides their names and values."""
     return {
         name: {key: value for key, value in vars(member).items() if key not in _OF_MEMBERS}
@@ -498,6 +498,15 @@ def _reduce_cached_property(member: functools.cached_property[Any]) -> Any:
     return functools.cached_property, (member.func,), {"attrname": member.attrname}
 
 
+def _reduce_new_type(new: Any) -> Any:
+    """Pickle a script's `NewType` by value. It has no code or state that could change."""
+    return (
+        (NewType, (new.__name__, new.__supertype__), vars(new))
+        if new.__module__ == "__main__"
+        else new.__qualname__
+    )
+
+
 def _reduce_missing(missing: object) -> Any:
     """Pickle `dataclasses.MISSING` by name. It means "no default", and a copy would count as a default."""
     return Variable("dataclasses", "MISSING").__reduce__()
@@ -507,6 +516,7 @@ REDUCERS.update(
     {
         CodeType: _reduce_code,
         CACHED: _reduce_cached,
+        NewType: _reduce_new_type,
         functools.cached_property: _reduce_cached_property,
         type(dataclasses.MISSING): _reduce_missing,
     }

@@ -265,6 +265,7 @@ class Captured:
     def _visit_class(self, cls: type) -> None:
         self.may_keep_state = True
         self.classes.append(cls)
+        _complete_model(cls)
         owner, members = self._owner(pickling.home_of(cls), cls), vars(cls)
         if issubclass(type(pickling.find_in(sys.modules.get(cls.__module__), cls.__qualname__)), type):
             self._define((cls.__module__, cls.__qualname__), cls)  # even if a reload has replaced it
@@ -275,6 +276,9 @@ class Captured:
         for name, member in members_of(cls).items():
             kind = type(member)
             place = Place(cls.__module__, cls.__qualname__, name)
+            if owner and _is_patch(place, member):
+                self._found(str(place), member, _WHOLE)
+                self.variables[owner._replace(name=name)] = member
             if kind is not FunctionType and hasattr(kind, "__get__") and not issubclass(kind, HasFunction):
                 inner = [attribute_of(member, accessor) for accessor in ACCESSORS]
                 self._left += [kind, *filter(is_code, inner)]
@@ -288,6 +292,20 @@ class Captured:
             # Decorators such as `dataclass` generate special methods, and do so again on executors.
             if owner and not is_special(name) and not is_defined_at(place, member):
                 self.variables[owner._replace(name=name)] = member
+        for name, attributes in pickling.member_attributes(cls).items():
+            self._visit_member(cls, name, attributes, owner)
+
+    def _visit_member(self, cls: Any, name: str, attributes: dict[str, Any], of_class: Place | None) -> None:
+        """Follow the attributes of an enum's member. A pickle of the member has only its value."""
+        member = cls[name]
+        self._watch(vars(member), attributes)
+        if not attributes or member.name != name:
+            return
+        owner = self._owner(of_class and (of_class.module, f"{of_class.owner}.{name}"), member)
+        for key, value in attributes.items():
+            self._found(str(Place(cls.__module__, f"{cls.__qualname__}.{name}", key)), value, _WHOLE)
+            if owner:
+                self.variables[owner._replace(name=key)] = value
 
     def _owner(self, home: tuple[str, str] | None, value: Any) -> Place | None:
         if home is None:
@@ -398,6 +416,28 @@ class _Nowhere:
 
     def write(self, content: Any) -> None:
         self.size += len(content)
+
+
+def _is_patch(place: Place, member: Any) -> bool:
+    """Return whether a special method or a property is a mock, or has the program's code from elsewhere."""
+    if type(member).__module__ == "unittest.mock":
+        return True
+    if type(member) is not property and not is_special(place.name):
+        return False
+    functions = [member.fget, member.fset, member.fdel] if type(member) is property else [member]
+    return any(
+        type(each) is FunctionType
+        and is_own(each.__globals__.get("__name__") or "builtins")
+        and not is_defined_at(place, each)
+        for each in functions
+    )
+
+
+def _complete_model(cls: Any) -> None:
+    """Resolve the forward references of a pydantic model, as its first use does. Before, no pickle loads."""
+    if vars(cls).get("__pydantic_complete__") is False:
+        with suppress(Exception):
+            cls.model_rebuild(raise_errors=False)
 
 
 def _home_of(function: FunctionType) -> tuple[str, str] | None:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from operator import attrgetter
 from types import CodeType, FunctionType
 from typing import Any
+from weakref import WeakValueDictionary
 
 from ray_sched.code import sources
 from ray_sched.code.captured import MISSING, Place, caches_of, parts_of
@@ -21,6 +22,15 @@ from ray_sched.code.variables import CHECKSUM, DEFINED, MEMBERS, NOT_SENT, PARTS
 from ray_sched.pickling import is_generic
 from ray_sched.runtime import program_warnings
 from ray_sched.serialization import unpickling
+
+
+class SavedVariables(dict[str, bytes]):
+    """What was sent for the variables when a function began to wait."""
+
+    def __init__(self, sent: Mapping[str, bytes]) -> None:
+        super().__init__(sent)
+        self.objects: dict[Place, Any] = {}
+        """What those variables had that other calls have set since. The function may have changed them."""
 
 
 class ModuleVariables:
@@ -35,6 +45,21 @@ class ModuleVariables:
         self._checked: set[tuple[Place, bytes, int]] = set()
         self._warnings: list[str] = []
         """The warnings that wait for a call, through which they reach the program."""
+        self._saved = WeakValueDictionary[int, SavedVariables]()
+
+    def save(self) -> SavedVariables:
+        """Return the present state, for `resume`."""
+        saved = SavedVariables(self.sent)
+        self._saved[id(saved)] = saved
+        return saved
+
+    def resume(self, saved: SavedVariables) -> None:
+        """Give the variables the objects that they had at `save`."""
+        for place, value in reversed([*saved.objects.items()]):
+            self._replace(place, value)
+            self.sent[str(place)] = saved[str(place)]
+        self.set(saved)
+        saved.objects.clear()
 
     def has(self, variables: Mapping[str, bytes]) -> bool:
         """Return whether `set` would leave the values that were sent before as they are."""
@@ -167,7 +192,11 @@ class ModuleVariables:
             self._replace(place, self._imported[place])
 
     def _replace(self, place: Place, value: Any) -> None:
-        if value is not (present := _get(place)):
+        present = _get(place)
+        for saved in self._saved.values():
+            if str(place) in saved and place.name not in UNIT:
+                saved.objects.setdefault(place, present)
+        if value is not present:
             _put(place, value)
             if self._imported.setdefault(place, present) is value:
                 del self._imported[place]
@@ -181,12 +210,17 @@ def _is_equal(present: Any, sent: Any) -> bool:
         return False
     if type(sent) is CodeType:  # the imported code has the file and the lines for tracebacks
         return behavior_of(present) == behavior_of(sent)
-    return present is sent or (_hash(present) or "unknown") == _hash(sent)
+    if present is sent:
+        return True
+    code: list[Any] = []
+    is_alike = (_hash(present) or "unknown") == _hash(sent, code.append)
+    # A hash does not cover the variables of the script, and no import yields the script's code.
+    return is_alike and not any(each.__module__ == "__main__" for each in code)
 
 
-def _hash(value: Any) -> str:
+def _hash(value: Any, on_code: Callable[[Any], None] = lambda code: None) -> str:
     with suppress(Exception):  # it cannot be pickled
-        return hash_of(value)
+        return hash_of(value, on_code)
     return ""
 
 

@@ -32,7 +32,7 @@ from ray_sched import reference
 from ray_sched.code import sources, variables
 from ray_sched.code.sources import IMPORT_FOLDERS, MANIFEST, Manifest, Sources
 from ray_sched.code.surroundings import ProcessSurroundings
-from ray_sched.executor.code.module_variables import ModuleVariables
+from ray_sched.executor.code.module_variables import ModuleVariables, SavedVariables
 from ray_sched.executor.code.release_finder import ReleaseFinder
 from ray_sched.executor.process.process_settings import ProgramSettings
 from ray_sched.import_log import working_directory
@@ -236,7 +236,7 @@ def _has_folder(program: LoadedProgram, entry: str) -> bool:
     return (os.path.normpath(entry) if "/." in entry else entry.rstrip("/")) in program.copies
 
 
-ProcessState = tuple[LoadedProgram | None, Mapping[str, bytes]]
+ProcessState = tuple[LoadedProgram | None, SavedVariables]
 
 
 class LoadedPrograms:
@@ -305,8 +305,8 @@ class LoadedPrograms:
 
     @property
     def state(self) -> ProcessState:
-        """The current program and its variables, as `enter` takes them."""
-        return self.current, {} if self.current is None else self.current.variables.sent.copy()
+        """The current program and its variables, as `resume` takes them."""
+        return self.current, SavedVariables({}) if self.current is None else self.current.variables.save()
 
     def is_in(self, program: LoadedProgram | None, variables: Mapping[str, bytes]) -> bool:
         """Return whether `enter` would change nothing for the functions that are loaded."""
@@ -325,13 +325,13 @@ class LoadedPrograms:
         if variables and program is not None:
             program.variables.set(variables, self.check_variables)
 
-    def resume(self, program: LoadedProgram | None, variables: Mapping[str, bytes]) -> None:
+    def resume(self, program: LoadedProgram | None, variables: SavedVariables) -> None:
         """Return to an earlier `state`, without any check."""
         if program is not self.current:
             self._switch(program)
         self._settings.restore_in_context()
         if program is not None:
-            program.variables.set(variables)
+            program.variables.resume(variables)
 
     def _set_variables(self, variables: Mapping[str, bytes]) -> None:
         """Set the variables that come with an argument. The thread of its call does not hold the lock."""

@@ -13,9 +13,11 @@ import threading
 import typing
 import uuid
 import warnings
+from unittest import mock
 
 import dask
 import numpy as np
+import pydantic
 import tuning
 
 import ray_sched
@@ -317,6 +319,65 @@ def nested():
 
 
 assert client.submit(nested).result() == [10, 20, 30]
+
+
+# %% a nested call does not undo what its caller has changed in a module
+def tuned():
+    tuning.THRESHOLD, tuning.params["runs"] = 3, 7
+    inner = [client.submit(lambda: (tuning.THRESHOLD, tuning.params["runs"])).result() for _ in range(6)]
+    return {*inner, (tuning.THRESHOLD, tuning.params["runs"])}
+
+
+assert [*client.map(lambda _: tuned(), range(3))] == [{(3, 7)}] * 3
+tuning.THRESHOLD, tuning.params = 6, {"runs": 1}
+
+
+# %% patches of properties and special methods are sent
+def described():
+    return tuning.Item().price, str(tuning.Item())
+
+
+patched_price = property(lambda self: beta)
+for _ in range(2):
+    assert client.submit(described).result() == (1, "old")
+    with mock.patch.multiple(tuning.Item, price=patched_price, __str__=lambda self: "new"):
+        for beta in 2, 3:
+            assert client.submit(described).result() == (beta, "new")
+
+
+# %% the members of an enum have their present attributes
+class Tariff(enum.Enum):
+    BASIC = 1
+
+
+def prices():
+    return Tariff.BASIC.price, tuning.Plan.BASIC.price
+
+
+for price in 2, 3, 1:
+    Tariff.BASIC.price = tuning.Plan.BASIC.price = price
+    assert client.submit(prices).result() == (price, price)
+    assert client.submit(lambda member: member.price, Tariff.BASIC).result() == price
+
+# %% a function that is registered with a module has the present variables
+tuning.show.register(int, lambda value: beta)
+for beta in 1, 2, 3:
+    assert client.submit(tuning.show, 0).result() == beta
+
+# %% a NewType, and a model with a forward reference
+UserId = typing.NewType("UserId", int)
+
+
+class Basket(pydantic.BaseModel):
+    user: UserId
+    line: "Line"
+
+
+class Line(pydantic.BaseModel):
+    count: int
+
+
+assert client.submit(lambda: Basket(user=UserId(1), line={"count": "2"})).result().line == Line(count=2)
 
 # %% a change in a large variable is noticed, until a hint says that it is not
 large = [0] * 10_000

@@ -1,5 +1,7 @@
 """The module of `like_a_module.py`."""
 
+import enum
+import functools
 import threading
 
 THRESHOLD = 5
@@ -17,3 +19,24 @@ class Settings:
 
 
 settings = Settings()
+
+
+class Item:
+    @property
+    def price(self):
+        return 1
+
+    def __str__(self):
+        return "old"
+
+
+class Plan(enum.Enum):
+    BASIC = 1
+
+    def __init__(self, value):
+        self.price = 1
+
+
+@functools.singledispatch
+def show(value):
+    return "base"
