@@ -28,6 +28,7 @@ const CHARTS: { title: string; format: (value: number) => string; lines: Line<Sa
 
 export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
   const shown_ms = 1000 * (live.time - samples[0]!.time);
+  const isReserved = live.nodes?.some((each) => each.reserved_for);
   return (
     <>
       <h1>
@@ -67,12 +68,12 @@ export function Overview({ live, samples }: { live: Live; samples: Sample[] }) {
       </section>
       <Figures
         title="Nodes"
-        head={["Node", "CPUs held", "GB held", "Reserved for"]}
+        head={["Node", "CPUs held", "GB held", ...(isReserved ? ["Reserved for"] : [])]}
         rows={(live.nodes ?? []).map((each) => [
           each.node,
           `${each.cpus_in_use} of ${each.cpus}`,
           `${(each.memory_in_use / 1e9).toFixed(1)} of ${(each.memory / 1e9).toFixed(1)}`,
-          each.reserved_for || "–",
+          ...(isReserved ? [each.reserved_for || "–"] : []),
         ])}
       />
       <Figures

@@ -222,7 +222,7 @@ function Busy({ lanes, span, attempts }: { lanes: BusyLane[]; span: Span; attemp
       <p>
         {counted(attempts.length, "attempt")} on {counted(lanes.length, "executor")} in {duration(span.to - span.from)}
       </p>
-      {lanes.length > 1 && one > notable && <p class="amber">For {duration(one)}, only one call ran</p>}
+      {lanes.length > 1 && one > notable && <p class="amber">For {duration(one)}, only one call ran at a time</p>}
       {none > notable && <p class="amber">For {duration(none)}, no call ran</p>}
       {late > 0 && <p>{counted(late, "executor")} joined later</p>}
       {fetching >= 0.01 && <p>{percent(fetching)} of their time went into fetching inputs</p>}
@@ -248,7 +248,7 @@ function Longest({ attempts, all, usual }: { attempts: Attempt[]; all: Attempt[]
     if (each.items > 1) return counted(each.items, "item");
     if (each.outcome !== "done") return each.outcome;
     if (length(each) < SLOW * usual.get(each.name)!) return "";
-    return `usually ${duration(usual.get(each.name)!)}${isFirst(each) ? "; first on its executor" : ""}`;
+    return `usually ${duration(usual.get(each.name)!)}${isFirst(each) ? "; its first call on that executor" : ""}`;
   };
   return (
     <section class="card" aria-label="Longest calls">

@@ -64,9 +64,10 @@ def check_layout(page: Page, name: str) -> None:
         page.set_viewport_size({"width": width, "height": 1300})
         if folder := os.environ.get("SCREENSHOTS"):
             page.screenshot(path=Path(folder, f"{name}-{width}.png"))
-        assert page.locator("html, .table").evaluate_all(
-            "all => all.every(e => e.scrollWidth <= e.clientWidth)"
+        too_wide = page.locator("html, .table").evaluate_all(
+            "all => all.filter(e => e.scrollWidth > e.clientWidth).map(e => [e.scrollWidth, e.innerText])"
         )
+        assert not too_wide, (name, width)
 
 
 @pytest.mark.parametrize(
