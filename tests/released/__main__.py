@@ -27,6 +27,8 @@ TAKEN = ("tests", "docs", "examples", "benchmarks", "README.md", "pyproject.toml
 """All that the tests read. The present package takes the place of the release's own."""
 BLACK_BOX = ("tests/system", "tests/programs", "tests/apps", "tests/wire")
 """These use a real group through the API, the commands, HTTP and the wire protocol."""
+LATER_PLUGINS = "-p no:asyncio -p no:django -p no:socket"
+"""The present environment has these, and the tests that start pytest would load them."""
 
 
 def reworded(text: str, phrases: dict[str, str] = REWORDED) -> str:
@@ -46,6 +48,8 @@ def extract(commit: str, folder: Path) -> None:
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     for file in (*folder.rglob("*.py"), *folder.rglob("*.md")):  # before the links to the present files exist
         file.write_text(reworded(file.read_text("utf-8")), "utf-8")
+    project = folder / "pyproject.toml"
+    project.write_text(project.read_text().replace('addopts = "', f'addopts = "{LATER_PLUGINS} '))
     (folder / "build/packages").symlink_to(ROOT / "build/packages")
     (folder / "ray_sched").symlink_to(ROOT / "ray_sched")  # some tests read the package's files
     shutil.copy(HERE / "plugin.py", folder / "tests/released_plugin.py")

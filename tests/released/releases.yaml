@@ -17,6 +17,8 @@
     it reads the source tree: &source-tree
       - tests/system/test_examples.py::test_the_files_of_the_architecture_page_exist
       - tests/system/test_examples.py::test_the_architecture_page_names_every_folder
+    it patches an internal object:
+      - tests/programs/test_pipelines.py::test_a_closed_client_repeats_a_release_that_has_timed_out
     it calls an internal function, which has a further parameter:
       - tests/apps/test_requirements.py::test_an_error_has_no_traceback_and_no_password
   removed:

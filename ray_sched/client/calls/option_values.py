@@ -110,7 +110,7 @@ class Bytes(Values):
         return bytes_in(value)
 
     def schema(self) -> dict[str, Any]:
-        return {"type": "string", "minLength": 1, "maxLength": MAX_HTTP_NAME}
+        return {"type": "string", "pattern": r"^[1-9]([0-9]{0,17}|[0-9]{0,5}(\.[0-9]{1,3})?[kMGT]i?B)$"}
 
 
 class Flag(Values):
