@@ -17,6 +17,8 @@
     it reads the source tree: &source-tree
       - tests/system/test_examples.py::test_the_files_of_the_architecture_page_exist
       - tests/system/test_examples.py::test_the_architecture_page_names_every_folder
+    it draws requests from the present API, with sizes that no node has:
+      - tests/system/test_http.py::test_the_server_does_what_its_openapi_document_says
     it patches an internal object:
       - tests/programs/test_pipelines.py::test_a_closed_client_repeats_a_release_that_has_timed_out
     it calls an internal function, which has a further parameter:
