@@ -44,7 +44,7 @@ class Attempt(NamedTuple):
     dag_call: str = ""
     """For a step of a DAG: the id of the DAG's call."""
     overlaps: bool = False
-    """True for an async call or one with `threads`, which leaves its executor free for others."""
+    """True for a call that does not occupy its executor: it is async, has `threads`, or joined a batch."""
     has_waited: bool = False
     """True if the function has waited for other calls."""
     priority: int = 0

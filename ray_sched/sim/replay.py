@@ -76,8 +76,23 @@ def heading(path: str) -> str:
     if run.dropped:
         text += f"\n{run.dropped} older attempts are not in the file."
     if beside := sum(map(_shares_executor, calls)):
-        text += f"\n{beside} calls were async, had threads or waited for others. Here they need no executor."
+        text += f"\n{beside} calls were async, batched, had threads or waited. Here they need no executor."
     return text
+
+
+def _check_sizes(calls: list[Attempt], scenario: Scenario) -> None:
+    """Raise ConfigError if a call fits no simulated node. The makespan would leave it out."""
+    executors = min(scenario.per_node, scenario.executors)
+    for call in calls:
+        if call.num_cpus > executors:
+            raise ConfigError(
+                f"a call of {call.function!r} needs {call.num_cpus:g} CPUs, but a node has {executors}: "
+                "raise --executors and --per-node"
+            )
+        if call.memory > round(scenario.node_memory_gb * 1e9):
+            raise ConfigError(
+                f"a call of {call.function!r} needs {call.memory / 1e9:g} GB: raise --node-memory-gb"
+            )
 
 
 def _shares_executor(call: Attempt) -> bool:
@@ -128,6 +143,7 @@ class Replay(World):
 
     def __init__(self, scenario: Scenario, config: Config) -> None:
         calls = _calls_of(recording_at(scenario.trace))
+        _check_sizes(calls, scenario)
         super().__init__(dataclasses.replace(scenario, trace=""), config)
         self._outcome = SimulationResult(self._executors, 0.0, math.inf)
         self._recorded = {call.id: call for call in calls}

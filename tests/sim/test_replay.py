@@ -73,6 +73,14 @@ def test_the_recorded_cluster_is_the_default(tmp_path: Path) -> None:
     assert sim(tmp_path, burst(8), "--executors", "8").output.split()[-3] == "1.00"
 
 
+@pytest.mark.parametrize(
+    ("size", "advice"), [({"num_cpus": 2}, "--executors"), ({"memory": 10**12}, "--node-memory-gb")]
+)
+def test_a_call_that_fits_no_node_is_not_left_out(tmp_path: Path, size: dict, advice: str) -> None:
+    result = sim(tmp_path, [call("a-1", 0, 0, **size)], "--executors", "1")
+    assert result.exit_code and f"raise {advice}" in result.output
+
+
 def test_what_cannot_be_replayed_is_refused(tmp_path: Path) -> None:
     assert "run.json has no attempts" in sim(tmp_path, []).output
     assert "is replayed with --mode local" in sim(tmp_path, burst(1), "--mode", "cluster").output

@@ -20,6 +20,7 @@ before it, use different connections and can overtake each other.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -86,6 +87,10 @@ class ExecutorTable(Availability):
         self.to_add = ToAdd()
         self.growth: Mapping[str, Growth] | None = None
         """By kind; None until the Policy has reported."""
+        self.configured = Counter(
+            (config.kind_on_host(tid), config.host) for tid in range(config.executors_on_host)
+        )
+        """By kind and node: the executors that start with the group. Calls may come before all are there."""
         self._cpus = {name: kind.num_cpus for name, kind in config.kinds.items()}
         self.lost_at: dict[str, float] = {}
         """When functions have lost their last pin, because the process of a Cloudburst executor has ended."""

@@ -1,7 +1,7 @@
 """Decides what becomes of calls whose size fits no node: they fail, or they raise the demand for executors.
 
 1. A new call is refused if no node is large enough, and none can become so. A node counts with the most
-   executors that it has lately had, because one of them may be restarting.
+   executors that it has lately had, or is configured to have, because some may be starting.
 2. Ray chooses the node of a new executor. So the demand rises step by step, until one node has enough of
    them, or until it has risen by `MAX_GROWTH` times the call's own need.
 3. A queued call fails when it has fitted no node for `NO_EXECUTOR_S`, while the group could not grow for it.
@@ -76,7 +76,8 @@ class OversizedCalls:
         counts = Counter((each.kind, each.ip) for each in executors)
         memory = {each.ip: each.memory_bytes for each in executors if each.memory_bytes}
         self._largest = {key: each for key, each in self._largest.items() if now - each[1] < NO_EXECUTOR_S}
-        for key, count in counts.items():
+        for key, present in counts.items():
+            count = max(present, table.configured[key])
             if key not in self._largest or count >= self._largest[key][0].executors:
                 self._largest[key] = _Limits(count, memory.get(key[1], math.inf)), now
 

@@ -57,6 +57,8 @@ class _Use:
     is_sized: bool = False
     waiter: Executor | None = None
     """The executor, if all of its calls wait: for nested calls, for a reader, or as async calls."""
+    has_only_streams: bool = False
+    """Generators that are async or have threads do not report that they wait for their readers."""
 
 
 _NO_USE: Final = _Use()
@@ -161,7 +163,7 @@ class Sizes:
         table = self._table
         executors = table.nodes[kind].get(ip, [])
         uses = {
-            each.address: _Use(1, waiter=None if _is_working(each) else each)
+            each.address: self._use_of(each)
             for each in executors
             if _is_working(each) or each.least_depth or self._calls_at(each.address)
         }
@@ -174,6 +176,13 @@ class Sizes:
             is_waiting = executor is not None and executor.least_depth and not _is_working(executor)
             use.waiter = executor if is_waiting else None
         return _Node(executors, min([each.memory_bytes for each in executors], default=0), uses)
+
+    def _use_of(self, executor: Executor) -> _Use:
+        if _is_working(executor):
+            return _Use(1)
+        calls = self._calls_at(executor.address)
+        has_only_streams = bool(calls) and all(call.header.fields.stream for call in calls)
+        return _Use(1, waiter=executor, has_only_streams=has_only_streams)
 
     def _need_of(self, call: Call, executor: Executor) -> tuple[int, int]:
         """Return the executors and the memory that a call would hold. An extra executor adds no capacity."""
@@ -427,4 +436,4 @@ def _is_working(executor: Executor) -> bool:
 
 
 def _lends(use: _Use, call: Call) -> bool:
-    return use.waiter is not None and (call.header.depth > 0 or use.waiter.takes_any)
+    return use.waiter is not None and (call.header.depth > 0 or use.waiter.takes_any or use.has_only_streams)

@@ -68,8 +68,8 @@ class Timeline:
         self._first = 0
         """The number of the oldest chunk."""
         self._kept = self._dropped = self._bytes = 0
-        self._latest: dict[Address, tuple[float, float]] = {}
-        """For each executor: when the last attempt that has occupied it was sent, and when it ended."""
+        self._latest: dict[Address, tuple[float, float, float]] = {}
+        """For each executor: when the last attempt that has occupied it was sent, started and ended."""
 
     def add(self, target: Target, ended: list[Logged]) -> None:
         """Take transitions that may have ended attempts."""
@@ -80,7 +80,8 @@ class Timeline:
     def flush(self) -> None:
         """Make a chunk of what `add` has got. That must be all attempts that have ended by now."""
         ended, self._ended, self.is_due = self._ended, [], False
-        together = [(entry, [*logged]) for entry, logged in groupby(ended, itemgetter(0))]
+        series = groupby(ended, self._overlap_key if self.notes else itemgetter(0))
+        together = [(logged[0][0], logged) for logged in ([*each] for _, each in series)]
         together.sort(key=lambda each: each[0].at)
         chunk, count = [], 0
         for entry, logged in together:
@@ -93,6 +94,12 @@ class Timeline:
         self.notes.clear()
         if chunk:
             self._keep(count, _encode(chunk))
+
+    def _overlap_key(self, logged: Logged) -> object:
+        """Separate the first call of a batch, which occupies the executor, from the others."""
+        entry, call, _ = logged
+        note = self.notes.get((call, entry.before))
+        return entry, note is not None and note.overlaps
 
     def steady_offset_s(self, unix_offset_s: float) -> float:
         """Return the same offset to Unix time until the clock makes a step, so that pages fit together."""
@@ -132,11 +139,13 @@ class Timeline:
         overlaps = note is not None and note.overlaps
 
         started_at = sent.at
-        earlier_sent_at, earlier_ended_at = self._latest.get(executor, (0.0, 0.0))
-        if earlier_sent_at <= sent.at < earlier_ended_at <= ended_at:
+        earlier_sent_at, earlier_started_at, earlier_ended_at = self._latest.get(executor, (0.0, 0.0, 0.0))
+        if overlaps and earlier_sent_at == sent.at:  # one batch
+            started_at = earlier_started_at
+        elif earlier_sent_at <= sent.at < earlier_ended_at <= ended_at:
             started_at = earlier_ended_at
         if outcome != RUNNING and not overlaps:
-            self._latest[executor] = sent.at, ended_at
+            self._latest[executor] = sent.at, started_at, ended_at
 
         calls = [
             (

@@ -135,6 +135,8 @@ class FunctionRunner:
     def _run_batch(self, run: Run, running: RunningFunction) -> list[bool]:
         for request in run.requests:
             self._parts.history.request(request, "{} runs")
+        for request in run.requests[1:]:
+            request.noted().overlaps = True
         results = self._results_of_batch(run.requests, running)
         if running.is_abandoned:
             return [True] * len(run.requests)

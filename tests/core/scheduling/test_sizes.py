@@ -323,7 +323,27 @@ def test_a_generator_lends_to_the_calls_that_its_reader_may_wait_for():
     assert group.now - began == BORROW_FROM_STREAM_S
 
 
+def test_an_async_stream_lends_too():
+    group = Group(2)
+    [stream] = group.call(stream=True)
+    group.report(group.tid(stream), open=0)
+    began, runs = group.now, group.call("g", num_cpus=2)
+    while not runs and group.now < began + 60:
+        group.now += 0.5
+        runs = group.report(group.tid(stream), open=0)
+    assert group.now - began == BORROW_FROM_STREAM_S
+
+
 # --- calls that fit no node ---
+
+
+def test_a_call_waits_for_the_executors_that_start_with_the_group():
+    group = Group(1, **{"host": ip(0), "executor.count": 2})
+    group.handler.on_supply({"cpu": SupplyOfKind(to_add="add a node", growth=Growth(1, {}))})
+    with pytest.raises(NoResourcesError, match="largest size that fits is num_cpus=2"):
+        group.call(num_cpus=3)
+    assert group.call("f", "a", num_cpus=2) == []
+    assert ids(group.join(1)) == ["a"]
 
 
 @pytest.mark.parametrize(

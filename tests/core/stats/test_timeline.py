@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from ray_sched.core.catalog.function_settings import FunctionSettings
 from ray_sched.core.stats import timeline as record
 from ray_sched.observe import timeline
 from ray_sched.observe.timeline import Attempt, Recording
@@ -139,3 +140,20 @@ def test_readers_begin_again_after_a_step_of_the_clock_but_not_after_its_jitter(
         group.owner.sessions.unix_offset_s += change_s
         epochs.append(group.handler.timeline(0, group.now).epoch)
     assert epochs[0] == epochs[1] != epochs[2]
+
+
+@pytest.mark.parametrize("is_one_report", [False, True])
+def test_each_call_of_a_batch_has_the_time_of_the_batch(is_one_report: bool) -> None:
+    group = Group(1)
+    group.owner.known.learn({"f": FunctionSettings(3)}, {})
+    group.owner.submit(header(), [*"abc"], [b""] * 3, group.now)
+    first, *others = group.flush()
+    group.later(2)
+    if not is_one_report:
+        group.finish(first)
+    for run in others:
+        run.owner.next.notes.add(run=run.number, overlaps=True)
+    for run in [first] * is_one_report + others:
+        group.nodes[0].succeed(run, None)
+    group.report(0)
+    assert times(run_of(group).attempts) == [("a", 0, 2), ("b", 0, 2), ("c", 0, 2)]
