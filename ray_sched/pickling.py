@@ -248,7 +248,7 @@ class _WithCode(Pickler):
         self, protocol: int, on_buffer: OnBuffer | None = None, file: Any = None, *, keeps_files: bool = True
     ) -> None:
         self.file: Any = file or io.BytesIO()
-        self._keeps_files = keeps_files
+        self.keeps_files = keeps_files
         super().__init__(self.file, protocol, on_buffer)
 
     def dumps(self, obj: Any) -> bytes:
@@ -259,8 +259,8 @@ class _WithCode(Pickler):
 
     def reducer_override(self, obj: Any) -> Any:
         if type(obj).__module__ == "numpy" and type(obj) in arrays.classes():
-            return arrays.reduce(obj, self.proto, self._keeps_files)
-        if self._keeps_files and arrays.writes_to_file(obj):
+            return arrays.reduce(obj, self.proto, self.keeps_files)
+        if self.keeps_files and arrays.writes_to_file(obj):
             return arrays.reduce_view(obj)
         # All programs know references by their name, even if the package `cloudburst` is this one's own.
         if obj is CloudburstReference:

@@ -138,7 +138,7 @@ class ItemPickler(pickling.ByName):
         reduced = self.reduce_object(obj)
         if reduced is NotImplemented and not has_own_reducer:
             if kind in arrays.classes():
-                self._reducers[kind] = partial(_reduce_array, self._keeps_files)
+                self._reducers[kind] = partial(_reduce_array, self.keeps_files)
             elif kind is not object and not callable(obj) and not isinstance(obj, arrays.classes()):
                 self._reducers[kind] = _reduce_ordinary
         return reduced

@@ -29,6 +29,7 @@ MAY_UNPICKLE = {
     "serialization/arrays.py": "only pickles",
     "serialization/own_modules.py": "only reads cloudpickle's list of modules",
     "serialization/pickler.py": "only pickles",
+    "serialization/item_pickler.py": "only pickles",
     "serialization/cloudpickle_internals.py": "only pickles",
     "blobs/shared_files.py": "holds their large values",
     "cluster/launch/supervisor.py": "reads its configuration from the process that started it",

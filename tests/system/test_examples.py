@@ -9,6 +9,7 @@ import shlex
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import httpx
@@ -43,8 +44,8 @@ def names(
     monkeypatch.setattr(ray_cluster, "connect", lambda address: None)
     monkeypatch.setattr(ray_cluster, "disconnect", lambda: None)
     monkeypatch.setattr(ray_sched, "start", ray_sched.connect)  # the notebook's test starts a group
-    names: dict[str, Any] = {"__name__": "__main__"}
-    yield names
+    monkeypatch.setitem(sys.modules, "__main__", script := ModuleType("__main__"))
+    yield (names := vars(script))
     if isinstance(client := names.get("client"), ray_sched.Client):
         client.close()
     while connecting._clients:

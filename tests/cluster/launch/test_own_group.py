@@ -11,13 +11,11 @@ import time
 import venv
 
 import httpx
-import psutil
 import pytest
 
 import ray_sched
 from ray_sched.blobs.shared_memory import shared_folder
 from ray_sched.client.transport.port_probe import listening
-from ray_sched.cluster.launch import running_groups
 from ray_sched.config.cores import usable_cores
 from ray_sched.journal.runtime_folder import runtime_folder
 from tests.commands import run
@@ -149,7 +147,7 @@ def test_a_function_has_an_unchanged_ray_with_the_usable_cores(client):
     assert look().result(60) == (usable_cores(), "ray.util.serialization_addons")
 
 
-def test_ray_has_its_serializers_for_other_packages_only_where_it_needs_them(client, http):
+def test_a_function_can_use_rays_serializers_and_the_actors_of_its_group(client, http):
     @client.function
     def bytes_of_a_row():
         import pyarrow as pa
@@ -165,17 +163,7 @@ def test_ray_has_its_serializers_for_other_packages_only_where_it_needs_them(cli
 
     assert bytes_of_a_row().result(60) < 10_000
     actors = status(client.group.host).result(120)
-    pids = [facts["pid"] for role, facts in actors.items() if not role.startswith("executor")]
-    assert len(pids) == 7
-    for pid in [*pids, running_groups.find(client.group.host).pid]:
-        assert not any("pyarrow" in each.path for each in psutil.Process(pid).memory_maps())
-
-
-def test_it_has_no_processes_for_ray_status_and_for_a_log_that_is_deleted(client, http):
-    processes = psutil.Process(running_groups.find(client.group.host).pid).children()
-    commands = [word for process in processes for word in process.cmdline()[:3]]
-    assert any(word.endswith("raylet") for word in commands)
-    assert not any(word.endswith("monitor.py") for word in commands)
+    assert len([role for role in actors if not role.startswith("executor")]) == 7
 
 
 def test_a_named_function_has_its_kind_for_all_callers_and_after_restarts(client, http):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 from playwright.sync_api import Page, expect
 
+import ray_sched
 from ray_sched.cli.main import main
 from ray_sched.client.client import Client
 from ray_sched.errors import InvalidArgumentError
@@ -32,9 +34,17 @@ def show_only(page: Page, call_id: str, function: str) -> None:
     page.get_by_label("Filter by functions").select_option(function)
 
 
-def test_the_timeline_follows_a_chain_zooms_and_opens_a_call(page: Page, client: Client) -> None:
-    before = client.function(lambda: time.sleep(0.2), name="before")
-    slow = client.function(lambda _: time.sleep(1), name=MARKUP)
+@pytest.fixture
+def program(client: Client) -> Iterator[Client]:
+    """A client of its own, whose chain has no calls of other tests."""
+    with ray_sched.connect(CONFIG.host) as own:
+        assert own.submit(abs, 1).id[:15] != client.submit(abs, 1).id[:15]
+        yield own
+
+
+def test_the_timeline_follows_a_chain_zooms_and_opens_a_call(page: Page, program: Client) -> None:
+    before = program.function(lambda: time.sleep(0.2), name="before")
+    slow = program.function(lambda _: time.sleep(1), name=MARKUP)
     last = slow(before())
     show_only(page, last.id, MARKUP)
     last.result()
