@@ -86,7 +86,8 @@ class Program:
         group.define(plan.name, self._seconds)
         overlaps = plan.shape in ("threads", "tasks", "batches")
         if plan.shape == "batches":
-            group.owner.known.learn({plan.name: FunctionSettings(self._width)}, {})
+            known = group.owner.known
+            known.learn({**known.settings, plan.name: FunctionSettings(self._width)}, {})
         for _ in range(BACKLOG * (self._width if overlaps else 1)):
             self._submit()
 
@@ -152,6 +153,7 @@ def shares_of(plans: Sequence[Plan], seconds: float) -> dict[str, float]:
     """
     group = WorkingGroup(KINDS)
     group.on_heartbeat = lambda: _check_idle_executors(group)
+    _occupy(group)
     programs = [Program(group, plan) for plan in plans]
     group.work(WARM_UP_S)
     before = Counter(group.used_s)
@@ -162,6 +164,17 @@ def shares_of(plans: Sequence[Plan], seconds: float) -> dict[str, float]:
     group.work(1000, until=group.is_done)
     assert group.is_done()
     return shares
+
+
+def _occupy(group: WorkingGroup) -> None:
+    """Keep all executors busy for a moment, so that all programs begin under a backlog.
+
+    Otherwise the first one gets a head start in the warm-up, and pays for it in the measured time.
+    """
+    group.define("earlier", 0.4)
+    for kind in KINDS:
+        group.start("z", "earlier", kind=kind)
+    group.work(0.2)
 
 
 def _check_idle_executors(group: WorkingGroup) -> None:
