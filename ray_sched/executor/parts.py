@@ -163,7 +163,12 @@ class Components(ExecutorBase):
             self, self.functions, self.reports, self.cloudburst_answers, self.blobs, self.prints
         )
         self.async_calls = AsyncCalls(
-            self, self.loop, self.endings, self.thread_settings.apply, self._on_async_change
+            self,
+            self.loop,
+            self.endings,
+            self.thread_settings.apply,
+            self._on_async_change,
+            self.reports.status,
         )
         self.occupancy = Occupancy(
             self.stack,
@@ -217,7 +222,6 @@ class Components(ExecutorBase):
     def _on_async_change(self) -> None:
         self.stack.update_alarm()
         self.occupancy.update(time.monotonic())
-        self.reports.status()
         if self.queue.queued:
             self.receiver.wake()
 

@@ -139,7 +139,7 @@ class AsyncCalls:
     """The running tasks and threaded calls.
 
     Only the thread that holds the executor's lock may call its methods, unless they say otherwise.
-    `on_change` is called with the lock when the load has changed.
+    `on_change` is called with the lock when the load has changed, and `send_status` after it.
     """
 
     def __init__(
@@ -149,6 +149,7 @@ class AsyncCalls:
         endings: Endings,
         prepare_thread: Callable[[], None],
         on_change: Callable[[], None],
+        send_status: Callable[[], None],
     ) -> None:
         self.all: dict[AsyncCall, None] = {}
         self.starting = 0
@@ -164,6 +165,8 @@ class AsyncCalls:
         self._endings = endings
         self._limit = base.config.executor.max_async_calls
         self._on_change = on_change
+        self._send_status = send_status
+        self._is_status_planned = False
         self._shares = defaultdict[int, int](int)
         """The sum of the running calls' shares (rule 2), by nesting depth.
 
@@ -215,7 +218,7 @@ class AsyncCalls:
         call.caller.lend_capacity = partial(self._waiting, call)
         thread.submit(partial(context.run, self._run_in_thread, call, work, thread))
         if self._load.required_depth:
-            self._on_change()
+            self._report_change()
 
     def wait_for(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine for a function that cannot go on without its result. The caller has no lock."""
@@ -277,6 +280,7 @@ class AsyncCalls:
         """Remove a call that goes on. Its `answer` is left to the caller."""
         self._abandoned.append(call)
         self._remove(call)
+        self._send_status()
 
     def close(self) -> None:
         """Send no further results."""
@@ -321,6 +325,10 @@ class AsyncCalls:
         self._count(call, -1)
         self._require_depth()
         self._on_change()
+
+    def _report_change(self) -> None:
+        self._on_change()
+        self._send_status()
 
     def _count(self, call: AsyncCall, added: int) -> None:
         share = added * -(-WHOLE // call.at_once)
@@ -373,12 +381,23 @@ class AsyncCalls:
         with self._lock:
             self.starting -= 1
             if not self.starting:  # one report serves all tasks that start together
-                self._on_change()
+                self._report_change()
 
     def _on_task_done(self, call: AsyncCall, task: asyncio.Task[Any]) -> None:
         result = _result_of(call, task.result)
         with self._lock:
             self._end(call, result)
+            if not self.all:
+                self._send_status()
+            elif not self._is_status_planned:
+                self._is_status_planned = True
+                task.get_loop().call_soon(self._send_planned_status)
+
+    def _send_planned_status(self) -> None:
+        """Report all tasks that have ended together. If a task blocks the loop first, the I/O thread does."""
+        with self._lock:
+            self._is_status_planned = False
+            self._send_status()
 
     # --- in the thread of a call ---
 
@@ -390,6 +409,7 @@ class AsyncCalls:
         with self._lock:
             if call in self.all:
                 self._end(call, result)
+                self._send_status()
                 self.threads.release(thread)
             else:  # `Abandoned` may have left its thread-local objects in any state
                 self.threads.discard(thread)
@@ -415,7 +435,7 @@ class AsyncCalls:
             self._count(call, 1)
             self._require_depth()
             if self._load.required_depth != before:
-                self._on_change()
+                self._report_change()
 
 
 def _copy_of_caller(**changes: Any) -> nesting.Caller:

@@ -78,7 +78,7 @@ def test_the_alarm_follows_the_functions_that_begin_and_end():
 
 def test_tasks_get_the_time_back_for_which_a_stopped_one_has_blocked_them():
     loop = MagicMock()
-    tasks = AsyncCalls(MagicMock(), loop, MagicMock(), MagicMock(), MagicMock())
+    tasks = AsyncCalls(MagicMock(), loop, MagicMock(), MagicMock(), MagicMock(), MagicMock())
     blocker, other, urgent = (
         AsyncCall("f", (limited(limit_s),), 0, began, began + limit_s, 0, caller=MagicMock(), at_once=100)
         for limit_s, began in [(10, 2), (10, 0), (1, 2)]
