@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 _SIZES: Final = {"actors": "actor", "executors": "executor", "dags": "DAG", "functions": "function"}
 """The lists whose sizes are in `counts`, and the name of an item."""
+_Table = tuple[Sequence[str], Sequence[Sequence[str]]]
+"""The head and the rows."""
 
 
 @contextlib.contextmanager
@@ -105,6 +107,12 @@ def _programs(ingress: dict[str, Any]) -> list[dict[str, Any]]:
 
 def as_tables(state: dict[str, Any]) -> str:
     """Format the state from `of_group` as text. Tables without rows are left out."""
+    tables = *_needing_attention(state), *_of_processes(state), *_of_calls(state), *_of_data_and_code(state)
+    texts = ("\n".join(table_lines(head, rows)) for head, rows in tables if rows)
+    return "\n\n".join([_heading(state), *texts])
+
+
+def _heading(state: dict[str, Any]) -> str:
     queue, counts = state["queue"], state["counts"]
     sizes = ", ".join(_amount(counts[name], item) for name, item in _SIZES.items())
     waiting = f"{_amount(queue['calls'], 'call')} waiting"
@@ -117,6 +125,50 @@ def as_tables(state: dict[str, Any]) -> str:
             f"; {_amount(held, 'call')} waiting for a start time, dependencies, a limit, a lock or a resume"
         )
     counted = ", ".join(f"{name} {number}" for name, number in counts.items() if name not in _SIZES)
+    heading = f"Group {state['group']}: {sizes}\nQueue: {waiting}\nCounts: {counted or 'none'}"
+    if url := state["actors"].get("web", {}).get("url"):
+        heading += f"\nWeb page: {url}"
+    return heading
+
+
+def _needing_attention(state: dict[str, Any]) -> list[_Table]:
+    pauses = [
+        ("all jobs" if each["name"] == ALL_JOBS else each["name"], str(each["held"]))
+        for each in state["pauses"]
+    ]
+    outliers = [
+        (f"{each['scope']} {each['name']}", each["function"], each["reason"]) for each in state["outliers"]
+    ]
+    policy_errors = [
+        (role, str(answer["policy_errors"]), answer["last_policy_error"])
+        for role, answer in state["actors"].items()
+        if answer.get("policy_errors")
+    ]
+    missing = [(dag, ", ".join(functions)) for dag, functions in sorted(state["missing_pins"].items())]
+    supply = [
+        (kind, *(str(found[state]) for state in ("wanted", "there", "starting")), found["why"] or "-")
+        for kind, found in state["supply"].items()
+        if found["wanted"] or found["starting"]
+    ]
+    return [
+        (("PAUSED", "HELD CALLS"), pauses),
+        (("OUTLIER", "FUNCTION", "REASON"), outliers),
+        (("ACTOR", "POLICY ERRORS", "LAST ERROR"), policy_errors),
+        (("DAG", "NOT PINNED (NO CAPACITY)"), missing),
+        (("EXECUTORS", "WANTED", "CURRENT", "STARTING", "WHY"), supply),
+    ]
+
+
+def _of_processes(state: dict[str, Any]) -> list[_Table]:
+    members = [
+        (
+            member["address"],
+            "primary" if member["is_primary"] else "joined",
+            "live" if member["is_live"] else f"unresponsive for {member['silent_s']:.0f} s",
+        )
+        for member in state["members"]
+    ]
+    actors = [(role, answer.get("error", "ready")) for role, answer in state["actors"].items()]
     executors = [
         (
             executor["address"],
@@ -127,6 +179,24 @@ def as_tables(state: dict[str, Any]) -> str:
         )
         for executor in state["executors"]
     ]
+    nodes = [
+        (
+            each["node"],
+            f"{each['cpus_in_use']:g} of {each['cpus']:g}",
+            f"{size_text(each['memory_in_use'])} of {size_text(each['memory'])}",
+            each["reserved_for"] or "-",
+        )
+        for each in state["nodes"]
+    ]
+    return [
+        (("MEMBER", "ROLE", "STATE"), members if len(members) > 1 else []),
+        (("ACTOR", "STATE"), actors),
+        (("EXECUTOR", "TYPE", "PINNED", "UTILIZATION", "RUNNING"), executors),
+        (("NODE", "CPUS HELD", "MEMORY HELD", "RESERVED FOR"), nodes),
+    ]
+
+
+def _of_calls(state: dict[str, Any]) -> list[_Table]:
     programs = [
         (program["id"], program["name"], str(program["waiting"]), str(program["running"]))
         for program in state["programs"]
@@ -135,18 +205,17 @@ def as_tables(state: dict[str, Any]) -> str:
         (call["id"], call["name"], str(call["attempts"]), f"in {call['next_attempt_in_s']:.1f} s")
         for call in state["retries"]
     ]
-    reservations = [
-        (name, word)
-        for word, key in (("reserved", "held"), ("missing", "missing"))
-        for name in state["reservations"].get(key, [])
+    limits = [(limit["name"], limit["use"], str(limit["waiting"])) for limit in state["limits"]]
+    locks = [(lock["name"], lock["first"], str(lock["calls"])) for lock in state["locks"]]
+    return [
+        (("PROGRAM", "NAME", "WAITING", "RUNNING"), programs),
+        (("CALL", "FUNCTION", "FAILED ATTEMPTS", "NEXT ATTEMPT"), retries),
+        (("LIMIT", "IN USE", "WAITING"), limits),
+        (("LOCK", "FIRST CALL", "CALLS"), locks),
     ]
-    supply = [
-        (kind, *(str(found[state]) for state in ("wanted", "there", "starting")), found["why"] or "-")
-        for kind, found in state["supply"].items()
-        if found["wanted"] or found["starting"]
-    ]
-    missing = [(dag, ", ".join(functions)) for dag, functions in sorted(state["missing_pins"].items())]
-    actors = [(role, answer.get("error", "ready")) for role, answer in state["actors"].items()]
+
+
+def _of_data_and_code(state: dict[str, Any]) -> list[_Table]:
     results = [
         (each["machine"], str(each["results"]), f"{each['bytes'] / 1e6:.1f} MB") for each in state["results"]
     ]
@@ -159,61 +228,18 @@ def as_tables(state: dict[str, Any]) -> str:
         )
         for each in state["caches"]
     ]
-    pauses = [
-        ("all jobs" if each["name"] == ALL_JOBS else each["name"], str(each["held"]))
-        for each in state["pauses"]
+    reservations = [
+        (name, word)
+        for word, key in (("reserved", "held"), ("missing", "missing"))
+        for name in state["reservations"].get(key, [])
     ]
-    limits = [(limit["name"], limit["use"], str(limit["waiting"])) for limit in state["limits"]]
-    locks = [(lock["name"], lock["first"], str(lock["calls"])) for lock in state["locks"]]
-    nodes = [
-        (
-            each["node"],
-            f"{each['cpus_in_use']:g} of {each['cpus']:g}",
-            f"{size_text(each['memory_in_use'])} of {size_text(each['memory'])}",
-            each["reserved_for"] or "-",
-        )
-        for each in state["nodes"]
-    ]
-    outliers = [
-        (f"{each['scope']} {each['name']}", each["function"], each["reason"]) for each in state["outliers"]
-    ]
-    members = [
-        (
-            member["address"],
-            "primary" if member["is_primary"] else "joined",
-            "live" if member["is_live"] else f"unresponsive for {member['silent_s']:.0f} s",
-        )
-        for member in state["members"]
-    ]
-    policy_errors = [
-        (role, str(answer["policy_errors"]), answer["last_policy_error"])
-        for role, answer in state["actors"].items()
-        if answer.get("policy_errors")
-    ]
-    tables: list[tuple[Sequence[str], Sequence[Sequence[str]]]] = [
-        (("PAUSED", "HELD CALLS"), pauses),
-        (("OUTLIER", "FUNCTION", "REASON"), outliers),
-        (("ACTOR", "POLICY ERRORS", "LAST ERROR"), policy_errors),
-        (("DAG", "NOT PINNED (NO CAPACITY)"), missing),
-        (("EXECUTORS", "WANTED", "CURRENT", "STARTING", "WHY"), supply),
-        (("MEMBER", "ROLE", "STATE"), members if len(members) > 1 else []),
-        (("ACTOR", "STATE"), actors),
-        (("EXECUTOR", "TYPE", "PINNED", "UTILIZATION", "RUNNING"), executors),
-        (("NODE", "CPUS HELD", "MEMORY HELD", "RESERVED FOR"), nodes),
-        (("PROGRAM", "NAME", "WAITING", "RUNNING"), programs),
-        (("CALL", "FUNCTION", "FAILED ATTEMPTS", "NEXT ATTEMPT"), retries),
-        (("LIMIT", "IN USE", "WAITING"), limits),
-        (("LOCK", "FIRST CALL", "CALLS"), locks),
+    return [
         (("NODE", "LARGE RESULTS", "SIZE"), results),
         (("NODE", "CACHE HITS", "MISSES", "FETCHED"), caches),
         (("DAG", "FUNCTIONS"), [(dag["name"], ", ".join(dag["functions"])) for dag in state["dags"]]),
         (("FUNCTION",), [(name,) for name in state["functions"]]),
         (("RESERVATION", "STATE"), reservations),
     ]
-    heading = f"Group {state['group']}: {sizes}\nQueue: {waiting}\nCounts: {counted or 'none'}"
-    if url := state["actors"].get("web", {}).get("url"):
-        heading += f"\nWeb page: {url}"
-    return "\n\n".join([heading, *("\n".join(table_lines(head, rows)) for head, rows in tables if rows)])
 
 
 def _running(run: dict[str, Any]) -> str:
