@@ -5,9 +5,11 @@ The Ingress only hands out its record (`core/stats/timeline.py`). Other processe
 
 from __future__ import annotations
 
+import heapq
 import json
 import math
 import os
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
@@ -159,25 +161,63 @@ def node_of(executor: str) -> str:
     return executor.rpartition(":")[0]
 
 
+class _Tracks:
+    """Divides the attempts of one executor among the threads of a file.
+
+    The events of a thread must nest, and Perfetto drops those that overlap only partly, as async calls do.
+    Such an attempt gets a further track.
+    """
+
+    def __init__(self) -> None:
+        self._open_ends: list[int] = []
+        """The ends of the nested attempts on track 0, the innermost last."""
+        self._further: list[tuple[int, int]] = []
+        """A heap of the further tracks, each after the end of its last attempt."""
+
+    def place(self, attempt: Attempt) -> int:
+        """Return the track of an attempt. Pass them in the order of their starts, the longer one first."""
+        ends, further = self._open_ends, self._further
+        while ends and ends[-1] <= attempt.start_us:
+            ends.pop()
+        if not ends or attempt.end_us <= ends[-1]:
+            ends.append(attempt.end_us)
+            return 0
+        has_free = further and further[0][0] <= attempt.start_us
+        track = heapq.heappop(further)[1] if has_free else len(further) + 1
+        heapq.heappush(further, (attempt.end_us, track))
+        return track
+
+
+def _thread_order(thread: tuple[str, int]) -> tuple[object, ...]:
+    executor, _ = thread
+    return node_of(executor), len(executor), *thread
+
+
 def write(run: Recording, path: str | os.PathLike[str]) -> None:
     """Write a file in the Trace Event format. Raises InvalidArgumentError if that is not possible."""
-    names = {*run.executors, *(each.executor for each in run.attempts)}
-    executors = sorted(names, key=lambda name: (node_of(name), len(name), name))
+    attempts = sorted(run.attempts, key=lambda each: (each.start_us, -each.run_us))
+    tracks = defaultdict[str, _Tracks](_Tracks)
+    threads = [(each.executor, tracks[each.executor].place(each)) for each in attempts]
+    all_threads = sorted({*threads, *((name, 0) for name in (*run.executors, *tracks))}, key=_thread_order)
     # As in an operating system, all these numbers differ, and none is 0.
-    pids = {node: number for number, node in enumerate(dict.fromkeys(map(node_of, executors)), 1)}
-    places = {name: {"pid": pids[node_of(name)], "tid": n} for n, name in enumerate(executors, len(pids) + 1)}
-    first_us = min((each.submitted_us for each in run.attempts), default=0)
+    pids = {node: n for n, node in enumerate(dict.fromkeys(node_of(name) for name, _ in all_threads), 1)}
+    places = {
+        thread: {"pid": pids[node_of(thread[0])], "tid": n}
+        for n, thread in enumerate(all_threads, len(pids) + 1)
+    }
+    first_us = min((each.submitted_us for each in attempts), default=0)
 
     events: list[dict[str, Any]] = [
         {"ph": "M", "name": "process_name", "pid": pid, "args": {"name": node}} for node, pid in pids.items()
     ]
-    for name, place in places.items():
-        joined = {"joined_us": max(0, run.executors.get(name, 0) - first_us)}
-        events.append({"ph": "M", "name": "thread_name", **place, "args": {"name": name, **joined}})
+    for (executor, track), place in places.items():
+        args = {"name": f"{executor} +{track}", "executor": executor} if track else {"name": executor}
+        joined = {"joined_us": max(0, run.executors.get(executor, 0) - first_us)}
+        events.append({"ph": "M", "name": "thread_name", **place, "args": args | joined})
     events += [
-        {"ph": "X", "cat": CATEGORY, "name": each.function, **places[each.executor]}
+        {"ph": "X", "cat": CATEGORY, "name": each.function, **places[thread]}
         | {"ts": each.start_us - first_us, "dur": each.run_us, "args": _args_of(each)}
-        for each in sorted(run.attempts, key=lambda each: (each.start_us, -each.run_us))
+        for each, thread in zip(attempts, threads, strict=True)
     ]
     about = {"started_at": first_us / 1e6, "dropped_attempts": run.dropped, "node_memory": run.node_memory}
     lines = ",\n".join(map(json.dumps, events))
@@ -200,7 +240,9 @@ def read(path: str) -> Recording:
         content = json.loads(Path(path).read_bytes())
         events = content["traceEvents"]
         threads = [each for each in events if each["ph"] == "M" and each["name"] == "thread_name"]
-        executors = {each["tid"]: str(each["args"]["name"]) for each in threads}
+        executors = {
+            each["tid"]: str(each["args"].get("executor") or each["args"]["name"]) for each in threads
+        }
         joined = {executors[each["tid"]]: int(each["args"]["joined_us"]) for each in threads}
         attempts = [_attempt_of(each, executors) for each in events if each.get("cat") == CATEGORY]
         about = content["otherData"]

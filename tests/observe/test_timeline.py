@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+import random
 from pathlib import Path
 
 import pytest
@@ -34,6 +36,24 @@ def test_a_node_is_a_process_an_executor_a_thread_and_an_attempt_a_complete_even
         if e["ph"] == "X"
     ] == [("load", "10.0.0.1", "10.0.0.1:0", 10, 50), ('say "\udc80"', "10.0.0.2", "10.0.0.2:0", 70, 5)]
     assert timeline.read(str(file)) == RUN
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_events_of_each_thread_nest_because_perfetto_drops_others(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    starts = [0, *rng.choices(range(50), k=99)]
+    attempts = [
+        Attempt(str(n), "f", f"10.0.0.1:{n % 2}", start, rng.randrange(9), "done", inputs=[])
+        for n, start in enumerate(starts)
+    ]
+    run = Recording(attempts, {"10.0.0.1:0": 0, "10.0.0.1:1": 0})
+    timeline.write(run, file := tmp_path / "run.json")
+    events = [each for each in json.loads(file.read_text())["traceEvents"] if each["ph"] == "X"]
+    for one, other in itertools.permutations(events, 2):
+        if one["tid"] == other["tid"]:
+            assert not one["ts"] < other["ts"] < one["ts"] + one["dur"] < other["ts"] + other["dur"]
+    read = timeline.read(str(file))
+    assert (sorted(read.attempts), read.executors) == (sorted(attempts), run.executors)
 
 
 def test_a_file_that_cannot_be_written_is_named(tmp_path: Path) -> None:
