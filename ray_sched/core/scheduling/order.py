@@ -60,6 +60,8 @@ class CallOrder:
         self._deferrals = deferrals
         self._turns = Counter[str]()
         """By kind: how often several offers were compared."""
+        self._lower_turn_at: dict[str, float] = {}
+        """By kind: when the lower priorities last had a turn beside calls with a size."""
 
     def next(self, now: float) -> Offer | None:
         """Return the call whose turn it is; None if no executor can take any."""
@@ -81,6 +83,8 @@ class CallOrder:
         """Let a call that does not fit at its turn reserve a node. That call is next once it fits."""
         best = self._best(offers, lane) if offers else None
         ahead = self._blocked_ahead(best, kind, lane, now)
+        if best is not None and self._prolongs_lower_turn(best, ahead, lane, now):
+            return self._with_sizes(self._offers(kind, lane, now), kind, lane, now)
         if (reservation := self._sizes.reservations.get(kind)) is not None:
             offer = self._offer_of(reservation.queue, reservation.call, now)
             if any(each.ip == reservation.ip for each in offer.free):
@@ -88,6 +92,20 @@ class CallOrder:
         elif any(self._reserves(each, best) for each in ahead):
             return self._with_sizes(self._offers(kind, lane, now), kind, lane, now)
         return best and self._largest_like(best, now)._replace(has_competed=not ahead)
+
+    def _prolongs_lower_turn(self, best: Offer, ahead: list[Offer], lane: Lane, now: float) -> bool:
+        """Let the lower priorities fill a node at the start of their turn, if the highest needs all of it.
+
+        Otherwise the shortest calls would fill the gap beside the first one, and use up the time of all.
+        """
+        shares, kind = lane.any.shares, lane.any.kind
+        if best.call.header.priority >= shares.highest or kind in self._sizes.reservations:
+            return False
+        if shares.lower_are_due:
+            self._lower_turn_at[kind] = now
+            return False
+        shares.lower_are_due = bool(ahead) and self._lower_turn_at.get(kind) == now
+        return shares.lower_are_due
 
     def _blocked_ahead(self, best: Offer | None, kind: str, lane: Lane, now: float) -> list[Offer]:
         """Return the calls with a size that would go before the best offer if they fitted, in order."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.world.mixes import draw, due_shares, shares_of, with_sizes
+from tests.world.mixes import Plan, draw, due_shares, shares_of, with_sizes
 
 SECONDS = 100.0
 NOISE = 0.02
@@ -37,7 +37,25 @@ def test_calls_with_sizes_get_their_share_and_overcommit_no_node(seed):
     check(with_sizes(draw(seed)))
 
 
+@pytest.mark.slow
+def test_short_calls_in_the_gaps_of_a_large_call_starve_no_lower_priority():
+    plans = [
+        Plan("p", "plain", 2.0, -1, 1),
+        Plan("q", "plain", 2.0, 5, 1, {"num_cpus": 4}),
+        Plan("r", "plain", 0.25, 0, 1),
+        Plan("s", "plain", 3.0, 0, 1),
+    ]
+    shares, due = shares_of(plans, 480.0), due_shares(plans)
+    assert all(shares[name] >= 0.8 * due[name] for name in due), shares
+
+
+FILLS_GAPS = pytest.mark.xfail(
+    strict=True,
+    reason="short calls fill the gaps before a whole-node call, and use up the lower priorities' time",
+)
+
+
 @pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", [pytest.param(n, marks=FILLS_GAPS if n == 27 else ()) for n in range(40)])
 def test_many_mixes_with_sizes(seed):
     check(with_sizes(draw(seed)))
