@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import inspect
 import math
 import threading
 import time
@@ -306,7 +307,7 @@ class AsyncCalls:
             self._loop.replace_thread(step)
 
     def _cancel_task(self, call: AsyncCall) -> None:
-        self._loop.started().call_soon_threadsafe(lambda: call.task and call.task.cancel())
+        self._loop.started().call_soon_threadsafe(lambda: call.task and _cancel(call.task))
 
     def _add(self, request: RunRequest, caller: nesting.Caller, at_once: int, thread: int) -> AsyncCall:
         header, now = request.header, time.monotonic()
@@ -441,6 +442,15 @@ class AsyncCalls:
 def _copy_of_caller(**changes: Any) -> nesting.Caller:
     """Return a copy of the present caller. The run thread uses the original for its next call."""
     return replace(nesting.current() or nesting.Caller(0, nullcontext), **changes)
+
+
+def _cancel(task: asyncio.Task[Any]) -> None:
+    """Cancel a task. Before its first step, close the function's coroutine, or Python warns about it."""
+    wrapper = cast(Coroutine[Any, Any, Any], task.get_coro())
+    if not task.done() and inspect.getcoroutinestate(wrapper) == inspect.CORO_CREATED:
+        for unstarted in filter(inspect.iscoroutine, inspect.getcoroutinelocals(wrapper).values()):
+            unstarted.close()
+    task.cancel()
 
 
 async def _with_locals(work: Coroutine[Any, Any, Any]) -> Any:

@@ -1,11 +1,15 @@
-"""Tasks that end together share a status, and a task that blocks the loop does not hold it back."""
+"""What a task that blocks the event loop means for the tasks beside it."""
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 
+import pytest
+
 import ray_sched
+from ray_sched.errors import TimeLimitError
 from ray_sched.testing import local_group
 from tests.waiting import WAIT_S
 
@@ -34,3 +38,31 @@ def test_a_result_arrives_while_another_task_blocks_the_loop() -> None:
         assert first.result(WAIT_S / 2) == "first"
         may_end.set()
         assert blocking.result(WAIT_S)
+
+
+is_blocking, may_unblock, has_run = threading.Event(), threading.Event(), threading.Event()
+
+
+async def blocks() -> bool:
+    await asyncio.sleep(0.01)  # so that the executor takes further calls
+    is_blocking.set()
+    return may_unblock.wait(WAIT_S)
+
+
+async def runs() -> None:
+    has_run.set()
+
+
+def test_a_task_that_is_stopped_before_its_first_step_gives_no_warning(
+    recwarn: pytest.WarningsRecorder,
+) -> None:
+    with local_group({"executor.count": 1}):
+        blocking = ray_sched.function(blocks)()
+        assert is_blocking.wait(WAIT_S)
+        late = ray_sched.function(runs, time_limit_s=0.1)()
+        assert isinstance(late.exception(WAIT_S), TimeLimitError)
+        may_unblock.set()
+        assert blocking.result(WAIT_S)
+    gc.collect()
+    assert not has_run.is_set()
+    assert not [each for each in recwarn if "never awaited" in str(each.message)]
