@@ -337,11 +337,12 @@ def timeline(
     Open the file in Perfetto (ui.perfetto.dev), or replay it with `ray-sched sim --trace FILE`.
     """
     from ray_sched.cli import reading
-    from ray_sched.observe.timeline import download, write
+    from ray_sched.observe.timeline import merged, write
 
-    with reading.group_at(host, address, keys) as group:
-        run = download(group.timeline, last_s)
-    write(run, file)
+    runs, problems = reading.timelines(host, address, keys)
+    write(run := merged(runs, last_s), file)
+    for member, problem in problems.items():
+        click.echo(f"warning: the attempts of member {member} are missing: {problem}", err=True)
     dropped = f" {run.dropped} older ones were dropped." if run.dropped else ""
     click.echo(f"{file} has {len(run.attempts)} attempt{'s' * (len(run.attempts) != 1)}.{dropped}")
 

@@ -23,7 +23,7 @@ from ray_sched.client.transport.port_probe import greeting_address
 from ray_sched.cluster.launch import running_groups
 from ray_sched.cluster.remote_group import RemoteGroup
 from ray_sched.errors import ConfigError, NotRunningError, RaySchedError
-from ray_sched.observe import log_files
+from ray_sched.observe import log_files, timeline
 from ray_sched.wire.curve import Keys
 
 if TYPE_CHECKING:
@@ -90,6 +90,25 @@ def first_answer(
                 if is_found(answer := ask(other)):
                     return answer
     return own_answer
+
+
+def timelines(
+    host: str | None, address: str | None, keys: Path | None
+) -> tuple[list[timeline.Recording], dict[str, str]]:
+    """Return the timelines of all members, and by address why any is missing."""
+    with group_at(host, address, keys) as group:
+        runs, problems = [timeline.download(group.timeline)], {}
+        members = group.status().get("gossip", {}).get("members", [])
+    for member in members:
+        if not member["is_live"]:
+            problems[member["address"]] = "it does not respond"
+        elif not member["is_self"]:
+            try:
+                with _remote_group(member["address"], keys) as other:
+                    runs.append(timeline.download(other.timeline))
+            except RaySchedError as error:
+                problems[member["address"]] = str(error)
+    return runs, problems
 
 
 def with_pauses_of_primary(state: dict[str, Any], keys: Path | None) -> dict[str, Any]:

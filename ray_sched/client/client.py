@@ -7,6 +7,7 @@ import concurrent.futures
 import contextlib
 import os
 import threading
+import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from numbers import Integral, Real
@@ -510,7 +511,8 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         """Write the group's latest attempts to a file in the Trace Event format.
 
         Open the file in Perfetto, or replay it with `ray-sched sim --trace`. See
-        [Find out why a run is slow](guides/slow-runs.md).
+        [Find out why a run is slow](guides/slow-runs.md). On a joined [member](schedulers.md), the file also
+        has the attempts of the primary.
 
         Args:
             path: The file. An existing one is replaced.
@@ -529,8 +531,15 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             raise InvalidArgumentError(f"last_s must be a number > 0, got {last_s!r}")
         if self.group is not None:  # `start` returns before the actor for reports runs
             self.group.wait_for("ready")
-        read_page = partial(read_report, self.router.request, self.timeout_or_default(timeout_s), "timeline")
-        timeline.write(timeline.download(read_page, last_s), path)
+        requests = [self.router.request]
+        if self.router.member.contact.joined:
+            try:
+                requests.append(self.router.primary().connection.request)
+            except NotRunningError as error:
+                warnings.warn(f"{path} lacks the attempts of the primary: {error}", stacklevel=2)
+        timeout_s = self.timeout_or_default(timeout_s)
+        runs = [timeline.download(partial(read_report, each, timeout_s, "timeline")) for each in requests]
+        timeline.write(timeline.merged(runs, last_s), path)
 
     def count_executors(self) -> ExecutorCounts:
         """Internal: return the group's current and maximum number of executors."""

@@ -230,10 +230,11 @@ def timeline(
     joined = {
         "{}:{}".format(*address): int((session.began_at + offset_s) * 1e6)
         for address, session in owner.sessions.by_address.items()
-        if address in executors.executors
+        if address in executors.executors and address not in record.extras
     }
+    extras = ["{}:{}".format(*address) for address in record.extras]
     memory = max((each.memory_bytes for each in executors.executors.values()), default=0)
-    return Recorded(page, running, f"{os.getpid()}/{offset_s}", offset_s, joined, memory, programs)
+    return Recorded(page, running, f"{os.getpid()}/{offset_s}", offset_s, joined, extras, memory, programs)
 
 
 def _started_calls(owner: CallOwner, executors: ExecutorTable) -> Iterator[Call]:

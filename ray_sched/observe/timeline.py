@@ -77,6 +77,7 @@ class Recorded(NamedTuple):
     unix_offset_s: float
     executors: dict[str, int]
     """As in `Recording`."""
+    extras: list[str]
     node_memory: int
     programs: dict[str, str]
     """The names of programs, by their ids without the last character."""
@@ -87,11 +88,13 @@ class Recording(NamedTuple):
 
     attempts: list[Attempt]
     executors: dict[str, int]
-    """The present executors as IP:THREAD, and when each has joined, in microseconds."""
+    """The present executors as IP:THREAD, without `extras`, and when each has joined, in microseconds."""
     dropped: int = 0
     """How many older attempts are missing."""
     node_memory: int = 0
     """The bytes that calls can reserve on the largest node."""
+    extras: frozenset[str] = frozenset()
+    """The extra processes, also former ones. They add no capacity to a group."""
 
 
 def as_json(recorded: Recorded) -> dict[str, Any]:
@@ -104,6 +107,7 @@ def as_json(recorded: Recorded) -> dict[str, Any]:
         "kept": page.kept,
         "dropped": page.dropped,
         "executors": recorded.executors,
+        "extras": recorded.extras,
         "node_memory": recorded.node_memory,
         "programs": recorded.programs,
         "attempts": [*_attempts_in(page.chunks, offset_s)],
@@ -132,24 +136,32 @@ def _attempts_in(chunks: Iterable[str], offset_s: float) -> Iterator[tuple[Any, 
             start_us = first_us if overlaps else end_us
 
 
-def download(read_page: Callable[[int], dict[str, Any]], last_s: float | None = None) -> Recording:
-    """Return a group's timeline. `read_page` returns `as_json` of the page that begins with a chunk number.
-
-    With `last_s`, return only the attempts that ended at most so long before the latest one.
-    """
+def download(read_page: Callable[[int], dict[str, Any]]) -> Recording:
+    """Return a group's timeline. `read_page` returns `as_json` of the page from a chunk number on."""
     page = read_page(0)
     dropped, rows = page["dropped"], page["attempts"]
     while page["has_more"]:
         epoch, page = page["epoch"], read_page(page["next"])
         if page["epoch"] != epoch:
-            return download(read_page, last_s)
+            return download(read_page)
         rows += page["attempts"]
     attempts = [*map(Attempt._make, rows + page["running"])]
+    return Recording(attempts, page["executors"], dropped, page["node_memory"], frozenset(page["extras"]))
+
+
+def merged(runs: Sequence[Recording], last_s: float | None = None) -> Recording:
+    """Return the timelines of several members as one.
+
+    With `last_s`, it has only the attempts that ended at most so long before the latest one.
+    """
+    attempts, dropped = [each for run in runs for each in run.attempts], sum(run.dropped for run in runs)
     if last_s is not None and attempts:
         since_us = max(each.end_us for each in attempts) - last_s * 1e6
         if (kept := [each for each in attempts if each.end_us >= since_us]) != attempts:
             attempts, dropped = kept, 0
-    return Recording(attempts, page["executors"], dropped, page["node_memory"])
+    executors = {name: joined_us for run in runs for name, joined_us in run.executors.items()}
+    extras = frozenset(name for run in runs for name in run.extras)
+    return Recording(attempts, executors, dropped, max(run.node_memory for run in runs), extras)
 
 
 # --- files ---
@@ -211,9 +223,14 @@ def write(run: Recording, path: str | os.PathLike[str]) -> None:
         {"ph": "M", "name": "process_name", "pid": pid, "args": {"name": node}} for node, pid in pids.items()
     ]
     for (executor, track), place in places.items():
-        args = {"name": f"{executor} +{track}", "executor": executor} if track else {"name": executor}
-        joined = {"joined_us": max(0, run.executors.get(executor, 0) - first_us)}
-        events.append({"ph": "M", "name": "thread_name", **place, "args": args | joined})
+        args: dict[str, object] = {"name": executor}
+        if track:
+            args = {"name": f"{executor} +{track}", "executor": executor}
+        elif executor in run.extras:
+            args["is_extra"] = True
+        elif executor in run.executors:
+            args["joined_us"] = max(0, run.executors[executor] - first_us)
+        events.append({"ph": "M", "name": "thread_name", **place, "args": args})
     events += [
         {"ph": "X", "cat": CATEGORY, "name": each.function, **places[thread]}
         | {"ts": each.start_us - first_us, "dur": each.run_us, "args": _args_of(each)}
@@ -239,14 +256,13 @@ def read(path: str) -> Recording:
     try:
         content = json.loads(Path(path).read_bytes())
         events = content["traceEvents"]
-        threads = [each for each in events if each["ph"] == "M" and each["name"] == "thread_name"]
-        executors = {
-            each["tid"]: str(each["args"].get("executor") or each["args"]["name"]) for each in threads
-        }
-        joined = {executors[each["tid"]]: int(each["args"]["joined_us"]) for each in threads}
+        threads = {e["tid"]: e["args"] for e in events if e["ph"] == "M" and e["name"] == "thread_name"}
+        executors = {tid: str(args.get("executor") or args["name"]) for tid, args in threads.items()}
+        joined = {executors[tid]: int(e["joined_us"]) for tid, e in threads.items() if "joined_us" in e}
+        extras = frozenset(executors[tid] for tid, args in threads.items() if args.get("is_extra"))
         attempts = [_attempt_of(each, executors) for each in events if each.get("cat") == CATEGORY]
         about = content["otherData"]
-        return Recording(attempts, joined, int(about["dropped_attempts"]), int(about["node_memory"]))
+        return Recording(attempts, joined, int(about["dropped_attempts"]), int(about["node_memory"]), extras)
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from None
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError) as error:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
@@ -54,10 +54,10 @@ def recording_at(path: str) -> Recording:
 def fitted(scenario: Scenario, chosen: Collection[str]) -> Scenario:
     """Return a scenario with the recorded cluster in the fields that the user has not `chosen`."""
     run = recording_at(scenario.trace)
-    per_node = Counter(map(timeline.node_of, run.executors))
+    executors = _most_executors(run)
     recorded = {
-        "executors": len(run.executors),
-        "per_node": max(per_node.values()),
+        "executors": len(executors),
+        "per_node": max(Counter(map(timeline.node_of, executors)).values()),
         "node_memory_gb": run.node_memory / 1e9 or scenario.node_memory_gb,
         "network_ms": 0.0,  # the recorded run times include it
     }
@@ -72,12 +72,28 @@ def heading(path: str) -> str:
     run = recording_at(path)
     calls = _calls_of(run)
     took_us = max(each.end_us for each in run.attempts) - calls[0].submitted_us
-    text = f"{path}: {len(calls)} calls took {took_us / 1e6:.2f} s on {len(run.executors)} executors."
+    text = f"{path}: {len(calls)} calls took {took_us / 1e6:.2f} s on {len(_most_executors(run))} executors."
     if run.dropped:
         text += f"\n{run.dropped} older attempts are not in the file."
     if beside := sum(map(_shares_executor, calls)):
         text += f"\n{beside} calls were async, batched, had threads or waited. Here they need no executor."
     return text
+
+
+def _most_executors(run: Recording) -> list[str]:
+    """Return the executors at the moment when a run had most. Extra processes do not count.
+
+    One that has left was there from its first attempt to its last.
+    """
+    spans_us: dict[str, tuple[float, float]] = {name: (at, math.inf) for name, at in run.executors.items()}
+    for each in run.attempts:
+        if each.executor not in run.extras:
+            from_us, to_us = spans_us.get(each.executor, (math.inf, -math.inf))
+            spans_us[each.executor] = min(from_us, each.start_us), max(to_us, each.end_us)
+    starts_us, ends_us = (sorted(span[side] for span in spans_us.values()) for side in (0, 1))
+    at_us = max(starts_us, key=lambda at: bisect_right(starts_us, at) - bisect_left(ends_us, at), default=0)
+    most = [name for name, (from_us, to_us) in spans_us.items() if from_us <= at_us <= to_us]
+    return most or [run.attempts[0].executor]
 
 
 def _check_sizes(calls: list[Attempt], scenario: Scenario) -> None:

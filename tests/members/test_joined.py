@@ -17,6 +17,7 @@ import ray_sched
 from ray_sched.client.client import Client
 from ray_sched.client.transport.replies import response_in
 from ray_sched.errors import NotPrimaryError, NotRunningError, TimedOutError
+from ray_sched.observe import timeline
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import ports
 from ray_sched.wire.codec import WANTS_REASON
@@ -152,6 +153,18 @@ def test_why_and_logs_find_a_job_through_the_member(http: httpx.Client, primary:
     assert "at the primary" in run("logs", job.id, "--host", f"{MEMBER}:{ports.RELAY}").stdout
     details = http.get(f"/api/calls/{job.id}").json()
     assert details["events"] and "at the primary" in "".join(details["prints"])
+
+
+def test_a_timeline_has_the_attempts_at_both(member: Client, tmp_path: Path) -> None:
+    remote = member.function(lambda x: x)
+    calls = [remote(1), remote.enqueue(2)]
+    assert [each.result(WAIT_S) for each in calls] == [1, 2]
+    of_client, of_command = tmp_path / "client.json", tmp_path / "command.json"
+    member.timeline(of_client)
+    assert run("timeline", str(of_command), "--host", PRIMARY).returncode == 0
+    for file in of_client, of_command:
+        nodes = {each.id: timeline.node_of(each.executor) for each in timeline.read(str(file)).attempts}
+        assert [nodes.get(each.id) for each in calls] == [MEMBER, PRIMARY]
 
 
 def test_a_call_with_an_input_at_the_member_keeps_its_place(member: Client, tmp_path: Path) -> None:

@@ -55,6 +55,8 @@ class RunReports:
             self._on_gone(replaced, ENDED, now)
         if ignored:
             self._on_lost(ignored, ENDED, now)
+        if status.is_extra:
+            self._stats.on_extra(address)
         self._follow_process(session, status, now)
         self._take_reports(session, status, now)
 

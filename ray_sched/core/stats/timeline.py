@@ -17,6 +17,7 @@ from itertools import groupby, islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
+from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.core.calls.call import Call, Target
 from ray_sched.core.calls.states import MARKS, RETURN, SEND, Ended, Sent, Transition
 from ray_sched.core.catalog.plans import Plans
@@ -30,6 +31,7 @@ from ray_sched.wire.calls_pb2 import Outcome, RunNote
 MAX_ATTEMPTS: Final = 100_000
 MAX_BYTES: Final = 32_000_000
 """Attempts with very long names or very many inputs reach this limit first."""
+MAX_EXTRAS: Final = 1000
 PAGE_BYTES: Final = 1_000_000
 """One read returns about this much, so that no reader holds the GIL for long."""
 
@@ -60,6 +62,8 @@ class Timeline:
         """What executors have said about the attempts of the next chunk, by their calls' last transitions."""
         self.is_due = False
         """True if the next chunk should be made now."""
+        self.extras: Final = BoundedDict[Address, None](MAX_EXTRAS)
+        """The latest extra processes, whether or not they still exist."""
         self._ended: list[Logged] = []
         self._unix_offset_s = 0.0
         self._plans = plans

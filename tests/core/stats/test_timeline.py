@@ -20,7 +20,7 @@ def run_of(group: Group, last_s: float | None = None) -> Recording:
     def read_page(first: int) -> dict:
         return json.loads(json.dumps(timeline.as_json(group.handler.timeline(first, group.now))))
 
-    return timeline.download(read_page, last_s)
+    return timeline.merged([timeline.download(read_page)], last_s)
 
 
 def times(attempts: list[Attempt]) -> list[tuple[str, float, float]]:
@@ -47,6 +47,14 @@ def test_an_attempt_has_its_function_executor_waits_and_inputs_but_no_arguments(
     assert (c.held_us, c.ready_us, c.priority, c.num_cpus) == (0, a.start_us, -1, 1)
     assert [*run.executors] == ["10.0.0.1:0"]
     assert "secret" not in repr(run)
+
+
+def test_an_extra_process_is_not_one_of_the_executors() -> None:
+    group = Group(1)
+    group.join(1)
+    group.report(1, is_extra=True)
+    run = run_of(group)
+    assert ([*run.executors], run.extras) == (["10.0.0.1:0"], {"10.0.0.1:1"})
 
 
 def test_each_attempt_of_a_call_is_there_and_a_call_that_never_ran_is_not() -> None:
