@@ -474,9 +474,8 @@ def _current(owner: CallOwner, call: Call, now: float) -> str:
 def _why_in_state(owner: CallOwner, call: Call, now: float) -> str:
     match call.state:
         case Queued():
-            waited = (
-                f"it has waited for {_awaited(call)}{_for_size(owner, call)} for {now - call.came_at:.3f} s"
-            )
+            limits = _for_size(owner, call) + _besides_reserved(owner, call)
+            waited = f"it has waited for {_awaited(call)}{limits} for {now - call.came_at:.3f} s"
             reservations = owner.dispatcher.sizes.reservations.values()
             reserved = "".join(f", and has reserved {each.ip}" for each in reservations if each.call is call)
             return f"{waited}{reserved}; {owner.dispatcher.waiting.count} calls are queued in total"
@@ -511,6 +510,15 @@ def _for_size(owner: CallOwner, call: Call) -> str:
     if call.header.size is None:
         return f" that no larger call holds or has reserved{_rule('size')}" if sizes.is_active else ""
     return f" on a node with {described(call.header.size)} to spare{_rule('size')}"
+
+
+def _besides_reserved(owner: CallOwner, call: Call) -> str:
+    """Name the executor that a queued call may not use, because it is reserved for short calls."""
+    filters, queue = owner.dispatcher.steps.filters, call.queue
+    if queue is None or (reserved := filters.reserves[queue.kind].executor) is None:
+        return ""
+    is_allowed = filters.allows(reserved, queue, call)
+    return "" if is_allowed else f", other than {reserved.name}{_rule('reserved for short calls')},"
 
 
 def _rule(name: str) -> str:

@@ -4,6 +4,7 @@ import pytest
 
 from ray_sched.core.scheduling.reserve import QUIET_S, STUCK_S
 from ray_sched.core.scheduling.scaling import needed_by_calls
+from ray_sched.ingress.call_reports import _why_in_state
 from tests.world.group import Group
 from tests.world.messages import CHAIN, DIAMOND, functions, ids
 
@@ -38,6 +39,12 @@ def group():
     short_call(group)
     assert len(long_calls(group)) == 2
     return group
+
+
+def test_why_names_the_reserved_executor_beside_which_a_long_call_waits(group):
+    waiting = next(iter(group.dispatcher.waiting))
+    expected = f"other than 10.0.0.1:{short_call(group)} (rule: reserved for short calls)"
+    assert expected in _why_in_state(group.owner, waiting, group.now)
 
 
 def test_short_calls_and_chains_pass_the_long_ones(group):
