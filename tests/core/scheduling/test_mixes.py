@@ -5,17 +5,21 @@ import pytest
 from tests.world.mixes import Plan, draw, due_shares, shares_of, with_sizes
 
 SECONDS = 100.0
+SMALL_SHARE = 1 / 8
+"""A smaller share is measured for longer, because a single turn of calls can be half of it in `SECONDS`."""
 NOISE = 0.02
 """The part of the executors' time by which two runs may differ, because calls are not preempted."""
 SEEDS_IN_CI = 2, 7, 16, 27
 
 
 def check(plans):
-    shares, due = shares_of(plans, SECONDS), due_shares(plans)
+    due = due_shares(plans)
+    seconds = SECONDS * max(1, SMALL_SHARE / min(due.values()))
+    shares = shares_of(plans, seconds)
     assert all(shares[name] >= 0.8 * due[name] for name in due), (plans, shares)
 
     first, *others = plans
-    raised = shares_of([first._replace(priority=first.priority + 1), *others], SECONDS)
+    raised = shares_of([first._replace(priority=first.priority + 1), *others], seconds)
     assert raised[first.name] >= shares[first.name] - NOISE, (plans, shares, raised)
 
 
