@@ -19,7 +19,7 @@ from ray_sched.cluster.messages import Supply
 from ray_sched.core.calls import states as events
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.programs import dag_call_of, program_of
-from ray_sched.core.calls.queue import DeferredQueue
+from ray_sched.core.calls.queue import CallQueue, DeferredQueue
 from ray_sched.core.calls.states import (
     SENT,
     Delayed,
@@ -515,7 +515,7 @@ def _for_size(owner: CallOwner, call: Call) -> str:
 def _besides_reserved(owner: CallOwner, call: Call) -> str:
     """Name the executor that a queued call may not use, because it is reserved for short calls."""
     filters, queue = owner.dispatcher.steps.filters, call.queue
-    if queue is None or (reserved := filters.reserves[queue.kind].executor) is None:
+    if not isinstance(queue, CallQueue) or (reserved := filters.reserves[queue.kind].executor) is None:
         return ""
     is_allowed = filters.allows(reserved, queue, call)
     return "" if is_allowed else f", other than {reserved.name}{_rule('reserved for short calls')},"

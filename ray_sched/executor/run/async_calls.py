@@ -307,7 +307,7 @@ class AsyncCalls:
             self._loop.replace_thread(step)
 
     def _cancel_task(self, call: AsyncCall) -> None:
-        self._loop.started().call_soon_threadsafe(lambda: call.task and _cancel(call.task))
+        self._loop.started().call_soon_threadsafe(_cancel, call)
 
     def _add(self, request: RunRequest, caller: nesting.Caller, at_once: int, thread: int) -> AsyncCall:
         header, now = request.header, time.monotonic()
@@ -444,8 +444,10 @@ def _copy_of_caller(**changes: Any) -> nesting.Caller:
     return replace(nesting.current() or nesting.Caller(0, nullcontext), **changes)
 
 
-def _cancel(task: asyncio.Task[Any]) -> None:
+def _cancel(call: AsyncCall) -> None:
     """Cancel a task. Before its first step, close the function's coroutine, or Python warns about it."""
+    if (task := call.task) is None:
+        return
     wrapper = cast(Coroutine[Any, Any, Any], task.get_coro())
     if not task.done() and inspect.getcoroutinestate(wrapper) == inspect.CORO_CREATED:
         for unstarted in filter(inspect.iscoroutine, inspect.getcoroutinelocals(wrapper).values()):
