@@ -515,10 +515,12 @@ def _for_size(owner: CallOwner, call: Call) -> str:
 def _besides_reserved(owner: CallOwner, call: Call) -> str:
     """Name the executor that a queued call may not use, because it is reserved for short calls."""
     filters, queue = owner.dispatcher.steps.filters, call.queue
-    if not isinstance(queue, CallQueue) or (reserved := filters.reserves[queue.kind].executor) is None:
+    if not isinstance(queue, CallQueue) or isinstance(queue, DeferredQueue) or queue.is_pinned:
         return ""
-    is_allowed = filters.allows(reserved, queue, call)
-    return "" if is_allowed else f", other than {reserved.name}{_rule('reserved for short calls')},"
+    reserved = filters.reserves[queue.kind].executor
+    if reserved is None or filters.allows(reserved, queue, call):
+        return ""
+    return f", other than {reserved.name}{_rule('reserved for short calls')},"
 
 
 def _rule(name: str) -> str:
