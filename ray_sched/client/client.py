@@ -532,11 +532,11 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
         if self.group is not None:  # `start` returns before the actor for reports runs
             self.group.wait_for("ready")
         requests = [self.router.request]
-        if self.router.member.contact.joined:
-            try:
-                requests.append(self.router.primary().connection.request)
-            except NotRunningError as error:
-                warnings.warn(f"{path} lacks the attempts of the primary: {error}", stacklevel=2)
+        try:
+            if self.router.member.contact.joined and (primary := self.router.primary()) != self.router.member:
+                requests.append(primary.connection.request)
+        except NotRunningError as error:
+            warnings.warn(f"{path} lacks the attempts of the primary: {error}", stacklevel=2)
         timeout_s = self.timeout_or_default(timeout_s)
         runs = [timeline.download(partial(read_report, each, timeout_s, "timeline")) for each in requests]
         timeline.write(timeline.merged(runs, last_s), path)
