@@ -69,10 +69,16 @@ def port_holder(host: str, port: int) -> str:
     sockets = {f"socket:[{inode}]" for inode in _listening_inodes(host, port)}
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # the process may have ended, or belong to another user
-            if any(os.readlink(descriptor) in sockets for descriptor in (process / "fd").iterdir()):
+            if not sockets.isdisjoint(_open_files(process)):
                 command = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
                 return f"process {process.name} ({command.strip()[:100]})"
     return "another user's process (a scheduler group, or a Cloudburst scheduler, executor or Anna server)"
+
+
+def _open_files(process: Path) -> Iterator[str]:
+    for descriptor in (process / "fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # it was closed meanwhile
+            yield os.readlink(descriptor)
 
 
 def _listening_inodes(host: str, port: int) -> Iterator[str]:

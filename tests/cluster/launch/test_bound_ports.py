@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import socket
 
 import pytest
 import zmq
 
-from ray_sched.cluster.launch.bound_ports import check_free, group_ports
+from ray_sched.cluster.launch.bound_ports import check_free, group_ports, port_holder
 from ray_sched.config import Config
 from ray_sched.errors import PortTakenError
 from ray_sched.wire.ports import CONNECT
@@ -48,6 +49,12 @@ def test_an_address_has_one_group_whatever_its_ports(layout: str, other: str) ->
         with pytest.raises(PortTakenError, match="programs would connect to process"):
             check_free(Config(host=HOST, layout=layout))
         bound.close()
+
+
+def test_the_holder_of_a_port_is_found_although_it_closes_a_descriptor_meanwhile() -> None:
+    with socket.socket() as earlier, socket.create_server((HOST, 5003)):
+        earlier.close()  # the listing of the descriptors gets this number, and has closed it when it is read
+        assert port_holder(HOST, 5003).startswith(f"process {os.getpid()} ")
 
 
 def test_closing_connections_do_not_take_a_port() -> None:
