@@ -159,8 +159,7 @@ class Pipelines:
             return  # the machine does not leave idle: Ray drains it, and that news is still on its way
         for program in [each for each in self._programs if each.is_up and not each.was_taken_for_dead]:
             for future in [each for each in program.futures if each.large and each.work.makers == [machine]]:
-                of_kept = future.work.is_kept and future.work.result_key
-                is_stored = BLOBS + future.ref.name in stored or (of_kept or ONCE + future.id) in stored
+                is_stored = BLOBS + future.ref.name in stored or ONCE + future.id in stored
                 has_lost_end = self._world.was_head_lost and future.id not in self._ingress.rules.ended
                 require(
                     is_stored or future.work.is_lost or has_lost_end,
