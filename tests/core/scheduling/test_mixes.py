@@ -53,13 +53,7 @@ def test_short_calls_in_the_gaps_of_a_large_call_starve_no_lower_priority():
     assert all(shares[name] >= 0.8 * due[name] for name in due), shares
 
 
-FILLS_GAPS = pytest.mark.xfail(
-    strict=True,
-    reason="short calls fill the gaps before a whole-node call, and use up the lower priorities' time",
-)
-
-
 @pytest.mark.nightly
-@pytest.mark.parametrize("seed", [pytest.param(n, marks=FILLS_GAPS if n == 27 else ()) for n in range(40)])
+@pytest.mark.parametrize("seed", range(40))
 def test_many_mixes_with_sizes(seed):
     check(with_sizes(draw(seed)))
