@@ -14,6 +14,7 @@ an idle program saves up no credit.
 
 from __future__ import annotations
 
+import enum
 import itertools
 from collections.abc import Hashable, Iterator
 from operator import attrgetter
@@ -36,6 +37,16 @@ MAX_UNINDEXED: Final = 32
 _Rank = tuple[int, int, "Share"]
 _rank_of: Final = attrgetter("rank")
 _serials: Final = itertools.count()
+
+
+class Turn(enum.Enum):
+    """How a call has got its executor."""
+
+    COMPETED = enum.auto()
+    CLOSED = enum.auto()
+    """The executor was closed to the other calls, for example because it was reserved."""
+    GAP = enum.auto()
+    """The call fills the gap beside a call with a size that does not fit yet."""
 
 
 class Share:
@@ -90,7 +101,7 @@ class Share:
 class Account(Share):
     """The account of one function of a program, at one priority. Its methods also change the nodes above."""
 
-    __slots__ = ("_levels", "_shares", "of_priority", "priority", "program")
+    __slots__ = ("_gaps_us", "_levels", "_shares", "of_priority", "priority", "program")
 
     def __init__(self, shares: Shares, priority: int, program: Share) -> None:
         super().__init__()
@@ -98,6 +109,8 @@ class Account(Share):
         self.of_priority = shares.child(priority)
         self.program = program
         self._shares = shares
+        self._gaps_us: int | None = None
+        """While its calls fill gaps: up to which virtual time of the priorities they count for rule 1."""
         self._levels = (self, program), (program, self.of_priority), (self.of_priority, shares)
         """Each node from here upwards, with its parent."""
 
@@ -118,9 +131,13 @@ class Account(Share):
         if not self.of_priority.lines:
             self._shares.priorities.remove(self.priority)
 
-    def on_turn(self, *, has_competed: bool = True) -> None:
-        """Note that a call starts. It has not competed if its executor was closed to the other calls."""
-        if has_competed:
+    def on_turn(self, turn: Turn = Turn.COMPETED) -> None:
+        """Note that a call starts."""
+        if turn is not Turn.GAP:
+            self._gaps_us = None
+        elif self._gaps_us is None:
+            self._gaps_us = self._shares.virtual_us
+        if has_competed := turn is Turn.COMPETED:
             self._shares.on_turn(self.priority)
         for node, parent in self._levels:
             parent.serve(node, has_competed=has_competed)
@@ -134,7 +151,12 @@ class Account(Share):
             node.running_us += running_us
             if charged_us:
                 node.set_rank(node.rank[0] + charged_us, node.rank[1])
-        self._shares.count(self.priority, self.of_priority, charged_us)
+        shares = self._shares
+        if self._gaps_us is not None and self.priority < shares.highest and self.of_priority.waiting > 1:
+            # The programs of a priority pay together. So only as much counts as each of the others has got.
+            charged_us = min(charged_us, max(0, shares.virtual_us + MAX_CREDIT_US - self._gaps_us))
+            self._gaps_us += charged_us
+        shares.count(self.priority, self.of_priority, charged_us)
 
     def give_turn_to(self, other: Account) -> None:
         """Note that another function of its graph runs in its place. Otherwise it would keep its turn."""

@@ -16,6 +16,7 @@ from typing import Final
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, count_of
 from ray_sched.core.calls.queue import CallQueue, DeferredQueue, FunctionQueue, IsAlike, WaitingCalls
+from ray_sched.core.calls.shares import Turn
 from ray_sched.core.executors.availability import BLOCK_US, RESERVED_CAPACITY_US
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.blocks import BlockSplitter
@@ -75,16 +76,15 @@ class Batcher:
         is_alike = None
         if most > 1 and offer.preferred is None and (assignment.depends_on_inputs or call.header.retries):
             is_alike = partial(self._preferences.are_alike, call, assignment.depends_on_inputs)
-        return self._take(queue, call, run_us, most, is_alike, has_competed=_has_competed(offer, assignment))
+        return self._take(queue, call, _turn_of(offer, assignment), run_us, most, is_alike)
 
     def _take(
-        self, queue: CallQueue, call: Call, run_us: int, most: int = 1, is_alike: IsAlike = None, *,
-        has_competed: bool,
-    ) -> list[Call]:  # fmt: skip
+        self, queue: CallQueue, call: Call, turn: Turn, run_us: int, most: int = 1, is_alike: IsAlike = None
+    ) -> list[Call]:
         """Take calls of one line, and charge their expected time."""
         account = queue.line_of(call).account
         calls = self._waiting.take(queue, call, most, is_alike)
-        account.on_turn(has_competed=has_competed)
+        account.on_turn(turn)
         account.add(run_us * count_of(calls))
         return calls
 
@@ -111,8 +111,8 @@ class Batcher:
         self, offer: Offer, assignment: Assignment, size: int, run_us: int, now: float
     ) -> list[Call]:
         """Take up to `size` calls that the function gets as one batch."""
-        first = offer.call
-        calls = self._take(offer.queue, first, run_us, has_competed=_has_competed(offer, assignment))
+        first, turn = offer.call, _turn_of(offer, assignment)
+        calls = self._take(offer.queue, first, turn, run_us)
         left_bytes = self._max_bytes - self._bytes_of(first)
         for _ in range(size + MAX_SKIPPED):
             queue = offer.queue if offer.queue.count else offer.queue.home
@@ -128,7 +128,7 @@ class Batcher:
                 or self._ranker.accepts(queue, call, assignment.executor, now)
             ):
                 left_bytes -= self._bytes_of(call)
-                calls += self._take(queue, call, run_us, has_competed=False)
+                calls += self._take(queue, call, turn if turn is Turn.GAP else Turn.CLOSED, run_us)
             elif call.queue is queue:
                 break
         return calls
@@ -139,6 +139,6 @@ class Batcher:
         return self._preferences.are_alike(first, assignment.depends_on_inputs or bool(offer.preferred), call)
 
 
-def _has_competed(offer: Offer, assignment: Assignment) -> bool:
-    """Return whether the calls of all programs could have had an executor."""
-    return offer.has_competed and not (assignment.executor.least_depth or assignment.executor.refused)
+def _turn_of(offer: Offer, assignment: Assignment) -> Turn:
+    is_closed = assignment.executor.least_depth or assignment.executor.refused
+    return Turn.CLOSED if is_closed and offer.turn is Turn.COMPETED else offer.turn

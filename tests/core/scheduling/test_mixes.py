@@ -36,7 +36,7 @@ def test_many_mixes(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 4])
+@pytest.mark.parametrize("seed", [0, 4, 27])
 def test_calls_with_sizes_get_their_share_and_overcommit_no_node(seed):
     check(with_sizes(draw(seed)))
 
