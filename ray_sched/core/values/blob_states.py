@@ -68,7 +68,7 @@ class Writing:
 
 @dataclass(frozen=True, slots=True)
 class Cached:
-    """The result is in the store. The blob remains only as a cache for readers."""
+    """The result is at a store key of its own. The blob remains only as a cache for readers."""
 
     key: str
     may_be_in_store: bool
@@ -107,13 +107,15 @@ TRANSITIONS: Final = {
 
 
 class Blob:
-    __slots__ = ("call", "machines", "name", "size", "state")
+    __slots__ = ("call", "is_stored", "machines", "name", "size", "state")
 
     def __init__(self, call: Call, ref: cb.BlobRef) -> None:
         self.call, self.name, self.size = call, ref.name, ref.size
         self.state: BlobState = Uploaded(ref.key) if ref.key else Local()
         self.machines: dict[str, None] = {}
         """The machines that have the blob, or that were sent a call for which they fetch it."""
+        self.is_stored = False
+        """True if the call's answer has become a store key, which readers get once the blob is gone."""
 
     def allows(self, event: str) -> bool:
         return isinstance(self.state, TRANSITIONS[event].before)

@@ -10,7 +10,8 @@ made again.
 
 A result that is kept has a second blob, its *copy*, in the form that all programs read from the store. The
 copy's only holder is a `Write`, which its machine carries out. From then on the store is the result's place,
-and the blob is only a cache.
+and the blob is only a cache. Not so with a result key, which another call may overwrite: that key is only the
+last resort of the blob's holders.
 
 Only the first machine and the store are in the journal. Executors list their machines' blobs now and then,
 which repairs lost messages and shows a restarted Ingress where the copies are.
@@ -317,7 +318,9 @@ class Blobs:
         """Note that a call's answer is now a store key. Its blob stays for `LINGER_S`."""
         if (blob := self.of.get(call)) is None:
             return
-        self._transition(blob, CACHE, Cached(blob.key, blob.may_be_in_store))
+        blob.is_stored = True
+        if not call.header.has_own_answer:
+            self._transition(blob, CACHE, Cached(blob.key, blob.may_be_in_store))
         self._lingering.append((now + LINGER_S, blob))
         if blob.is_lost:
             self.remove(call)
@@ -359,10 +362,11 @@ class Blobs:
 
         `key` is the store key that the reader tried, if any.
         """
-        if blob.is_cached:
+        is_missing = bool(key) and key == blob.key
+        if blob.is_cached or (blob.is_stored and is_missing):
             self.remove(blob.call)
             return
-        if key and key == blob.key:
+        if is_missing:
             self._transition(blob, MISS, UploadFailed())
         self.keep(blob, now)
 
@@ -407,7 +411,9 @@ class Blobs:
             if blob.is_uploading:
                 self._ask(blob, now)
         elif kept.error:
-            if blob.allows(REFUSE):
+            if blob.allows(REFUSE) and blob.is_stored:
+                self.remove(blob.call)
+            elif blob.allows(REFUSE):
                 self._transition(blob, REFUSE, UploadFailed(kept.error, now))
         elif blob.is_cached:
             self._transition(blob, CACHE, Cached(BLOBS + blob.name, may_be_in_store=True))
@@ -422,7 +428,7 @@ class Blobs:
         record.
         """
         call = blob.call
-        if call.has_ended and Holder.WRITE not in call.holders:
+        if call.has_ended and Holder.WRITE not in call.holders and not blob.is_stored:
             result = replace(call.result, answer=self.lasting_answer(call))
             self._table.transition([call], STORE, now, call.state, results=[result])
 
@@ -432,10 +438,10 @@ class Blobs:
         if blob.machines:
             return
         match blob.state:
+            case _ if blob.is_cached or (blob.is_stored and blob.is_lost):
+                self.remove(blob.call)
             case Uploading(order, error):
                 self._transition(blob, MISS, UploadFailed(error, order.sent_at))
-            case Cached():
-                self.remove(blob.call)
             case Writing(key=""):
                 self._effects.writes.append(Write(REVOKED + blob.name, 0, b"1", True))
                 self._end_write(blob, LOST, is_lost=True)

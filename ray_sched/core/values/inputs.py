@@ -178,14 +178,14 @@ class Inputs:
         call = self.find(id)
         if call is None:
             return failure(UNKNOWN, cause=cb.RemoteError.RESULT_LOST)
-        if not answer_forms.is_blob(call.answer):
+        blob = self._blobs.of.get(call)
+        if not answer_forms.is_blob(call.answer) and (blob is None or blob.is_cached):
             return call.answer
         if reason := self.why_gone(call):
             return failure(reason, cause=cb.RemoteError.RESULT_LOST)
-        if self._is_missing(call):
+        if blob is None or blob.is_lost:
             self.make_again(call, now)
             return b""
-        blob = self._blobs.of[call]
         if unreachable != (blob.key or blob.name):  # the client has not tried the last place
             return self._blobs.answer(blob)
         if refusal := self._blobs.take_refusal(blob):

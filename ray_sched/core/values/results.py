@@ -278,7 +278,7 @@ class Results:
         is_pending = call in self._unwritten or (not is_own and call in self._blobs.copies)
         if blob is not None and not is_pending:
             self.futures.add(to[0], call, now)
-            answer = self._blobs.answer(blob) if blob.is_cached else call.answer
+            answer = self._blobs.answer(blob) if blob.is_stored else call.answer
             self.callers.answer(to, [name], [answer], now, [call])
         elif call.has_ended and not is_pending:
             self.callers.answer(to, [name], [call.answer if is_own else _for_others(call)], now, [call])

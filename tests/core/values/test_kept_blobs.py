@@ -8,7 +8,7 @@ import pytest
 
 from ray_sched.core.calls.destination import ONCE, RESULTS
 from ray_sched.core.lifecycle.mode import STORE_DELAY_S
-from ray_sched.core.values.blob_names import COPY
+from ray_sched.core.values.blob_names import BLOBS, COPY
 from ray_sched.core.values.blobs import LINGER_S, LOST, REPEAT_S
 from ray_sched.core.values.results import NOT_IN_STORE, STORE_AWAY_S
 from ray_sched.errors import QueueFullError
@@ -201,6 +201,52 @@ def test_a_future_with_a_result_key_holds_its_own_blob(detached: bool, restarts:
     [run] = group.needs("b", "a")
     assert answer_forms.is_blob(inputs_of(run)["a"]) and group.keys_ordered(0) == ["out"]
     assert group.ask_for("a") == [answer_forms.stored_at("out")], "other programs have only the key"
+
+
+def job_with_shared_key() -> tuple[Keeping, int]:
+    group = Keeping(2)
+    tid = group.keep("a", detached=True, **SHARED_KEY)
+    group.kept(tid, "a" + COPY)
+    group.confirm()
+    return group, tid
+
+
+def test_a_job_with_a_result_key_has_its_own_result_after_its_machine_has_left() -> None:
+    group, tid = job_with_shared_key()
+    assert not group.retire(tid) and group.ordered(tid, "keep") == ["a"]
+    group.kept(tid, "a")
+    assert group.retire(tid)
+    group.lose(tid)
+    own_key = BLOBS + group.names["a"]
+    [run] = group.needs("b", "a")
+    assert group.locate("a").blob.key == answer_forms.blob_in(inputs_of(run)["a"]).key == own_key
+    assert group.ask_for("a") == [answer_forms.stored_at("out")]
+    group.finish(run)
+    group.release("a")
+    group.later(LINGER_S)
+    assert group.effects.removals == [own_key]
+
+
+def test_a_program_that_cannot_reach_the_machine_gets_the_own_result_of_its_job() -> None:
+    group, tid = job_with_shared_key()
+    assert group.owner.inputs.locate("a", group.names["a"], group.now) == b""
+    group.flush()
+    group.kept(tid, "a")
+    assert group.locate("a").blob.key == BLOBS + group.names["a"]
+
+
+@pytest.mark.parametrize("fault", ["the machine fails", "the store refuses", "the store loses it"])
+def test_the_result_key_of_a_job_is_the_last_resort(fault: str) -> None:
+    group, tid = job_with_shared_key()
+    assert not group.retire(tid)
+    if fault == "the machine fails":
+        group.lose(tid)
+    elif fault == "the store refuses":
+        group.kept(tid, "a", error="it is full")
+    else:
+        group.kept(tid, "a")
+        group.owner.inputs.locate("a", BLOBS + group.names["a"], group.now)
+    assert group.owner.inputs.locate("a", "", group.now) == answer_forms.stored_at("out")
 
 
 def test_a_lost_result_is_made_again_without_a_second_write_of_its_result_key() -> None:
