@@ -135,6 +135,7 @@ class Rules:
                     self._check_unanswered(id, work)
                 self.ended.remove(id)
                 work.was_made_again = True
+                work.was_answered_before |= id in self.answered
                 check_loss(work, self._world)
             case table.ENDED if work and id in self.ended and change.error.startswith(LOST):
                 self._world.seen["a large result is lost before it is stored"] += 1
