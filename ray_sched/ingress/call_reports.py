@@ -535,6 +535,8 @@ def _why_delayed(owner: CallOwner, call: Call, until: float, now: float) -> str:
         return f"attempt {call.failures + 1} of {call.header.retries + 1} begins in {left_s:.1f} s"
     if not owner.mode.may_start(call.header):
         return "the group is stopping"
+    if not (call.header.is_delayed or call.header.is_job):
+        return "it waits for the store, which does not answer"
     due = datetime.fromtimestamp(until + owner.sessions.unix_offset_s, timezone.utc)
     return f"it is due in {left_s:.1f} s, at {due:%Y-%m-%d %H:%M:%S} UTC"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from concurrent.futures import CancelledError
 from contextlib import closing
@@ -122,6 +123,22 @@ def test_a_client_resends_its_code_while_the_store_is_down(groups):
         stale.result(WAIT_S)
     with pytest.raises(StoreDownError):
         client.put("key", 1)
+
+
+@pytest.mark.slow
+def test_a_client_resends_its_uploaded_arguments_while_the_store_is_down(groups, tmp_path):
+    primary, member = groups
+    member.add_executor()
+    client, data, gate = member.connect(), bytes(2 << 20), tmp_path / "gate"
+    client.calls.large_arguments.files.stop_using()  # as behind a relay
+    size = client.function(lambda data, _: len(data))
+    assert size(b"", None).result(WAIT_S) == 0
+    os.mkfifo(gate)
+    future = size(data, client.submit(gate.read_text))
+    assert client.calls.table.unfinished[future].large.route == "store"
+    with gate.open("w"):
+        primary.close()
+    assert future.result(WAIT_S) == len(data)
 
 
 @pytest.mark.parametrize("error_type", [MissingCodeError, FunctionNotFoundError])

@@ -213,9 +213,10 @@ class AnswerReader:
         `call` is None if the call is no longer pending in this client.
         """
         arguments = self.sender.large_arguments
+        large = arguments.held.get(id) or (call.large if call else None)
         if order == answer_forms.FREE:
             arguments.free(id, call)
-        elif (large := arguments.held.get(id) or (call.large if call else None)) is not None:
+        elif large is not None and not arguments.is_bound_to_store(large):
             on_refused = partial(self._on_not_replaced, large, call, self._channel.answers.id)
             arguments.replace_soon(large, on_refused, to_store=order == answer_forms.KEEP)
         else:

@@ -142,6 +142,10 @@ class LargeArguments:
     def _fits_in_message(self, large: SentArguments) -> bool:
         return large.size < self._peer.max_message_bytes
 
+    def is_bound_to_store(self, large: SentArguments) -> bool:
+        """Return whether arguments are in the store, and have no further route."""
+        return large.route == STORE and not self._fits_in_message(large)
+
     def _store_when_accepted(self, call: PendingCall, large: SentArguments) -> None:
         if call.large is not large or call.future.has_ended() or call.joined:
             return

@@ -64,6 +64,8 @@ from ray_sched.wire.codec import code_of, parse
 
 NO_EXECUTOR_DELAY_S: Final = 5.0
 """A durable job that finds no executor tries again after this time."""
+NO_STORE_DELAY_S: Final = 0.5
+"""A call that cannot read from the store tries again after this time. Its executor may fail at once."""
 ARGUMENTS_S: Final = 600.0
 """Time that a running program has to send arguments again. It may be busy, or its computer may sleep."""
 NOT_SHARED: Final = "has large arguments that its executor cannot read"
@@ -234,6 +236,11 @@ class Attempts:
         else:  # a client of 0.2 makes a new call
             answer = failure(NOT_SHARED, cause=cb.RemoteError.NOT_SHARED)
             self.fail(call, Outcome.NOT_RUN, NOT_SHARED, answer, now)
+
+    def wait_for_store(self, call: Call, now: float) -> None:
+        """Delay a call whose executor cannot read an argument or an input, because the store is away."""
+        self._delays.delay(call, now + NO_STORE_DELAY_S, now)
+        self._given.ask_to_bypass_store(self._dag_runs.whole(call), now)
 
     def fail_without_arguments(self, call: Call, now: float) -> None:
         """End a call that has waited in vain for its large arguments."""

@@ -240,6 +240,8 @@ class RunReports:
             self._attempts.give_back(call, now)
         elif outcome.kind == pb.Outcome.NOT_SHARED:
             self._attempts.ask_for_arguments(call, now)
+        elif not outcome.value:
+            self._attempts.wait_for_store(call, now)
         elif (error := self._inputs.on_missed(call, outcome.error, outcome.value, now)) is not None:
             self._attempts.fail(call, error.kind, error.text, error.value, now)
 

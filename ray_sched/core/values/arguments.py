@@ -8,6 +8,7 @@ lost result again.
 | --- | --- |
 | an executor cannot read the program's files | go to the store: the Ingress asks the program for that |
 | the executor cannot read the store either, or is a Cloudburst one | go into the call's message |
+| the store does not answer | go there too, if the program can still send them. Else the call waits. |
 | the program is gone, or no longer has them | are lost, and a call that waits for them fails |
 | the call has no use for them, and its row is final | are freed, in the program and in the store |
 
@@ -51,6 +52,8 @@ class Given:
     """The names of the files that the Ingress links."""
     has_missed: set[str] = field(default_factory=set)
     """The ids of the call, or of its steps, that have failed once to read the arguments."""
+    is_bypassed: bool = False
+    """True if the program was asked to resend them, because the store is away."""
 
 
 def given_in(header: Header, arguments: bytes) -> Given | None:
@@ -190,6 +193,19 @@ class GivenValues:
         self._callers.answer((header.caller, header.reply_to), [call.id], [order], now)
         if given is not None:
             self._asked_at[call] = now
+
+    def ask_to_bypass_store(self, call: Call, now: float) -> None:
+        """Ask a call's program to resend its stored arguments inline, unless the result needs the store.
+
+        The call does not wait for that: the program may be gone, and the store may come back first.
+        """
+        self.follow_table(now)
+        header, given = call.header, self.of.get(call)
+        if given is not None and not (
+            given.in_program or given.is_bypassed or header.is_kept or header.is_stored
+        ):
+            given.is_bypassed = True
+            self._callers.answer((header.caller, header.reply_to), [call.id], [answer_forms.RESEND], now)
 
     def take_abandoned(self, is_running: Callable[[str], bool], now: float) -> list[Call]:
         """Return some calls whose clients were asked for arguments, and are gone.

@@ -11,10 +11,11 @@ import pytest
 from ray_sched.core.backoff import CALL_BACKOFF, retry_delay_s
 from ray_sched.core.calls.destination import GIVEN
 from ray_sched.core.calls.programs import GONE_S
-from ray_sched.core.lifecycle.attempts import ARGUMENTS_S
+from ray_sched.core.lifecycle.attempts import ARGUMENTS_S, NO_STORE_DELAY_S
 from ray_sched.core.runs.requests import RunRequest
 from ray_sched.errors import BadMessageError, QueueFullError
 from ray_sched.executor.process.previous_process import HELD_GIL, ProcessEnd
+from ray_sched.ingress.call_reports import _why_in_state
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
@@ -245,6 +246,38 @@ def test_arguments_go_to_the_store_and_then_into_the_message(group: Group) -> No
     assert not group.effects.removals
     group.owner.replace_arguments(fields, "1", arguments(5).SerializeToString(), group.now)
     assert given(*group.flush()) == [5] and group.effects.removals == [GIVEN + "1"]
+
+
+def store_is_away(group: Group, run: RunRequest) -> list[RunRequest]:
+    group.nodes[tid := group.tid(run)].outcomes.end(run, pb.Outcome(kind=pb.Outcome.NO_INPUT, error="file"))
+    assert group.report(tid) == [], "it does not spin"
+    why = _why_in_state(group.owner, group.calls[run.id], group.now)
+    assert run.header.is_job or "waits for the store" in why
+    group.now += NO_STORE_DELAY_S
+    return group.flush()
+
+
+def test_stored_arguments_go_into_the_message_while_the_store_is_away(group: Group) -> None:
+    fields = header(has_files=True, keeps_files=True)
+    [again] = store_is_away(group, *group.submit(fields, "1", given=stored(GIVEN + "1")))
+    [again] = store_is_away(group, again)
+    assert group.answers == {"1": [answer_forms.RESEND]}
+    group.owner.replace_arguments(fields, "1", arguments(5).SerializeToString(), group.now)
+    assert given(*store_is_away(group, again)) == [5]
+    assert group.answers == {"1": [answer_forms.RESEND]}
+
+
+@pytest.mark.parametrize("fields", [{"key": "k"}, {"detached": True}, {"result_key": "out"}, {}])
+def test_a_call_waits_for_the_store_if_its_result_needs_it_or_its_client_is_gone(
+    group: Group, fields
+) -> None:
+    [run] = group.submit(header(has_files=True, keeps_files=True, **fields), "1", given=stored(GIVEN + "1"))
+    if not fields:
+        group.owner.results.depart(run.header.caller, group.now)
+    for _ in range(3):
+        [run] = store_is_away(group, run)
+        group.owner.stop_awaiting_arguments(group.calls["1"], group.now)
+    assert not group.answers["1"] and not group.calls["1"].has_ended
 
 
 def test_stored_arguments_that_no_call_takes_are_freed(group: Group) -> None:
