@@ -233,6 +233,11 @@ class Mapping:
         except KeyboardInterrupt:
             self._interrupt()
             raise
+        except Exception:
+            with contextlib.suppress(RaySchedError):  # the program gets the map's own error instead
+                self._cancel()
+            parts.clear()
+            raise
         finally:
             self._cancel()
 

@@ -52,6 +52,19 @@ def end(future: Future[Any], result: Any) -> None:
     future.set_result(b"")
 
 
+def test_a_failed_cancellation_does_not_hide_the_error_of_an_item() -> None:
+    def cancel(future: Future[Any], force: bool) -> bool:
+        raise TimedOutError("the scheduler is gone")
+
+    echo = Echo(ends_at_once=False)
+    results = Mapping(echo, [[1, 2, 3]], timeout_s=None).results()
+    for future, _ in echo.calls:
+        future.move("", Operations(cancel=cancel))
+    echo.calls[0][0].set_exception(BadMessageError("of the item"))
+    with pytest.raises(BadMessageError, match="of the item"):
+        next(results)
+
+
 def test_the_time_out_counts_from_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
     waits_s = []
 
