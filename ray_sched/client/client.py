@@ -39,7 +39,7 @@ from ray_sched.code.captured import Captured
 from ray_sched.code.definitions import expire_hashes
 from ray_sched.code.function_code import build_function
 from ray_sched.core.catalog.registry import is_private
-from ray_sched.errors import InvalidArgumentError, NotRunningError, RaySchedError
+from ray_sched.errors import InvalidArgumentError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.wire import ports
 from ray_sched.wire.blocks import MAX_ITEMS
 from ray_sched.wire.codec import WANTS_REASON, check_name
@@ -531,14 +531,20 @@ class Client(FunctionMaker, Deployments, concurrent.futures.Executor):
             raise InvalidArgumentError(f"last_s must be a number > 0, got {last_s!r}")
         if self.group is not None:  # `start` returns before the actor for reports runs
             self.group.wait_for("ready")
-        requests = [self.router.request]
+        router, timeout_s = self.router, self.timeout_or_default(timeout_s)
+
+        def download(request: Callable[..., list[bytes]]) -> timeline.Recording:
+            return timeline.download(partial(read_report, request, timeout_s, "timeline"))
+
+        member = None
+        while member is not router.member:  # after a failover, it is not known which member has replied
+            member = router.member
+            runs = [download(router.request)]
         try:
-            if self.router.member.contact.joined and (primary := self.router.primary()) != self.router.member:
-                requests.append(primary.connection.request)
-        except NotRunningError as error:
+            if member.contact.joined and (primary := router.primary()) is not member:
+                runs.append(download(primary.connection.request))
+        except (NotRunningError, TimedOutError) as error:
             warnings.warn(f"{path} lacks the attempts of the primary: {error}", stacklevel=2)
-        timeout_s = self.timeout_or_default(timeout_s)
-        runs = [timeline.download(partial(read_report, each, timeout_s, "timeline")) for each in requests]
         timeline.write(timeline.merged(runs, last_s), path)
 
     def count_executors(self) -> ExecutorCounts:

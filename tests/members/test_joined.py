@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import time
+import warnings
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -256,6 +257,22 @@ def test_status_lists_the_members(http: httpx.Client) -> None:
     assert re.search(rf"{MEMBER} +joined +live", run("status", "--host", f"{MEMBER}:{ports.RELAY}").stdout)
 
 
+def test_a_timeline_has_each_attempt_once_after_a_failover(
+    members: Members, member: Client, tmp_path: Path
+) -> None:
+    job = member.function(abs).enqueue(-1)
+    assert job.result(WAIT_S) == 1
+    members.kill(MEMBER)
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("error", UserWarning)
+            member.timeline(tmp_path / "run.json")
+    finally:
+        members.up(MEMBER)
+        members.wait_until_all_are_known()
+    assert [each.id for each in timeline.read(str(tmp_path / "run.json")).attempts].count(job.id) == 1
+
+
 def test_clients_continue_through_a_restart_of_the_member_and_the_end_of_the_primary(
     members: Members, http: httpx.Client, tmp_path: Path
 ) -> None:
@@ -286,4 +303,7 @@ def test_clients_continue_through_a_restart_of_the_member_and_the_end_of_the_pri
             each.check_guarantees()
         with pytest.raises((NotRunningError, TimedOutError), match=f"primary.* {PRIMARY}"):
             one.enqueue()
+        with pytest.warns(UserWarning, match="lacks the attempts of the primary"):
+            direct.client.timeline(tmp_path / "run.json")
+        assert timeline.read(str(tmp_path / "run.json")).attempts
         assert http.get("/healthz").json()["reason"] == "the key-value store is not responding"
