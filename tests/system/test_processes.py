@@ -157,6 +157,18 @@ def pins(group: Group) -> list[str]:
     return sorted(pin for executor in executors for pin in executor["pinned_for"])
 
 
+def settled_pins(group: Group) -> list[str]:
+    """Return the pins once those of an executor that an earlier test has killed are replaced."""
+    found: list[str] = []
+
+    def is_settled() -> bool:
+        found[:] = pins(group)
+        return not group.status()["policy"]["missing_pins"] and pins(group) == found
+
+    eventually(is_settled, "no pin is missing")
+    return found
+
+
 def succeeds(client: Client, dag: str) -> bool:
     try:
         return bool(client.call_dag(dag, {"die_incr": [1]}).get(timeout_s=2.0) == 2)
@@ -168,7 +180,7 @@ def test_dags_and_pins_survive_the_death_of_all_actors_but_the_store(
     group: Group, client: Client, dag: str
 ) -> None:
     """`tests/faults` kills one after the other."""
-    before, old = pins(group), pids(group)
+    before, old = settled_pins(group), pids(group)
     for role in CONTROL:
         os.kill(old[role], signal.SIGKILL)
     eventually(lambda: all(pids(group).get(role, old[role]) != old[role] for role in CONTROL), "new actors")
