@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 from concurrent.futures import CancelledError
 from contextlib import closing
 
@@ -12,6 +13,7 @@ import pytest
 import ray_sched
 from ray_sched.cluster import names
 from ray_sched.cluster.messages import SupplyOfKind
+from ray_sched.core.calls.states import HELD
 from ray_sched.errors import FunctionNotFoundError, RaySchedError, StoreDownError
 from ray_sched.executor.code.loaded_functions import Functions
 from ray_sched.executor.code.stored_code import MissingCodeError
@@ -139,6 +141,26 @@ def test_a_client_resends_its_uploaded_arguments_while_the_store_is_down(groups,
     with gate.open("w"):
         primary.close()
     assert future.result(WAIT_S) == len(data)
+
+
+def test_uploaded_arguments_that_fit_no_message_wait_for_the_store(groups, tmp_path, monkeypatch):
+    primary, member = groups
+    member.add_executor()
+    client, gate, declined = member.connect(), tmp_path / "gate", threading.Event()
+    calls = client.calls
+    calls.large_arguments.files.stop_using()
+    size = client.function(lambda data, _: len(data))
+    assert size(b"", None).result(WAIT_S) == 0
+    os.mkfifo(gate)
+    future = size(bytes(2 << 20), client.submit(gate.read_text))
+    monkeypatch.setattr(calls.large_arguments, "_fits_in_message", lambda large: False)
+    report = calls.channel.report_lost_arguments
+    monkeypatch.setattr(calls.channel, "report_lost_arguments", lambda id: (report(id), declined.set()))
+    with gate.open("w"):
+        primary.close()
+    assert declined.wait(WAIT_S)
+    eventually(lambda: calls.channel.state_of(future.id, WAIT_S) == HELD)
+    assert not future.done()
 
 
 @pytest.mark.parametrize("error_type", [MissingCodeError, FunctionNotFoundError])
