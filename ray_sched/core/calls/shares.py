@@ -39,7 +39,7 @@ _rank_of: Final = attrgetter("rank")
 _serials: Final = itertools.count()
 
 
-class Turn(enum.Enum):
+class StartMode(enum.Enum):
     """How a call has got its executor."""
 
     COMPETED = enum.auto()
@@ -131,13 +131,13 @@ class Account(Share):
         if not self.of_priority.lines:
             self._shares.priorities.remove(self.priority)
 
-    def on_turn(self, turn: Turn = Turn.COMPETED) -> None:
+    def on_turn(self, mode: StartMode = StartMode.COMPETED) -> None:
         """Note that a call starts."""
-        if turn is not Turn.GAP:
+        if mode is not StartMode.GAP:
             self._gaps_us = None
         elif self._gaps_us is None:
             self._gaps_us = self._shares.virtual_us
-        if has_competed := turn is Turn.COMPETED:
+        if has_competed := mode is StartMode.COMPETED:
             self._shares.on_turn(self.priority)
         for node, parent in self._levels:
             parent.serve(node, has_competed=has_competed)

@@ -16,7 +16,7 @@ from typing import Final
 from ray_sched.config import Config
 from ray_sched.core.calls.call import Call, count_of
 from ray_sched.core.calls.queue import CallQueue, DeferredQueue, FunctionQueue, IsAlike, WaitingCalls
-from ray_sched.core.calls.shares import Turn
+from ray_sched.core.calls.shares import StartMode
 from ray_sched.core.executors.availability import BLOCK_US, RESERVED_CAPACITY_US
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.blocks import BlockSplitter
@@ -76,15 +76,21 @@ class Batcher:
         is_alike = None
         if most > 1 and offer.preferred is None and (assignment.depends_on_inputs or call.header.retries):
             is_alike = partial(self._preferences.are_alike, call, assignment.depends_on_inputs)
-        return self._take(queue, call, _turn_of(offer, assignment), run_us, most, is_alike)
+        return self._take(queue, call, _mode_of(offer, assignment), run_us, most, is_alike)
 
     def _take(
-        self, queue: CallQueue, call: Call, turn: Turn, run_us: int, most: int = 1, is_alike: IsAlike = None
+        self,
+        queue: CallQueue,
+        call: Call,
+        mode: StartMode,
+        run_us: int,
+        most: int = 1,
+        is_alike: IsAlike = None,
     ) -> list[Call]:
         """Take calls of one line, and charge their expected time."""
         account = queue.line_of(call).account
         calls = self._waiting.take(queue, call, most, is_alike)
-        account.on_turn(turn)
+        account.on_turn(mode)
         account.add(run_us * count_of(calls))
         return calls
 
@@ -111,8 +117,8 @@ class Batcher:
         self, offer: Offer, assignment: Assignment, size: int, run_us: int, now: float
     ) -> list[Call]:
         """Take up to `size` calls that the function gets as one batch."""
-        first, turn = offer.call, _turn_of(offer, assignment)
-        calls = self._take(offer.queue, first, turn, run_us)
+        first, mode = offer.call, _mode_of(offer, assignment)
+        calls = self._take(offer.queue, first, mode, run_us)
         left_bytes = self._max_bytes - self._bytes_of(first)
         for _ in range(size + MAX_SKIPPED):
             queue = offer.queue if offer.queue.count else offer.queue.home
@@ -128,7 +134,7 @@ class Batcher:
                 or self._ranker.accepts(queue, call, assignment.executor, now)
             ):
                 left_bytes -= self._bytes_of(call)
-                calls += self._take(queue, call, turn if turn is Turn.GAP else Turn.CLOSED, run_us)
+                calls += self._take(queue, call, mode if mode is StartMode.GAP else StartMode.CLOSED, run_us)
             elif call.queue is queue:
                 break
         return calls
@@ -139,6 +145,6 @@ class Batcher:
         return self._preferences.are_alike(first, assignment.depends_on_inputs or bool(offer.preferred), call)
 
 
-def _turn_of(offer: Offer, assignment: Assignment) -> Turn:
+def _mode_of(offer: Offer, assignment: Assignment) -> StartMode:
     is_closed = assignment.executor.least_depth or assignment.executor.refused
-    return Turn.CLOSED if is_closed and offer.turn is Turn.COMPETED else offer.turn
+    return StartMode.CLOSED if is_closed and offer.mode is StartMode.COMPETED else offer.mode

@@ -225,7 +225,7 @@ class Dispatcher:
             return offer
         queue.line_of(offer.call).account.give_turn_to(queue.line_of(call).account)
         queue.put_first(call)
-        return Offer(queue, call, free, turn=offer.turn)
+        return Offer(queue, call, free, mode=offer.mode)
 
     def _follow_releases(self, now: float) -> None:
         self.functions.known.has_other_kinds = False

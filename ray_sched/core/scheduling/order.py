@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call
 from ray_sched.core.calls.queue import CallQueue, DeferredQueue, FunctionQueue, Lane, WaitingCalls, line_key
-from ray_sched.core.calls.shares import Turn
+from ray_sched.core.calls.shares import StartMode
 from ray_sched.core.executors.executor import Executor
 from ray_sched.core.scheduling.deferral import Deferrals
 from ray_sched.core.scheduling.filters import Filters, Free
@@ -44,7 +44,7 @@ class Offer(NamedTuple):
     """Set if the call has waited for this executor. Then the policy has already chosen."""
     is_fallback: bool = False
     """True for the calls of rule 1."""
-    turn: Turn = Turn.COMPETED
+    mode: StartMode = StartMode.COMPETED
 
 
 class CallOrder:
@@ -88,10 +88,12 @@ class CallOrder:
         if (reservation := self._sizes.reservations.get(kind)) is not None:
             offer = self._offer_of(reservation.queue, reservation.call, now)
             if any(each.ip == reservation.ip for each in offer.free):
-                return offer._replace(turn=Turn.CLOSED)
+                return offer._replace(mode=StartMode.CLOSED)
         elif any(self._reserves(each, best) for each in ahead):
             return self._with_sizes(self._offers(kind, lane, now), kind, lane, now)
-        return best and self._largest_like(best, now)._replace(turn=Turn.GAP if ahead else Turn.COMPETED)
+        return best and self._largest_like(best, now)._replace(
+            mode=StartMode.GAP if ahead else StartMode.COMPETED
+        )
 
     def _prolongs_lower_turn(self, best: Offer, ahead: list[Offer], lane: Lane, now: float) -> bool:
         """Let the lower priorities fill a node at the start of their turn, if the highest needs all of it.
