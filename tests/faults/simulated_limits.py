@@ -100,4 +100,4 @@ class Limits:
 
 
 def _is_outside(work: Work) -> bool:
-    return work.was_made_again and (work.was_answered_before or not work.is_for_store)
+    return work.was_made_again and not work.is_for_store
