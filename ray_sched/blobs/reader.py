@@ -2,6 +2,9 @@
 
 A reader looks on its own machine, then asks the machines or the program that have the value, and then the
 store. An executor leaves a copy for the next reader. Without space for that, the value is in its own memory.
+
+The last place of a result is its call's result key. Anybody may overwrite that key, so its value counts only
+if it has the result's digest.
 """
 
 from __future__ import annotations
@@ -12,10 +15,13 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
+from blake3 import blake3
+
 from ray_sched.blobs import shared_files
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_files import Content
 from ray_sched.blobs.transfers import Fetcher
+from ray_sched.errors import LatticeMismatchError
 from ray_sched.wire import cloudburst_pb2 as cb
 
 T = TypeVar("T")
@@ -25,6 +31,11 @@ Store = Callable[[str], bytes | None]
 
 def no_store(key: str) -> None:
     """Return None. This is the `Store` of a reader that must not ask the real one."""
+
+
+def digest_of(value: bytes) -> bytes:
+    """Return the `BlobRef.digest` of a serialized `Value`."""
+    return blake3(value).digest(16)
 
 
 class Kind(enum.Enum):
@@ -43,10 +54,12 @@ class Ref(NamedTuple):
     key: str = ""
     size: int = 0
     """The size in bytes. It is known only for results."""
+    result_key: str = ""
+    digest: bytes = b""
 
     @classmethod
     def of_result(cls, blob: cb.BlobRef) -> Ref:
-        return cls(Kind.RESULT, blob.name, blob.origins, blob.key, blob.size)
+        return cls(Kind.RESULT, blob.name, blob.origins, blob.key, blob.size, blob.result_key, blob.digest)
 
     @classmethod
     def of_argument(cls, name: str, key: str, origin: str) -> Ref:
@@ -148,6 +161,18 @@ class Reader:
 
 
 def _stored(ref: Ref, store: Store) -> Content:
-    if not ref.key or (stored := store(ref.key)) is None:
+    if ref.key and (stored := store(ref.key)) is not None:
+        is_bare = ref.kind is Kind.VARIABLE
+        return Content.of_parts([memoryview(stored)]) if is_bare else Content(bytearray(stored))
+    if (value := at_result_key(ref, store)) is None:
         raise NowhereError(ref.name)
-    return Content.of_parts([memoryview(stored)]) if ref.kind is Kind.VARIABLE else Content(bytearray(stored))
+    return Content.of_parts([memoryview(value)])
+
+
+def at_result_key(ref: Ref, store: Store) -> bytes | None:
+    """Return a result as a serialized `Value`, if its result key still has it."""
+    try:
+        value = store(ref.result_key) if ref.result_key else None
+    except LatticeMismatchError:  # the key was deleted, and is a set or a counter now
+        return None
+    return value if value is not None and digest_of(value) == ref.digest else None

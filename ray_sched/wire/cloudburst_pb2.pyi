@@ -154,20 +154,24 @@ class RemoteError(_message.Message):
     def __init__(self, cause: _Optional[_Union[RemoteError.Cause, str]] = ..., pickled: _Optional[bytes] = ..., traceback: _Optional[str] = ..., function: _Optional[str] = ..., is_final: bool = ..., missing_code: _Optional[str] = ..., input_id: _Optional[str] = ..., input_name: _Optional[str] = ..., arguments: _Optional[str] = ..., prints: _Optional[_Iterable[str]] = ..., retry_after_s: _Optional[float] = ..., http_status: _Optional[int] = ...) -> None: ...
 
 class BlobRef(_message.Message):
-    __slots__ = ("name", "size", "machines", "origins", "key", "arguments")
+    __slots__ = ("name", "size", "machines", "origins", "key", "arguments", "result_key", "digest")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
     MACHINES_FIELD_NUMBER: _ClassVar[int]
     ORIGINS_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
+    RESULT_KEY_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
     name: str
     size: int
     machines: _containers.RepeatedScalarFieldContainer[str]
     origins: _containers.RepeatedScalarFieldContainer[str]
     key: str
     arguments: bytes
-    def __init__(self, name: _Optional[str] = ..., size: _Optional[int] = ..., machines: _Optional[_Iterable[str]] = ..., origins: _Optional[_Iterable[str]] = ..., key: _Optional[str] = ..., arguments: _Optional[bytes] = ...) -> None: ...
+    result_key: str
+    digest: bytes
+    def __init__(self, name: _Optional[str] = ..., size: _Optional[int] = ..., machines: _Optional[_Iterable[str]] = ..., origins: _Optional[_Iterable[str]] = ..., key: _Optional[str] = ..., arguments: _Optional[bytes] = ..., result_key: _Optional[str] = ..., digest: _Optional[bytes] = ...) -> None: ...
 
 class Variable(_message.Message):
     __slots__ = ("name", "value")

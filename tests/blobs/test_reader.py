@@ -7,8 +7,10 @@ import os
 import pytest
 
 from ray_sched.blobs import shared_files
-from ray_sched.blobs.reader import Kind, NowhereError, Reader, Ref
+from ray_sched.blobs.reader import Kind, NowhereError, Reader, Ref, digest_of
 from ray_sched.blobs.transfers import BlobServer, Fetcher
+from ray_sched.errors import LatticeMismatchError
+from ray_sched.serialization.values import dumps, from_content
 from tests.blobs.files import write_file
 
 GONE = "tcp://nowhere token"
@@ -51,6 +53,18 @@ def test_a_value_comes_from_an_origin_or_else_from_the_store(reader, origin, kin
     assert reader.open(Ref(kind, "other", [GONE, origin], "key"), store).load() == "from the store"
     with pytest.raises(NowhereError):
         reader.open(Ref(kind, "other", [GONE, origin], "expired"), store)
+
+
+def test_a_result_comes_from_its_result_key_only_while_that_has_it(reader):
+    def with_a_set(key):
+        raise LatticeMismatchError(key)
+
+    own = dumps(["own"])
+    ref = Ref(Kind.RESULT, "other", [GONE], result_key="out", digest=digest_of(own))
+    assert from_content(reader.open(ref, {"out": own}.get)) == ["own"]
+    for store in {"out": dumps(["later"])}.get, {}.get, with_a_set:
+        with pytest.raises(NowhereError):
+            reader.open(ref, store)
 
 
 def test_a_file_of_this_machine_comes_first(reader):

@@ -131,11 +131,9 @@ class Rules:
             case table.CANCELLED if work:
                 work.renewals += bool(work.options.key)
             case table.MADE_AGAIN if work:
-                if work.is_kept:  # a future with a result key has a blob, like any other future
-                    self._check_unanswered(id, work)
+                self._check_unanswered(id, work)
                 self.ended.remove(id)
                 work.was_made_again = True
-                work.was_answered_before |= id in self.answered
                 check_loss(work, self._world)
             case table.ENDED if work and id in self.ended and change.error.startswith(LOST):
                 self._world.seen["a large result is lost before it is stored"] += 1
@@ -295,7 +293,9 @@ class Rules:
         else:
             check_loss(source, self._world)
             is_blocked = BLOCKED in error and (source.options.limit or source.options.lock)
-            has_reason = "retries" in error or is_blocked
+            has_reason = (
+                "retries" in error or is_blocked or (source.is_overwritten and "overwritten" in error)
+            )
             require(has_reason, "a lost result is made again", source, error)
 
     def _check_failure(self, work: Work, end: Change) -> None:

@@ -75,8 +75,6 @@ class Limits:
         if options.lock:
             ids = {each.id for each in runs if each.header.options.lock == options.lock}
             require(len(ids) == 1, "the calls of a lock run one at a time", ids)
-            if world.ingress.rules.works[request.id].was_answered_before:
-                require(not request.header.to.key, "a result key is written in its lock's order", request.id)
             self._check_order(request.id, self._joined[options.lock])
 
     def _check_order(self, id: str, calls: dict[str, tuple[float, int]]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from ray_sched.blobs.reader import Ref, at_result_key, digest_of
 from ray_sched.core.values.blob_names import BLOBS, COPY, REVOKED
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
@@ -38,12 +39,17 @@ class Machine:
             self.has_left and bool(is_disturbed or any(e.cut_until for e in self.executors))
         )
 
-    def add(self, name: str, content: bytes, makers: list[Machine], origin: str) -> bytes:
+    def add(
+        self, name: str, content: bytes, makers: list[Machine], origin: str, result_key: str = ""
+    ) -> bytes:
         """Write a result, and return its answer."""
         self.folder[name] = self._world.contents[name] = content
         makers.append(self)
         size = self._world.rng.choice([100_000, 5_000_000])
-        return answer_forms.of_blob(cb.BlobRef(name=name, size=size, machines=[self.ip], origins=[origin]))
+        ref = cb.BlobRef(name=name, size=size, machines=[self.ip], origins=[origin])
+        if result_key:
+            ref.result_key, ref.digest = result_key, digest_of(content)
+        return answer_forms.of_blob(ref)
 
     def add_copy(self, name: str, content: bytes) -> bytes:
         """Write the copy of a result for the store, and return `Outcome.stored`."""
@@ -69,7 +75,7 @@ class Machine:
         world = self._world
         if ref.name not in self.folder:
             content = fetch(ref.name, ref.origins, reader) if world.has_direct_links else None
-            if content is None and (content := read_stored(ref.key, reader)) is None:
+            if content is None and (content := read_stored(ref, reader)) is None:
                 return None
             world.seen["a large result is copied to another machine"] += 1
             self.folder[ref.name] = content
@@ -96,12 +102,15 @@ def fetch(name: str, origins: Any, reader: Process) -> bytes | None:
     return None
 
 
-def read_stored(key: str, reader: Process) -> bytes | None:
+def read_stored(ref: cb.BlobRef, reader: Process) -> bytes | None:
     """Raises TimeoutError."""
     world = reader.world
-    if key and max(world.store.down_until, reader.cut_until) > world.now:
+    if (ref.key or ref.result_key) and max(world.store.down_until, reader.cut_until) > world.now:
         raise TimeoutError
-    return world.store.values.get(key)
+    if (content := world.store.values.get(ref.key)) is None and ref.result_key:
+        content = at_result_key(Ref.of_result(ref), world.store.values.get)
+        world.seen[f"a large result is {'read' if content else 'missed'} at its result key"] += 1
+    return content
 
 
 def check_loss(work: Work, world: World) -> None:

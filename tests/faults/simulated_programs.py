@@ -9,6 +9,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
 
+from ray_sched.blobs.reader import Ref, at_result_key
 from ray_sched.blobs.shared_files import LARGE_BYTES
 from ray_sched.client.calls.owner import Calls
 from ray_sched.client.calls.pending_call import Mode, PendingCall
@@ -152,6 +153,7 @@ class Future:
             read: Any = result.read
             self.large, self.ref = result, read.args[1]
             self._end()
+            self._overwrite(world.contents[self.ref.name], is_due=world.rng.random() < 0.5)
             return
         self.is_in_store = callable(result)
         try:
@@ -164,11 +166,17 @@ class Future:
         self._end()
         check_answer(work, self._raw)
         world.seen["a caller gets an answer" if self._is_own else "a call is found by another program"] += 1
+        if isinstance(result, bytes):
+            self._overwrite(result, is_due=True)
+
+    def _overwrite(self, result: bytes, *, is_due: bool) -> None:
+        """Check that the result key has the result, and perhaps put another value there."""
+        work, world = self.work, self._program.world
         may_be_gone = work.was_handed_over or work.is_retried or world.was_head_lost
         is_final = not (may_be_gone or work.has_several_sinks)  # later sinks write to the key, too
-        if work.result_key and self._is_own and is_final and isinstance(result, bytes):
+        if work.result_key and self._is_own and is_final:
             require(world.store.values.get(work.result_key) == result, "a result is stored first", work)
-            work.is_overwritten = not work.options.detached
+            work.is_overwritten = is_due and not work.options.detached
             world.store.put(work.result_key, OVERWRITTEN if work.is_overwritten else result)
 
     def set_exception(self, error: BaseException) -> None:
@@ -227,7 +235,8 @@ class Future:
 
     def raw(self, timeout_s: float) -> bytes:
         if self.large is not None:
-            if (stored := self._program.world.store.values.get(ONCE + self.id)) is not None:
+            get = self._program.world.store.values.get
+            if (stored := get(ONCE + self.id) or at_result_key(Ref.of_result(self.ref), get)) is not None:
                 return stored
             if self.id in self._program.world.ingress.calls:  # a real future fetches it
                 return self._program.world.contents[self.ref.name]
@@ -285,7 +294,7 @@ class Program(Process):
             reply_to=self.reply_to, result_key=work.result_key, stream=work.is_stream, caller_reports=True,
             has_files=work.has_files, keeps_files=True, depth=parent.header.depth + 1 if parent else 0,
         )  # fmt: skip
-        header.stay_bytes = LARGE_BYTES
+        header.stay_bytes, header.takes_own_result = LARGE_BYTES, bool(work.result_key)
         header.has_futures = bool(work.inputs)
         if work.inputs and work.options.key:  # without `future_places`, so nobody compares the inputs
             header.hashes[""].call = future.id
@@ -343,7 +352,7 @@ class Program(Process):
     def _fetch(self, future: Future, ref: cb.BlobRef) -> None:
         try:
             content = fetch(ref.name, ref.origins[:1], self) if self._connection == 1 else None
-            content = content or read_stored(ref.key, self)
+            content = content or read_stored(ref, self)
         except TimeoutError:
             self.after(0.5, self._fetch, future, ref)
             return
@@ -363,8 +372,7 @@ class Program(Process):
                 self._fetch(future, answer_forms.blob_in(reply[0]))
             else:
                 store: Any = SimpleNamespace(get_bytes=self.world.store.values.get)
-                kept_at = (future.work.is_kept and future.key) or ONCE + future.id
-                self._on_read(future, stored_or(reply[0], kept_at, store))
+                self._on_read(future, stored_or(reply[0], future.id, future.ref.result_key, store))
 
         parts = [pb.Locate(id=future.id, unreachable=unreachable).SerializeToString(), message_types.LOCATE]
         self.send_request(0, parts, "locate", 2.0, on_reply)
@@ -375,6 +383,9 @@ class Program(Process):
         error = cb.Value.FromString(result).error
         if error.cause != cb.RemoteError.RESULT_LOST or error.input_id:
             check_answer(future.work, result)
+        elif future.ref.result_key and not future.work.is_lost:
+            is_missing = future.work.is_overwritten or self.world.was_head_lost
+            require(is_missing, "a large result is read at its result key", future.work)
         elif UNKNOWN.encode() in result or future.work.is_lost:  # a job may have kept it for a while
             self.check_unknown(future.work)
         else:

@@ -143,8 +143,6 @@ class Work:
     makers: list[Any] = field(default_factory=list)
     """The machines that have made its large result."""
     was_made_again: bool = False
-    was_answered_before: bool = False
-    """True if its result was made again after its caller had got it, so its result key was written."""
     has_failed: bool = False
     starts: Counter[str] = field(default_factory=Counter)
     """By function."""

@@ -82,6 +82,8 @@ RARE = (
     "a large result is lost before it is stored",
     "the store refuses a large result",
     "a program reads a large result",
+    "a large result is read at its result key",
+    "a large result is missed at its result key",
     "an idle executor leaves",
     "a limit is full",
     "a rate is used up",

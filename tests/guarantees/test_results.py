@@ -342,6 +342,8 @@ def loses_a_machine(client: Client, folder: Path) -> None:
         first = client.function(counted).options(retries=1)(2)
         again = ended(client.function(clean).options(retries=1)(first))
         del first
+        loading = client.function(counted).options(retries=1)
+        overwritten, latest = (ended(loading.call(each, response_key="latest")) for each in (4, 5))
         assert total(client.submit(load, 0).result()) == 0  # now the program has a connection there
     set_link(TWO, "down")
     failing, succeeding = map(client.function(place).options(retries=2), (lost, again))  # they may go there
@@ -351,7 +353,11 @@ def loses_a_machine(client: Client, folder: Path) -> None:
         failing.result(SLOW_S)
     assert succeeding.result(SLOW_S) == (ONE, 3)
     assert total(again.result()) == 3
-    assert lines(folder / "runs") == [TWO, ONE]
+    assert (client.submit(place, latest).result(SLOW_S), total(latest.result())) == ((ONE, 5), 5)
+    for reader in client.submit(place, overwritten), overwritten:
+        with pytest.raises(ResultLostError, match="'latest' was overwritten"):
+            reader.result(SLOW_S)
+    assert lines(folder / "runs") == [TWO, TWO, TWO, ONE]
 
 
 def test_a_machine_dies_and_results_with_retries_are_made_again(cluster: Cluster) -> None:
@@ -395,6 +401,34 @@ def test_with_keys_results_go_from_machine_to_machine_and_outlast_a_departure(
         first.stop()
         assert copies() == [0, 1]
         assert elsewhere(unread).result(SLOW_S) == total(unread.result()) == 8
+
+
+def test_a_result_key_has_a_result_after_a_restart_of_the_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @contextmanager
+    def running() -> Iterator[None]:
+        with group(config):
+            (executor := ExecutorServer(config, 0, ip=ip)).start()
+            try:
+                yield
+            finally:
+                executor.stop()
+
+    host, own_ip, ip = new_addresses(3)
+    settings = {"kvs.path": str(tmp_path / "kvs.db"), "executor.runtime_dir": str(tmp_path / "runtime")}
+    config = Config(host=host).replace(**settings)
+    monkeypatch.setattr(ResultFolder, "of", lambda ip: None)  # the program is on another machine
+    with ExitStack() as stack:
+        with running():
+            client = stack.enter_context(ray_sched.connect(host, local_ip=own_ip))
+            loading = client.function(load)
+            overwritten, latest = (ended(loading.call(each, response_key="latest")) for each in (1, 2))
+        with running():
+            assert client.submit(total, latest).result(SLOW_S) == total(latest.result()) == 2
+            for reader in client.submit(total, overwritten), overwritten:
+                with pytest.raises(ResultLostError, match="'latest' was overwritten"):
+                    reader.result(SLOW_S)
 
 
 # --- a program with a group of its own ---

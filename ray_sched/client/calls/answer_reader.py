@@ -194,10 +194,7 @@ class AnswerReader:
         elif answer_forms.is_blob(answer):
             id = call.future.id
             self.sender.large_arguments.hold(call)
-            is_kept = call.options.detached or call.options.key is not None
-            kept_at = (is_kept and call.future.key) or ONCE + id
-            results = self.large_results
-            self.deliver(call, results.held.get(id) or results.add(id, answer, kept_at))
+            self.deliver(call, self.large_results.held.get(id) or self.large_results.add(id, answer))
         elif answer in _ORDERS:
             self._on_order(call.future.id, call, answer)
         elif (place := answer_forms.at_key(answer)).is_there:

@@ -75,8 +75,8 @@ class CallMaker:
         header = self._headers.of(name, False, options, consistency, function)
         call = PendingCall(future, header, b"", timeout_s, register)
         if response_key:
-            call.change_header(result_key=response_key)
             future.has_own_result = self._sends_own_result(consistency)
+            call.change_header(result_key=response_key, takes_own_result=future.has_own_result)
         if keywords and len(in_position) < len(keywords):
             self._peer.require(Feature.KEYWORDS, future.what)
         # An idempotency key needs the hashes of the arguments, and so a message object.
@@ -159,8 +159,8 @@ class CallMaker:
         header = self._headers.of(name, True, options, consistency, b"")
         call = PendingCall(future, header, b"", timeout_s, register)
         if output_key or client_id:
-            call.change_header(result_key=output_key, client_id=client_id)
-            future.has_own_result = self._sends_own_result(consistency)
+            future.has_own_result = is_own = self._sends_own_result(consistency)
+            call.change_header(result_key=output_key, client_id=client_id, takes_own_result=is_own)
         submit = self._enqueue if enqueues else self._submitter.submit
         if continuation is None and options.key is None and (small := small_dag_arguments(args)) is not None:
             return submit(call, small, options)
@@ -214,7 +214,7 @@ class CallMaker:
         return prefix
 
     def _sends_own_result(self, consistency: str) -> bool:
-        """Return whether the future of a call with a result key is passed on like any other future.
+        """Return whether the future of a call with a result key is read and passed on like any other.
 
         Otherwise it becomes a reference to the key. Only that carries the clock of a causal value.
         """

@@ -1,6 +1,6 @@
 """The large results of a client's futures. They stay where they were made until the program reads them.
 
-A result is read from its file on this machine, else from the machine that has it, else through the store. The
+A result is read from its file on this machine, else from the machine that has it, else from the store. The
 scheduler keeps it until the future is garbage-collected. After `close`, it keeps the unread ones for as long
 as the program runs, and reading one opens a connection of its own.
 
@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
-from ray_sched.blobs.reader import NowhereError, Reader, Ref, Store, no_store
+from ray_sched.blobs.reader import NowhereError, Reader, Ref, Store, at_result_key, no_store
 from ray_sched.blobs.result_folder import ResultFolder
 from ray_sched.blobs.shared_files import Content
 from ray_sched.blobs.transfers import Fetcher
@@ -30,11 +30,12 @@ from ray_sched.client.transport.presence import at_exit
 from ray_sched.client.transport.replies import body_in
 from ray_sched.client.unused import when_unused
 from ray_sched.core.backoff import Backoff
-from ray_sched.core.values.blob_names import BLOBS
+from ray_sched.core.calls.destination import ONCE
+from ray_sched.core.values.blob_names import BLOBS, overwritten
 from ray_sched.errors import KvsError, NotRunningError, RaySchedError, TimedOutError
 from ray_sched.kvs.client import KvsClient
 from ray_sched.runtime import nesting
-from ray_sched.serialization.values import value_in
+from ray_sched.serialization.values import failure, value_in
 from ray_sched.sleeping import sleep
 from ray_sched.wire import answer_forms, ports
 from ray_sched.wire import calls_pb2 as pb
@@ -51,6 +52,7 @@ UNREACHABLE_S: Final = 600.0
 """A server that could not be reached is not tried again for this time."""
 CHECK_S: Final = 30.0
 """Period in which a client with large results finds out whether the scheduler has restarted."""
+NOT_RETAINED: Final = "its result is no longer available from its machine"
 
 
 class LargeResults:
@@ -82,14 +84,10 @@ class LargeResults:
         self._has_timer = False
         self._callbacks: ThreadPoolExecutor | None = None
 
-    def add(self, id: str, answer: bytes, kept_at: str) -> LargeResult:
-        """Track the large result that an answer refers to, and return its handle. Raises BadMessageError.
-
-        `kept_at` is the store key that has the result if it is retained.
-        """
+    def add(self, id: str, answer: bytes) -> LargeResult:
+        """Track the large result that an answer refers to, and return its handle. Raises BadMessageError."""
         ref = answer_forms.blob_in(answer)
-        read = partial(self._read, id, ref, kept_at)
-        result = self.held[id] = LargeResult(read, partial(self._mark_read, id))
+        result = self.held[id] = LargeResult(partial(self._read, id, ref), partial(self._mark_read, id))
         if self._is_joined:
             self._keys[id] = BLOBS + ref.name
         when_unused(result, partial(self.release, id))
@@ -134,7 +132,7 @@ class LargeResults:
             self.release(id)
         return found if isinstance(found, bytes) else value_in(found) or b""
 
-    def _read(self, id: str, ref: cb.BlobRef, kept_at: str) -> Content | bytes:
+    def _read(self, id: str, ref: cb.BlobRef) -> Content | bytes:
         """Return the result, or an error value. Raises RaySchedError."""
         if os.getpid() != self._pid:
             if (content := self._open(ref, may_connect=False)) is None:
@@ -145,9 +143,9 @@ class LargeResults:
         if (content := self._open(ref, self._may_connect)) is not None:
             return content
         if not self._is_joined:
-            return self._located(id, ref, kept_at)
+            return self._located(id, ref)
         try:
-            return self._from_store(ref) or self._located(id, ref, kept_at)
+            return self._from_store(ref) or self._located(id, ref)
         except (NotRunningError, TimedOutError):  # the member may have stopped meanwhile
             if (content := self._from_store(ref)) is None:
                 raise
@@ -173,10 +171,13 @@ class LargeResults:
         except NowhereError:
             return None
 
-    def _located(self, id: str, ref: cb.BlobRef, kept_at: str) -> Content | bytes:
-        """Ask the scheduler where a result is, until it can be read there."""
+    def _located(self, id: str, ref: cb.BlobRef) -> Content | bytes:
+        """Read a result at its result key. Else ask the scheduler where it is, until it can be read there."""
         backoff_s, unreachable = BACKOFF.first_s, "" if self._may_connect else ref.name
+        result_key = ref.result_key
         with self._connected(REQUEST_S) as (connection, kvs):
+            if (value := at_result_key(Ref.of_result(ref), kvs.get_bytes)) is not None:
+                return value
             while True:
                 parts = [pb.Locate(id=id, unreachable=unreachable).SerializeToString(), LOCATE]
                 what = f"read the result of call {id}"
@@ -188,7 +189,7 @@ class LargeResults:
                     backoff_s = BACKOFF.next_s(backoff_s)
                     continue
                 if not answer_forms.is_blob(reply[0]):
-                    return stored_or(reply[0], kept_at, kvs)
+                    return stored_or(reply[0], id, result_key, kvs)
                 ref = answer_forms.blob_in(reply[0])
                 if (content := self._open(ref, self._may_connect, kvs.get_bytes)) is not None:
                     return content
@@ -301,17 +302,20 @@ def _remove_all(kvs: KvsClient, keys: dict[str, str]) -> None:
             kvs.remove(keys.popitem()[1])
 
 
-def stored_or(reply: bytes, kept_at: str, kvs: KvsClient) -> bytes:
+def stored_or(reply: bytes, id: str, result_key: str, kvs: KvsClient) -> bytes:
     """Return the serialized result in a reply, or read it from the store.
 
-    The store is read if the reply names a store key, or says that the result is lost.
+        The store is read if the reply names a store key, or says that the result is lost. But not at the
+    `result_key`, where the client has already missed the result.
 
-    The store keeps a job's result for longer than the scheduler knows the job. Raises RaySchedError.
+        The store keeps a job's result for longer than the scheduler knows the job. Raises RaySchedError.
     """
     key = answer_forms.stored_key(reply)
     if not key and parse(cb.Value, reply).error.cause != cb.RemoteError.RESULT_LOST:
         return reply
-    stored = kvs.get_bytes(key or kept_at)
+    if result_key:
+        return failure(f"{NOT_RETAINED}; {overwritten(result_key)}", cause=cb.RemoteError.RESULT_LOST)
+    stored = kvs.get_bytes(key or ONCE + id)
     if stored is None and key:
         raise KvsError(f"the result at the store key {key!r} has expired or was deleted")
     return stored or reply

@@ -18,6 +18,11 @@ STORED_S: Final = 30 * 86_400
 """The store removes a blob after this time, unless a call holds it: see `Ledger.use_old_values`."""
 
 
+def overwritten(result_key: str) -> str:
+    """Return why a reader cannot get a result from its result key."""
+    return f"its result key {result_key!r} was overwritten or deleted: give each call a key of its own"
+
+
 def blob_prefix(scheduler: str) -> str:
     """Return the prefix of the names of a scheduler's blobs. An executor may serve several schedulers."""
     return f"{zlib.crc32(scheduler.encode()):x}-"

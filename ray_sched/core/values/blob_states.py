@@ -3,7 +3,8 @@
 Only `Blobs` (`blobs.py`) performs transitions.
 
 A state says how far the blob is on its way to the store. In any state, machines may get or lose the blob.
-A blob is *lost* while neither a machine nor the store has it. It comes back if its machine does.
+A blob is *lost* while neither a machine nor the store has it, also not at its call's result key. It comes
+back if its machine does.
 """
 
 from __future__ import annotations
@@ -107,7 +108,7 @@ TRANSITIONS: Final = {
 
 
 class Blob:
-    __slots__ = ("call", "is_stored", "machines", "name", "size", "state")
+    __slots__ = ("call", "digest", "is_stored", "machines", "name", "result_key", "size", "state")
 
     def __init__(self, call: Call, ref: cb.BlobRef) -> None:
         self.call, self.name, self.size = call, ref.name, ref.size
@@ -116,6 +117,15 @@ class Blob:
         """The machines that have the blob, or that were sent a call for which they fetch it."""
         self.is_stored = False
         """True if the call's answer has become a store key, which readers get once the blob is gone."""
+        self.digest = ref.digest
+        self.result_key = ref.result_key
+        """The call's result key, until a reader has missed the result there."""
+
+    def ref(self) -> cb.BlobRef:
+        """Return a reference with the blob's places in the store."""
+        return cb.BlobRef(
+            name=self.name, size=self.size, key=self.key, result_key=self.result_key, digest=self.digest
+        )
 
     def allows(self, event: str) -> bool:
         return isinstance(self.state, TRANSITIONS[event].before)
@@ -147,4 +157,4 @@ class Blob:
 
     @property
     def is_lost(self) -> bool:
-        return not (self.machines or self.key)
+        return not (self.machines or self.key or self.result_key)

@@ -11,7 +11,7 @@ made again.
 A result that is kept has a second blob, its *copy*, in the form that all programs read from the store. The
 copy's only holder is a `Write`, which its machine carries out. From then on the store is the result's place,
 and the blob is only a cache. Not so with a result key, which another call may overwrite: that key is only the
-last resort of the blob's holders.
+last place at which the blob's holders look (`blobs/reader.py`). A call that has written it never runs again.
 
 Only the first machine and the store are in the journal. Executors list their machines' blobs now and then,
 which repairs lost messages and shows a restarted Ingress where the copies are.
@@ -34,7 +34,7 @@ from ray_sched.core.calls.table import CallTable
 from ray_sched.core.catalog.registry import GENERATED_MARK
 from ray_sched.core.executors.executor import Address
 from ray_sched.core.executors.executor_table import MAX_STALL_S
-from ray_sched.core.values.blob_names import BLOBS, COPY, REVOKED
+from ray_sched.core.values.blob_names import BLOBS, COPY, REVOKED, overwritten
 from ray_sched.core.values.blob_states import (
     CACHE,
     CONFIRM,
@@ -57,7 +57,6 @@ from ray_sched.core.values.blob_states import (
 )
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
-from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.message_types import BLOB_ORDERS
 
 AWAY_S: Final = 5.0
@@ -134,10 +133,10 @@ class Machine:
 def why_not_again(call: Call) -> str:
     """Return why a call that has ended with a blob cannot run again; "" if it can."""
     header = call.header
+    if header.to.key and call.latest_event == STORE:
+        return overwritten(header.to.key)
     if not header.retries:
-        is_at_key = header.to.key and call.latest_event == STORE
-        other_way = f", or read the latest value of its result key {header.to.key!r}" if is_at_key else ""
-        return f"set `retries` to have lost results recomputed{other_way}"
+        return "set `retries` to have lost results recomputed"
     if header.is_kept and call.latest_event == STORE:
         return "it was not written to the store"
     if call.marks or call.failures + header.fields.repetition >= header.retries:
@@ -293,9 +292,10 @@ class Blobs:
         servers = [[*self.machines[ip].sessions] for ip in blob.machines]
         turns = [each[turn] for turn in range(MAX_ORIGINS) for each in servers if turn < len(each)]
         origins = [session.origin for session in turns[:MAX_ORIGINS]]
-        return answer_forms.of_blob(
-            cb.BlobRef(name=blob.name, size=blob.size, machines=blob.machines, origins=origins, key=blob.key)
-        )
+        ref = blob.ref()
+        ref.machines.extend(blob.machines)
+        ref.origins.extend(origins)
+        return answer_forms.of_blob(ref)
 
     # --- results that are kept ---
 
@@ -318,7 +318,7 @@ class Blobs:
         """Note that a call's answer is now a store key. Its blob stays for `LINGER_S`."""
         if (blob := self.of.get(call)) is None:
             return
-        blob.is_stored = True
+        blob.is_stored, blob.result_key = True, ""
         if not call.header.has_own_answer:
             self._transition(blob, CACHE, Cached(blob.key, blob.may_be_in_store))
         self._lingering.append((now + LINGER_S, blob))
@@ -352,10 +352,14 @@ class Blobs:
         blob = self.of.get(call)
         if blob is None or not blob.key:
             return call.answer
-        ref = cb.BlobRef(name=blob.name, size=blob.size, key=blob.key)
+        ref = blob.ref()
         if answer_forms.is_blob(call.answer):
             ref.arguments = answer_forms.blob_in(call.answer).arguments
         return answer_forms.of_blob(ref)
+
+    def on_not_at_result_key(self, blob: Blob) -> None:
+        """Note that a reader has not found a result at its result key."""
+        blob.result_key = ""
 
     def on_unreachable(self, blob: Blob, key: str, now: float) -> None:
         """Handle a blob that a reader could not fetch.
@@ -394,7 +398,7 @@ class Blobs:
         if not isinstance(blob.state, Writing):
             self._order(order.executor, pb.BlobOrders(keep=[blob.name]))
             return
-        write, ref = blob.state.write, cb.BlobRef(name=blob.name, size=blob.size, key=blob.key)
+        write, ref = blob.state.write, blob.ref()
         ttl_s = write.ttl_s(self._result_ttl_s)
         message = pb.BlobWrite(blob=ref, key=write.key, lattice_type=write.lattice_type, ttl_s=ttl_s)
         self._order(order.executor, pb.BlobOrders(writes=[message]))

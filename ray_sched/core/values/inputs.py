@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Final, NamedTuple
 
 from ray_sched.core.calls.call import Call, Holder
-from ray_sched.core.calls.states import HOLD, REMAKE, STORE, Ended, Forgotten, NeedsInputs
+from ray_sched.core.calls.states import HOLD, REMAKE, Ended, Forgotten, NeedsInputs
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.values.blob_states import Blob
 from ray_sched.core.values.blobs import LOST, Blobs, why_not_again
@@ -181,6 +181,8 @@ class Inputs:
         blob = self._blobs.of.get(call)
         if not answer_forms.is_blob(call.answer) and (blob is None or blob.is_cached):
             return call.answer
+        if blob is not None:  # a client looks there before it asks
+            self._blobs.on_not_at_result_key(blob)
         if reason := self.why_gone(call):
             return failure(reason, cause=cb.RemoteError.RESULT_LOST)
         if blob is None or blob.is_lost:
@@ -202,11 +204,8 @@ class Inputs:
 
     def make_again(self, call: Call, now: float) -> None:
         if call.has_ended:
-            has_written_key = call.header.has_own_answer and call.latest_event == STORE
             self._blobs.remove(call)
             self._table.transition([call], REMAKE, now, WAITS)
-            if has_written_key:  # writing it again could undo a later write
-                self._table.rewrite(call, call.header.without_result_key(), call.arguments, now)
             self.take(call)
             self.due.append(call)
             self.due.extend(self._steps_with_rules)
@@ -224,8 +223,10 @@ class Inputs:
                 self._missed[call] = self._missed.get(call, 0) + 1
             if self._missed.get(call, 0) > 1:
                 return _lost(id, blob.call.header.name, f"{NOT_STORED}: {blob.error}")
-            key = answer_forms.blob_in(answer).key if answer_forms.is_blob(answer) else ""
-            self._blobs.on_unreachable(blob, key, now)
+            tried = answer_forms.blob_in(answer) if answer_forms.is_blob(answer) else cb.BlobRef()
+            if tried.result_key:
+                self._blobs.on_not_at_result_key(blob)
+            self._blobs.on_unreachable(blob, tried.key, now)
         if blob is not None and blob.is_uploading:
             self._wait(call, [blob], now)
         else:

@@ -12,8 +12,8 @@ where `blobs.py` says.
 The Ingress writes small results itself. A large one is written by its machine (`blobs.py`), and other
 programs are answered after that write. Until then the attempt may still fail.
 
-A later call may overwrite a store key that the caller has chosen. So a future never reads its result there,
-unless that result is large and kept, and its blob is gone.
+A later call may overwrite a store key that the caller has chosen. So a future gets its result itself, and
+takes a large one from that key only if the digest matches (`blobs/reader.py`).
 
 The executor of a chain stores the result for a Cloudburst client itself. It may die before it reports that,
 so the error of such a call never replaces a stored value.

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 from ray_sched.blobs import shared_files
+from ray_sched.blobs.reader import digest_of
 from ray_sched.core.calls.destination import LONG_CALL_S
 from ray_sched.core.catalog.registry import is_private
 from ray_sched.core.runs.requests import CloudburstRequest, RunRequest
@@ -218,6 +219,10 @@ class Endings:
         content = within_limit(value if lattice is None else lattice.serialize())
         with self._unlocked:
             copy = self._blob(request, _blob_name(request) + COPY, [memoryview(content)])
+            if request.header.has_own_answer and lattice is None:
+                ref = answer_forms.blob_in(answer)
+                ref.result_key, ref.digest = request.header.to.key, digest_of(content)
+                answer = answer_forms.of_blob(ref)
         lattice_type = 0 if lattice is None else lattice.type
         return pb.Outcome(value=answer, lattice_type=lattice_type, stored=copy or content)
 

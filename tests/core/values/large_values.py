@@ -13,6 +13,8 @@ from tests.world.group import Group
 from tests.world.messages import ADDRESS, header
 from tests.world.pipelines import SIZE, Pipelines, ip
 
+DIGEST = b"digest"
+
 
 def in_file(name: str, key: str = "") -> bytes:
     return cb.Arguments(values=[cb.Value(shared=name, blob=cb.BlobRef(key=key))]).SerializeToString()
@@ -31,11 +33,11 @@ class Keeping(Pipelines):
         tid = self.tid(run)
         name = self.names[run.id] = blob_name("ingress", run.owner.session, run.number)
         self.names[run.id + COPY] = name + COPY
-        blob, copy = (
-            answer_forms.of_blob(cb.BlobRef(name=each, size=SIZE, machines=[ip(tid)]))
-            for each in (name, name + COPY)
-        )
-        self.nodes[tid].outcomes.end(run, pb.Outcome(value=blob, stored=copy))
+        blob, copy = (cb.BlobRef(name=each, size=SIZE, machines=[ip(tid)]) for each in (name, name + COPY))
+        if run.header.has_own_answer:
+            blob.result_key, blob.digest = run.header.to.key, DIGEST
+        outcome = pb.Outcome(value=answer_forms.of_blob(blob), stored=answer_forms.of_blob(copy))
+        self.nodes[tid].outcomes.end(run, outcome)
         return self.report(tid)
 
     def keep(self, id: str, **fields: Any) -> int:

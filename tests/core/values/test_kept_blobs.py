@@ -13,9 +13,11 @@ from ray_sched.core.values.blobs import LINGER_S, LOST, REPEAT_S
 from ray_sched.core.values.results import NOT_IN_STORE, STORE_AWAY_S
 from ray_sched.errors import QueueFullError
 from ray_sched.wire import answer_forms
-from tests.core.values.large_values import Keeping
+from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
+from tests.core.values.large_values import DIGEST, Keeping
 from tests.world.messages import error_of, ids, value
-from tests.world.pipelines import inputs_of, ip
+from tests.world.pipelines import inputs_of
 
 either_journal = pytest.mark.parametrize("from_snapshot", [False, True])
 
@@ -183,7 +185,7 @@ def test_a_call_that_has_paused_for_the_store_is_in_the_queue_once() -> None:
 
 # --- calls that share a result key ---
 
-SHARED_KEY = {"result_key": "out", "stay_bytes": 1}
+SHARED_KEY = {"result_key": "out", "stay_bytes": 1, "takes_own_result": True}
 
 
 @pytest.mark.parametrize("detached", [False, True])
@@ -249,16 +251,62 @@ def test_the_result_key_of_a_job_is_the_last_resort(fault: str) -> None:
     assert group.owner.inputs.locate("a", "", group.now) == answer_forms.stored_at("out")
 
 
-def test_a_lost_result_is_made_again_without_a_second_write_of_its_result_key() -> None:
+def lost_after_its_write(retries: int = 0, restarts: bool = False) -> Keeping:
+    group = Keeping(2)
+    tid = group.keep("a", retries=retries, **SHARED_KEY)
+    group.kept(tid, "a" + COPY)
+    if restarts:
+        group.restart()
+    group.lose(tid)
+    return group
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("retries", [0, 3])
+def test_a_consumer_looks_for_a_lost_result_at_its_result_key(retries: int, restarts: bool) -> None:
+    group = lost_after_its_write(retries, restarts)
+    [run] = group.needs("b", "a")
+    ref = answer_forms.blob_in(inputs_of(run)["a"])
+    assert (run.id, ref.result_key, ref.digest) == ("b", "out", DIGEST)
+
+
+@pytest.mark.parametrize("retries", [0, 3])
+def test_a_result_is_lost_for_good_if_its_result_key_is_overwritten_too(retries: int) -> None:
+    group = lost_after_its_write(retries)
+    [run] = group.needs("b", "a")
+    group.miss(run, "a")
+    group.kept(group.tid(run), "a", is_missing=True)
+    assert group.cause("b") == (cb.RemoteError.RESULT_LOST, "a") and "overwritten" in group.error("b")
+    assert group.locate("a").error.cause == cb.RemoteError.RESULT_LOST
+    assert ids(group.runs) == ["a", "b"], "a second run could undo a later write, or break a lock's order"
+
+
+def test_a_consumer_tries_the_result_key_again_if_the_store_was_away() -> None:
+    group = lost_after_its_write()
+    [run] = group.needs("b", "a")
+    group.nodes[tid := group.tid(run)].outcomes.end(run, pb.Outcome(kind=pb.Outcome.NO_INPUT, error="a"))
+    group.report(tid)
+    group.kept(tid, "a", is_missing=True)
+    group.later(STORE_DELAY_S + 1)
+    assert ids(group.runs) == ["a", "b", "b"]
+    assert answer_forms.blob_in(inputs_of(group.runs[-1])["a"]).result_key == "out"
+
+
+def test_a_client_that_has_missed_its_result_at_the_result_key_gets_a_copy() -> None:
     group = Keeping()
-    group.keep("a", retries=3, **SHARED_KEY)
+    group.keep("a", **SHARED_KEY)
     group.kept(0, "a" + COPY)
-    group.lose(0)
-    group.join(1, ip=ip(1))
-    group.locate("a")
-    assert (group.runs[-1].id, group.runs[-1].header.is_stored) == ("a", False)
-    group.finish_large(group.runs[-1])
-    assert group.locate("a").blob.machines == [ip(1)] and group.keys_ordered(1) == []
+    assert group.owner.inputs.locate("a", group.names["a"], group.now) == b""
+    group.flush()
+    group.kept(0, "a")
+    assert group.locate("a").blob.key == BLOBS + group.names["a"]
+
+
+def test_a_client_of_0_6_reads_a_large_result_at_its_result_key() -> None:
+    group = Keeping()
+    group.keep("a", result_key="out", stay_bytes=1)
+    group.kept(0, "a" + COPY)
+    assert group.answers["a"] == [answer_forms.stored_at("out")]
 
 
 @pytest.mark.parametrize("detached", [False, True])
