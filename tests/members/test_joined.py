@@ -267,10 +267,13 @@ def test_a_timeline_has_each_attempt_once_after_a_failover(
         with warnings.catch_warnings():
             warnings.simplefilter("error", UserWarning)
             member.timeline(tmp_path / "run.json")
+        command = run("timeline", str(tmp_path / "command.json"), "--host", PRIMARY)
     finally:
         members.up(MEMBER)
         members.wait_until_all_are_known()
-    assert [each.id for each in timeline.read(str(tmp_path / "run.json")).attempts].count(job.id) == 1
+    for file in "run.json", "command.json":
+        assert [each.id for each in timeline.read(str(tmp_path / file)).attempts].count(job.id) == 1
+    assert f"warning: the attempts of member {MEMBER} are missing" in command.stderr
 
 
 def test_clients_continue_through_a_restart_of_the_member_and_the_end_of_the_primary(
