@@ -305,10 +305,10 @@ def _remove_all(kvs: KvsClient, keys: dict[str, str]) -> None:
 def stored_or(reply: bytes, id: str, result_key: str, kvs: KvsClient) -> bytes:
     """Return the serialized result in a reply, or read it from the store.
 
-        The store is read if the reply names a store key, or says that the result is lost. But not at the
-    `result_key`, where the client has already missed the result.
+    The store is read if the reply names a store key, or says that the result is lost: it keeps a job's result
+    for longer than the scheduler knows the job. With a `result_key`, the client has already missed it there.
 
-        The store keeps a job's result for longer than the scheduler knows the job. Raises RaySchedError.
+    Raises RaySchedError.
     """
     key = answer_forms.stored_key(reply)
     if not key and parse(cb.Value, reply).error.cause != cb.RemoteError.RESULT_LOST:

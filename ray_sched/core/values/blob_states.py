@@ -157,4 +157,5 @@ class Blob:
 
     @property
     def is_lost(self) -> bool:
-        return not (self.machines or self.key or self.result_key)
+        is_at_result_key = self.result_key and not self.is_stored  # else the call's answer names that key
+        return not (self.machines or self.key or is_at_result_key)

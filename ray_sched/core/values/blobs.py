@@ -57,6 +57,7 @@ from ray_sched.core.values.blob_states import (
 )
 from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
+from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire.message_types import BLOB_ORDERS
 
 AWAY_S: Final = 5.0
@@ -146,6 +147,13 @@ def why_not_again(call: Call) -> str:
     return ""
 
 
+def at_result_key_only(call: Call) -> cb.BlobRef | None:
+    """Return a reference to a large result that names no place but its result key; None if it has none."""
+    if not answer_forms.is_blob(call.answer) or not (ref := answer_forms.blob_in(call.answer)).result_key:
+        return None
+    return cb.BlobRef(name=ref.name, size=ref.size, result_key=ref.result_key, digest=ref.digest)
+
+
 def _has_reader(call: Call) -> bool:
     """Return whether a call or a future still needs this call's blob.
 
@@ -231,6 +239,11 @@ class Blobs:
         if inputs and not why_not_again(call) and call not in self._made_from:
             self._made_from[call] = inputs
             self._made_into.update(inputs)
+
+    def on_needed(self, call: Call) -> None:
+        """Note that a call has become an input. If its blob was freed, its result key may still have it."""
+        if call not in self.of and (ref := at_result_key_only(call)) is not None:
+            self.of[call] = self._by_name[ref.name] = Blob(call, ref)
 
     def has_made_one(self, header: Header) -> bool:
         """Return whether a call with this function or DAG has had a large result lately."""
@@ -318,7 +331,7 @@ class Blobs:
         """Note that a call's answer is now a store key. Its blob stays for `LINGER_S`."""
         if (blob := self.of.get(call)) is None:
             return
-        blob.is_stored, blob.result_key = True, ""
+        blob.is_stored = True
         if not call.header.has_own_answer:
             self._transition(blob, CACHE, Cached(blob.key, blob.may_be_in_store))
         self._lingering.append((now + LINGER_S, blob))
@@ -415,9 +428,7 @@ class Blobs:
             if blob.is_uploading:
                 self._ask(blob, now)
         elif kept.error:
-            if blob.allows(REFUSE) and blob.is_stored:
-                self.remove(blob.call)
-            elif blob.allows(REFUSE):
+            if blob.allows(REFUSE):
                 self._transition(blob, REFUSE, UploadFailed(kept.error, now))
         elif blob.is_cached:
             self._transition(blob, CACHE, Cached(BLOBS + blob.name, may_be_in_store=True))

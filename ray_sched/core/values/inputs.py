@@ -22,7 +22,7 @@ from ray_sched.core.calls.call import Call, Holder
 from ray_sched.core.calls.states import HOLD, REMAKE, Ended, Forgotten, NeedsInputs
 from ray_sched.core.calls.table import CallTable
 from ray_sched.core.values.blob_states import Blob
-from ray_sched.core.values.blobs import LOST, Blobs, why_not_again
+from ray_sched.core.values.blobs import LOST, Blobs, at_result_key_only, why_not_again
 from ray_sched.core.values.holds import Holds
 from ray_sched.errors import NoResourcesError
 from ray_sched.serialization.values import failure
@@ -106,6 +106,7 @@ class Inputs:
             inputs = self.of[call] = [known[id] for id in call.inputs if id in known]
             for each in inputs:
                 each.add_holder(Holder.CALL)
+                self._blobs.on_needed(each)
         return inputs
 
     def check(self, call: Call, whole: Call, now: float) -> bool | InputError:
@@ -164,7 +165,7 @@ class Inputs:
         if not answer_forms.is_blob(source.answer):
             return not source.is_over
         blob = self._blobs.of.get(source)
-        return blob is None or blob.is_lost
+        return at_result_key_only(source) is None if blob is None else blob.is_lost
 
     def find(self, id: str) -> Call | None:
         """Return the call whose result a client asks for. A stand-in counts only while it has that result."""

@@ -320,7 +320,7 @@ class Results:
         elif is_current(write):
             self._on_result_written(call, write.key, error, now)
         self._holds.release([call], Holder.WRITE, now)
-        if call.header.has_own_answer and Holder.CALL in call.holders:
+        if call.header.has_own_answer:
             self._blobs.settled.append(call)
 
     def _on_result_written(self, call: Call, key: str, error: str, now: float) -> None:

@@ -16,8 +16,8 @@ from ray_sched.wire import answer_forms
 from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.values.large_values import DIGEST, Keeping
-from tests.world.messages import error_of, ids, value
-from tests.world.pipelines import inputs_of
+from tests.world.messages import ADDRESS, CLIENT, error_of, ids, value
+from tests.world.pipelines import inputs_of, ip
 
 either_journal = pytest.mark.parametrize("from_snapshot", [False, True])
 
@@ -229,6 +229,14 @@ def test_a_job_with_a_result_key_has_its_own_result_after_its_machine_has_left()
     assert group.effects.removals == [own_key]
 
 
+def test_a_program_that_asks_again_for_its_job_gets_the_digest() -> None:
+    group, _ = job_with_shared_key()
+    group.owner.results.watch(group.calls["a"], (CLIENT, ADDRESS), "a", group.now, resumes=True)
+    group.flush()
+    refs = [*map(answer_forms.blob_in, group.answers["a"])]
+    assert [(ref.result_key, ref.digest) for ref in refs] == [("out", DIGEST)] * 2
+
+
 def test_a_program_that_cannot_reach_the_machine_gets_the_own_result_of_its_job() -> None:
     group, tid = job_with_shared_key()
     assert group.owner.inputs.locate("a", group.names["a"], group.now) == b""
@@ -237,14 +245,22 @@ def test_a_program_that_cannot_reach_the_machine_gets_the_own_result_of_its_job(
     assert group.locate("a").blob.key == BLOBS + group.names["a"]
 
 
-@pytest.mark.parametrize("fault", ["the machine fails", "the store refuses", "the store loses it"])
+def test_the_machine_of_a_job_with_a_result_key_stays_while_the_store_is_full() -> None:
+    group, tid = job_with_shared_key()
+    assert not group.retire(tid)
+    group.kept(tid, "a", error="it is full")
+    assert not group.retire(tid)
+    [run] = group.needs("b", "a")
+    ref = answer_forms.blob_in(inputs_of(run)["a"])
+    assert (ref.machines, ref.result_key, ref.digest) == ([ip(tid)], "out", DIGEST)
+
+
+@pytest.mark.parametrize("fault", ["the machine fails", "the store loses it"])
 def test_the_result_key_of_a_job_is_the_last_resort(fault: str) -> None:
     group, tid = job_with_shared_key()
     assert not group.retire(tid)
     if fault == "the machine fails":
         group.lose(tid)
-    elif fault == "the store refuses":
-        group.kept(tid, "a", error="it is full")
     else:
         group.kept(tid, "a")
         group.owner.inputs.locate("a", BLOBS + group.names["a"], group.now)
@@ -279,6 +295,24 @@ def test_a_result_is_lost_for_good_if_its_result_key_is_overwritten_too(retries:
     assert group.cause("b") == (cb.RemoteError.RESULT_LOST, "a") and "overwritten" in group.error("b")
     assert group.locate("a").error.cause == cb.RemoteError.RESULT_LOST
     assert ids(group.runs) == ["a", "b"], "a second run could undo a later write, or break a lock's order"
+
+
+def test_a_freed_input_is_read_at_its_result_key_to_recompute_a_lost_result() -> None:
+    group = Keeping()
+    group.keep("a", **SHARED_KEY)
+    group.kept(0, "a" + COPY)
+    group.make("b", "a", retries=1)
+    group.release("a")
+    assert group.ordered(0, "remove") == ["a" + COPY, "a"]
+    group.lose(0)
+    group.join(1, ip=ip(1))
+    group.locate("b")
+    ref = answer_forms.blob_in(inputs_of(group.runs[-1])["a"])
+    assert (ids(group.runs), ref.result_key, ref.digest) == (["a", "b", "b"], "out", DIGEST)
+    group.finish_large(group.runs[-1])
+    group.confirm()
+    group.release("b")
+    assert not group.owner.blobs.of and not group.calls
 
 
 def test_a_consumer_tries_the_result_key_again_if_the_store_was_away() -> None:
@@ -324,3 +358,12 @@ def test_a_call_starts_when_the_result_key_of_its_input_is_written() -> None:
     assert group.needs("b", "a") == group.finish(run, 5) == []
     group.store()
     assert ids(group.runs) == ["a", "b"]
+
+
+def test_a_call_that_is_cancelled_while_it_waits_for_a_result_key_leaves_nothing() -> None:
+    group = Keeping()
+    group.finish(*group.needs("a", **SHARED_KEY), 5)
+    assert group.needs("b", "a") == []
+    group.cancel("b")
+    group.store()
+    assert not group.owner.inputs.is_used
