@@ -366,7 +366,7 @@ class KvsServer:
             answer.error = anna.LATTICE
         except StoreFullError as error:
             answer.error = anna.FULL
-            self._uploads.drop(pair.transfer)
+            self._uploads.refuse(pair.transfer)
             self._warnings.add("The key-value store is full", error)
         except BadMessageError as error:
             answer.error = anna.LATTICE

@@ -18,7 +18,7 @@ from ray_sched.core.bounded_dict import BoundedDict
 from ray_sched.errors import BadMessageError
 from ray_sched.kvs.large_values import LargeValues
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
-from ray_sched.kvs.store import Store
+from ray_sched.kvs.store import Store, StoreFullError
 from ray_sched.kvs.value_parts import MAX_PARTS, LargeLWW, NoTransferError, StoredParts
 from ray_sched.wire import anna_pb2 as anna
 
@@ -50,12 +50,15 @@ class Uploads:
         self._uploads: OrderedDict[str, _Upload] = OrderedDict()
         """By transfer id, the most recently used last."""
         self._finished = BoundedDict[str, None](MAX_FINISHED)
+        self._refused = BoundedDict[str, None](MAX_FINISHED)
         self._bytes = 0
 
     def add(self, id: str, key: str, part: int, content: bytes) -> None:
         """Take a part. Raises StoreFullError, BadMessageError."""
         if part >= MAX_PARTS:
             raise BadMessageError(f"a value must have at most {MAX_PARTS} parts")
+        if id in self._refused:
+            raise StoreFullError("an earlier part of this value did not fit")
         large = self._store.large
         self._store.check_space(key, large.counted(self._bytes + len(content)))
         upload = self._uploads.get(id) or _Upload(large.new_number())
@@ -109,6 +112,11 @@ class Uploads:
         """Discard the parts of a transfer."""
         if id in self._uploads:
             self._store.large.discard(self._forget(id).number)
+
+    def refuse(self, id: str) -> None:
+        """Discard the parts of a transfer, also those that are still on their way."""
+        self.drop(id)
+        self._refused[id] = None
 
     def drop_idle(self) -> None:
         """Discard transfers that do not go on."""

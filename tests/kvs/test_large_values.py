@@ -145,6 +145,15 @@ def test_the_limit_holds_for_values_in_parts(ip: str, stack: ExitStack) -> None:
     client.put_bytes("l", LARGE)
 
 
+def test_a_refused_value_leaves_no_parts(ip: str, stack: ExitStack) -> None:
+    serve(ip, stack, Store(max_bytes=8 * PART_BYTES))
+    client = stack.enter_context(KvsClient(ip, ip, timeout_s=WAIT_S))
+    for _ in range(10):
+        with pytest.raises(KvsError, match="the key-value store is full"):
+            client.put_bytes("k", bytes(20 * PART_BYTES))
+    client.put_bytes("k", bytes(7 * PART_BYTES))
+
+
 def test_an_upload_that_does_not_go_on_is_discarded(
     server: KvsServer, cloudburst: AnnaClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
