@@ -88,6 +88,8 @@ class Limits:
                 require(other not in self._begun, "a lock keeps its order", id, other)
             elif other != id and not _is_outside(rules.works[other]):
                 require(other in rules.ended, "a lock keeps its order", other, id)
+                if key := rules.works[other].result_key:
+                    require(key in self._world.store.values, "a lock covers a result key", other, id)
 
     def check_free(self) -> None:
         """All calls have ended. The process of one that was stopped may not have been missed yet."""

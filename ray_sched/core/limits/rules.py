@@ -6,8 +6,9 @@ follows from its state in the table, so no failure can lose a slot.
 `limits.py` and `locks.py` have the limits and locks themselves.
 
 - A call joins its lock when it is accepted, or when it is due. It leaves when it ends, so the order holds
-  through retries. If it has retries left, it stays until its large result is safe in the store. With
-  `kvs.path`, a job stays until its end can be committed, so the disk never gets the next start first.
+  through retries. It stays until its result key is written, and with retries left until its large result is
+  safe in the store. With `kvs.path`, a job stays until its end can be committed, so the disk never gets the
+  next start first.
 - A call takes its slot of a limit when it enters the queue, and keeps it while it is sent. Programs take
   turns for slots.
 - An attempt counts against a rate from when it takes its slot, until one window after its executor has
@@ -314,13 +315,15 @@ class Rules:
     def _keeps_place(self, call: Call) -> bool:
         """Return whether a call keeps its place in its lock.
 
-        It does while it is held, and after an end that the failure of a machine could still undo.
+        It does while it is held, until its result key is written, and after an end that the failure of a
+        machine could still undo.
         """
         if not call.has_ended:
             return isinstance(call.state, Held)
-        if self._is_durable and call.header.is_kept:
+        header = call.header
+        if (header.is_stored and header.to.key) or (self._is_durable and header.is_kept):
             return call.latest_event == END
-        return call.failures < call.header.retries and call.is_provisional
+        return call.failures < header.retries and call.is_provisional
 
     def _deepest_behind(self, call: Call) -> int:
         """Return the depth of the deepest call that waits for a call's lock or limit."""

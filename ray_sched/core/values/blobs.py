@@ -208,6 +208,9 @@ class Blobs:
         self._executor_timeout_s = config.scheduler.executor_timeout_s
         """The time that executors have to report after a restart."""
         self._result_ttl_s = config.kvs.result_ttl_s
+        is_limited = config.has_own_store and not config.kvs.path
+        self._store_bytes = config.kvs.max_bytes if is_limited else math.inf
+        """A copy waits for space in the store, unless it is larger than this."""
         self._by_name: dict[str, Blob] = {}
         self._orders: dict[Blob, Order] = {}
         """The blobs in the states `Uploading` and `Writing`."""
@@ -320,7 +323,10 @@ class Blobs:
         for ip in ref.machines:
             self.copy_to(copy, ip, now)
         self._transition(copy, WRITE, Writing(Order(), write, ref.key))
-        self._ask(copy, now)
+        if copy.size > self._store_bytes:
+            self._end_write(copy, f"its {copy.size} bytes exceed the whole store: raise kvs.max_bytes")
+        else:
+            self._ask(copy, now)
 
     def _end_write(self, copy: Blob, error: str, *, is_lost: bool = False) -> None:
         assert isinstance(copy.state, Writing)

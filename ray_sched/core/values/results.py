@@ -365,8 +365,8 @@ class Results:
         elif is_large and not header.is_stored:  # the result of a long call, whose caller has the blob
             stored = b"" if error else at_key
             self._note_stored(call, Result(self._blobs.lasting_answer(call), True, 0, stored), now)
-        elif not error and header.to.key and call.holders.keys() != {Holder.WRITE}:
-            # Without this record, a restart would write again, and undo later writes to that store key.
+        elif not error and header.to.key and (header.lock or call.holders.keys() != {Holder.WRITE}):
+            # This frees the lock. And a restart would write again, and undo later writes to that store key.
             self._note_stored(call, Result(call.answer), now)
 
     def _note_stored(self, call: Call, result: Result, now: float) -> None:

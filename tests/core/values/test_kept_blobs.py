@@ -17,7 +17,7 @@ from ray_sched.wire import calls_pb2 as pb
 from ray_sched.wire import cloudburst_pb2 as cb
 from tests.core.values.large_values import DIGEST, Keeping
 from tests.world.messages import ADDRESS, CLIENT, error_of, ids, value
-from tests.world.pipelines import inputs_of, ip
+from tests.world.pipelines import SIZE, inputs_of, ip
 
 either_journal = pytest.mark.parametrize("from_snapshot", [False, True])
 
@@ -367,3 +367,26 @@ def test_a_call_that_is_cancelled_while_it_waits_for_a_result_key_leaves_nothing
     group.cancel("b")
     group.store()
     assert not group.owner.inputs.is_used
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize("fields", [SHARED_KEY, {"result_key": "out"}], ids=["own result", "client of 0.6"])
+def test_a_call_keeps_its_lock_until_its_result_key_is_written(
+    fields: dict[str, Any], is_large: bool, restarts: bool
+) -> None:
+    group = Keeping()
+    [run] = group.needs("a", lock="l", **fields)
+    assert group.needs("b", lock="l") == []
+    assert (group.finish_kept(run) if is_large else group.finish(run, 5)) == []
+    if restarts:
+        group.restart()
+        assert group.later(1) == []
+    group.kept(0, "a" + COPY) if is_large else group.store()
+    assert ids(group.runs) == ["a", "b"]
+
+
+def test_a_result_that_exceeds_the_whole_store_fails_its_call() -> None:
+    group = Keeping(**{"kvs.max_bytes": SIZE - 1})
+    group.keep("a", **SHARED_KEY)
+    assert "kvs.max_bytes" in group.error("a") and not group.keys_ordered(0) and not group.owner.blobs.of
