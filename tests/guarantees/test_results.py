@@ -395,6 +395,10 @@ def test_with_keys_results_go_from_machine_to_machine_and_outlast_a_departure(
         assert copies() == [1, 1] and client._kvs.get_bytes(key) is None
         assert total(array.result()) == 7 and client._kvs.get_bytes(key) is not None
 
+        loading = client.function(load)
+        shared = [ended(loading.call(each, response_key="latest")) for each in (5, 6)]
+        assert [total(each.result()) for each in shared] == [5, 6], "from its own copy, and from the key"
+
         unread = ended(client.submit(load, 8))
         first.depart(False)
         assert departed.wait(SLOW_S)

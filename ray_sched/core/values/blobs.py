@@ -11,7 +11,7 @@ made again.
 A result that is kept has a second blob, its *copy*, in the form that all programs read from the store. The
 copy's only holder is a `Write`, which its machine carries out. From then on the store is the result's place,
 and the blob is only a cache. Not so with a result key, which another call may overwrite: that key is only the
-last place at which the blob's holders look (`blobs/reader.py`). A call that has written it never runs again.
+last place at which the blob's holders look (`blobs/reader.py`). After that write, it is not made again.
 
 Only the first machine and the store are in the journal. Executors list their machines' blobs now and then,
 which repairs lost messages and shows a restarted Ingress where the copies are.
