@@ -420,7 +420,7 @@ class Executor(_AnyExecutor):
             self._end(request, cb.Arguments(values=[result]).SerializeToString())
         elif work.is_large and _may_be_blob(request):
             name, content = blob_name("ingress", self.session, request.number), result.SerializeToString()
-            result_key = header.to.key if header.has_own_answer else ""
+            result_key = header.to.key if header.has_own_result else ""
             outcome = pb.Outcome(value=self.machine.add(name, content, work.makers, self.origin, result_key))
             if not header.is_for_caller or work.run_s >= 1:
                 outcome.stored = self.machine.add_copy(name, content)

@@ -189,7 +189,7 @@ class Header:
         """Where the caller waits for the result. The store key is empty unless the caller has chosen one."""
         self.is_stored = not to.address and bool(to.key or not to.reply_to)
         """True if the caller may read the result from the store. Then the write comes before the answer."""
-        self.has_own_answer = bool(to.key and self.caller and fields.takes_own_result)
+        self.has_own_result = bool(to.key and self.caller and fields.takes_own_result)
         """True if the caller has chosen a store key, but gets the result itself. Calls may share a key."""
         self.detached = options.detached
         self.is_kept = bool(self.key or self.detached)

@@ -338,7 +338,7 @@ class Blobs:
         if (blob := self.of.get(call)) is None:
             return
         blob.is_stored = True
-        if not call.header.has_own_answer:
+        if not call.header.has_own_result:
             self._transition(blob, CACHE, Cached(blob.key, blob.may_be_in_store))
         self._lingering.append((now + LINGER_S, blob))
         if blob.is_lost:

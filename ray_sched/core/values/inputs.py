@@ -312,7 +312,7 @@ class Inputs:
 
 def _writes_result_key(source: Call) -> bool:
     """Return whether an input's result key is not written yet. Calls behind it may read that key."""
-    return source.header.has_own_answer and Holder.WRITE in source.holders
+    return source.header.has_own_result and Holder.WRITE in source.holders
 
 
 def _by_name(answers: dict[str, bytes], ids: Mapping[str, str]) -> dict[str, bytes]:

@@ -320,7 +320,7 @@ class Results:
         elif is_current(write):
             self._on_result_written(call, write.key, error, now)
         self._holds.release([call], Holder.WRITE, now)
-        if call.header.has_own_answer:
+        if call.header.has_own_result:
             self._blobs.settled.append(call)
 
     def _on_result_written(self, call: Call, key: str, error: str, now: float) -> None:
@@ -360,7 +360,7 @@ class Results:
             self._blobs.on_stored(call, now)
             if is_large and not _reads_store(header):
                 self._hold(self._lingering, [call], now + LINGER_S)
-        elif header.is_kept or (header.has_own_answer and not error):  # for the call's row or its future
+        elif header.is_kept or (header.has_own_result and not error):  # for the call's row or its future
             self._note_stored(call, Result(self._blobs.lasting_answer(call)), now)
         elif is_large and not header.is_stored:  # the result of a long call, whose caller has the blob
             stored = b"" if error else at_key
@@ -482,13 +482,13 @@ def _size_of(write: Write) -> int:
 
 def _reads_store(header: Header) -> bool:
     """Return whether a caller reads large results from the store."""
-    return header.is_stored and not header.has_own_answer
+    return header.is_stored and not header.has_own_result
 
 
 def _moves_to_store(call: Call) -> bool:
     """Return whether a result that was written is read from the store from then on."""
     header, is_blob = call.header, answer_forms.is_blob(call.answer)
-    if header.has_own_answer:
+    if header.has_own_result:
         return header.is_kept and (is_blob or len(call.answer) > SENT_WHOLE_BYTES)  # too large for its row
     return header.is_kept or (header.is_stored and is_blob)
 
@@ -537,6 +537,6 @@ def _for_others(call: Call) -> bytes:
         return result.stored
     if not answer_forms.is_blob(call.answer):
         return call.answer
-    if call.header.has_own_answer and call.latest_event == STORE:
+    if call.header.has_own_result and call.latest_event == STORE:
         return answer_forms.stored_at(call.header.to.key)
     return NOT_IN_STORE if call.header.is_kept else NOT_KEPT
