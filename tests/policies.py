@@ -2,8 +2,6 @@
 
 import math
 
-from ray_sched.core.policies.locality import LocalityPolicy
-
 from ray_sched.policy import Policy, Prefer
 
 
@@ -34,15 +32,3 @@ class Scripted(Policy):
         if call.function == "odd":
             return Scripted.answer(call, candidates)
         return super().place_call(call, candidates)
-
-
-class ScriptedPicker(LocalityPolicy):
-    """The same with the interface of version 0.5."""
-
-    prefers_code = False
-    answer = None
-
-    def pick(self, candidates, request, table, rng):
-        if request.function == "odd":
-            return ScriptedPicker.answer(candidates, request, table)
-        return super().pick(candidates, request, table, rng)

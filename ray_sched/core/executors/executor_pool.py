@@ -49,9 +49,9 @@ class IndexedSet:
 
 
 class ExecutorPool:
-    """The candidates for one purpose. Positions count the available ones first, then the overloaded ones."""
+    """The candidates for one purpose."""
 
-    __slots__ = ("available", "by_ip", "cursor", "overloaded", "sizes")
+    __slots__ = ("available", "by_ip", "overloaded", "sizes")
 
     def __init__(self) -> None:
         self.available = IndexedSet()
@@ -59,8 +59,6 @@ class ExecutorPool:
         self.by_ip: dict[str, IndexedSet] = {}
         self.sizes = (0, 0)
         """Numbers of available and overloaded executors. Stored, because each decision is logged with it."""
-        self.cursor = 0
-        """A position that a policy with a `pick` method may keep here."""
 
     def add(self, executor: Executor) -> None:
         """Add the executor, or move it to the other part, according to `executor.overloaded`."""
@@ -89,19 +87,11 @@ class ExecutorPool:
                 del self.by_ip[executor.ip]
 
     def only(self, executors: Iterable[Executor]) -> ExecutorPool:
-        """Return a pool with some of these candidates, and with the same cursor."""
+        """Return a pool with some of these candidates."""
         pool = ExecutorPool()
-        pool.cursor = self.cursor
         for executor in executors:
             pool.add(executor)
         return pool
-
-    def at(self, position: int) -> Executor:
-        """Return the candidate at a position below `len(self)`."""
-        available = self.available.items
-        if position < len(available):
-            return available[position]
-        return self.overloaded.items[position - len(available)]
 
     def __contains__(self, executor: Executor) -> bool:
         return executor in self.available or executor in self.overloaded

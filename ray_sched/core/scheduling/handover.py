@@ -185,11 +185,10 @@ def pick_holders(
             pool = holders.only(each for each in _preferred(table, name) if each.ip in machines)
         elif table.retired:
             pool = holders.only(_preferred(table, name) or holders)
-        if policy.prefers_code and pool.sizes == ONE:
+        if policy.is_default and pool.sizes == ONE:
             executor: Executor | None = pool.available.items[0]
         else:
             executor = policy.pick(pool, requests.get(name) or Request(name), table, rng, call)
-            holders.cursor = pool.cursor
             if executor is not None and executor.suspected:
                 executor = any_reachable(pool, rng)  # the policy also picks overloaded ones at random
         if executor is not None and executor.may_exit:

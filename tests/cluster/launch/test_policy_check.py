@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import sys
 from collections.abc import Iterator
 from importlib.metadata import EntryPoint
@@ -23,7 +22,6 @@ from ray_sched.core.scheduling.policies import loading
 from ray_sched.errors import ConfigError
 
 WITH_OPTION = "class Mine(Policy):\n def __init__(self, share): self.inverse = 1 / share"
-RELEASED = "class Mine:\n def __init__(self, config): self.config = config\n def pick(self, *_): pass"
 
 
 @pytest.fixture(autouse=True)
@@ -55,12 +53,6 @@ def test_an_explicit_threshold_differs_from_the_default() -> None:
     assert load({"policy.random_threshold": "0.2"}, {}, {}).policy.random_threshold == 0.2
 
 
-def test_pickled_settings_without_the_newer_fields_work() -> None:
-    old = PolicyConfig()
-    del vars(old)["options"], vars(old)["path"]
-    assert pickle.loads(pickle.dumps(old)) == PolicyConfig()
-
-
 @pytest.mark.parametrize("is_beside_script", [False, True])
 def test_an_actor_in_another_folder_finds_the_module(
     is_beside_script: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -76,12 +68,12 @@ def test_an_actor_in_another_folder_finds_the_module(
     assert vars(loading.create_policy(config.policy)) == {"inverse": 2}
 
 
-def test_a_released_entry_point_gets_the_former_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
-    with_checked_policy(mine(RELEASED))
+def test_an_entry_point_gives_a_policy_a_short_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    with_checked_policy(mine(WITH_OPTION, share=0.5))
     point = EntryPoint("installed", "mine:Mine", loading.ENTRY_POINTS)
     monkeypatch.setattr(loading, "entry_points", lambda **_: [point])
     assert loading.policy_names() == ["installed", "locality", "random", "round-robin"]
-    assert vars(loading.create_policy(PolicyConfig("installed")))["config"].random_threshold == 0.2
+    assert vars(loading.create_policy(PolicyConfig("installed", options={"share": 0.25}))) == {"inverse": 4}
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from ray_sched.policy import Policy, Prefer
 from ray_sched.reference import CloudburstReference
 from ray_sched.wire import blocks
 from tests.core.scheduling.timed import Nodes, ip
-from tests.policies import Scripted, ScriptedPicker
+from tests.policies import Scripted
 from tests.world.messages import arguments, header, ids
 
 
@@ -22,9 +22,9 @@ from tests.world.messages import arguments, header, ids
 def answering(monkeypatch):
     """Makes two nodes whose policy gives this answer for the function "odd". The first node is busy."""
 
-    def make(answer, policy=Scripted, **settings):
-        monkeypatch.setattr(policy, "answer", answer)
-        group = Nodes(1, **{"policy.name": f"tests.policies:{policy.__name__}", **settings})
+    def make(answer, **settings):
+        monkeypatch.setattr(Scripted, "answer", answer)
+        group = Nodes(1, **{"policy.name": "tests.policies:Scripted", **settings})
         group.call("long")
         group.join(1, ip=ip(1))
         return group
@@ -37,18 +37,16 @@ def first_node(call, candidates):
 
 
 ON_FIRST_NODE = {
-    "a busy executor": (first_node, Scripted),
-    "a ranking": (lambda call, candidates: Prefer(candidates.on(ip(0)), math.inf), Scripted),
-    "None": (lambda call, candidates: next((e for e in candidates.free if e.node == ip(0)), None), Scripted),
-    "pick: a busy executor": (lambda pool, request, table: table.executors[ip(0), 0], ScriptedPicker),
-    "pick: None": (lambda pool, *_: next((e for e in pool if e.ip == ip(0)), None), ScriptedPicker),
+    "a busy executor": first_node,
+    "a ranking": lambda call, candidates: Prefer(candidates.on(ip(0)), math.inf),
+    "None": lambda call, candidates: next((e for e in candidates.free if e.node == ip(0)), None),
 }
 
 
 @pytest.mark.parametrize("answer", ON_FIRST_NODE)
 @pytest.mark.parametrize("batch_size", [0, 1])
 def test_calls_wait_in_order_for_the_choice_and_block_no_others(answering, answer, batch_size):
-    group = answering(*ON_FIRST_NODE[answer])
+    group = answering(ON_FIRST_NODE[answer])
     group.owner.known.learn({"odd": FunctionSettings(batch_size)}, {})
     assert group.call("odd", "1") == group.submit(header("odd"), *"234") == group.later(70) == []
     assert group.cancel("3")
@@ -76,14 +74,14 @@ def test_the_policy_is_asked_again_if_its_choice_is_lost(answering):
 
 
 def test_a_ranking_learns_of_a_new_executor(answering):
-    group = answering(*ON_FIRST_NODE["a ranking"])
+    group = answering(ON_FIRST_NODE["a ranking"])
     group.call("odd")
     assert group.tids(group.join(2, ip=ip(0)) + group.later(0.5)) == [2]
 
 
 @pytest.mark.parametrize("answer", ON_FIRST_NODE)
 def test_a_policy_cannot_hold_a_nested_call_for_ever(answering, answer):
-    group = answering(*ON_FIRST_NODE[answer])
+    group = answering(ON_FIRST_NODE[answer])
     assert group.call("odd", depth=1) == []
     assert group.tids(group.later(NESTED_S)) == [1]
 
@@ -134,7 +132,7 @@ def test_after_an_error_the_default_policy_places_the_call(answering, error, cap
 
 
 def test_a_policy_cannot_choose_an_executor_of_another_kind(answering):
-    group = answering(lambda pool, request, table: table.executors[ip(0), 7], ScriptedPicker)
+    group = answering(lambda call, candidates: candidates._views[group.table.executors[ip(0), 7]])
     group.join(7, kind="gpu")
     assert group.tids(group.call("odd")) == [1]
 
@@ -154,7 +152,7 @@ def test_a_policy_sees_the_options_and_inputs_of_a_call(answering):
     assert inputs == (("k", {ip(0)}, 0.25),) and not is_job
 
 
-@pytest.mark.parametrize("name", ["locality", "random", "round-robin", "tests.policies:ScriptedPicker"])
+@pytest.mark.parametrize("name", ["locality", "random", "round-robin", "tests.policies:Scripted"])
 def test_the_chunks_of_a_map_do_not_depend_on_the_policy(name):
     group = Nodes(2, **{"policy.name": name})
     group.submit(
@@ -173,9 +171,9 @@ def test_a_reservation_that_begins_during_a_decision_leaves_no_call_without_cand
     assert ids(group.finish(0)) == ["short"] and not group.owner.policy.errors
 
 
-@pytest.mark.parametrize("answer", ["a ranking", "None", "pick: a busy executor"])
+@pytest.mark.parametrize("answer", ["a ranking", "None"])
 def test_the_reservation_moves_away_from_the_only_executor_that_a_policy_accepts(answering, answer):
-    group = answering(*ON_FIRST_NODE[answer])
+    group = answering(ON_FIRST_NODE[answer])
     group.finish(0)
     group.table.set_run_time("short", 100)
     group.finish(*group.call("short", client_id="service"))
@@ -184,7 +182,7 @@ def test_the_reservation_moves_away_from_the_only_executor_that_a_policy_accepts
 
 
 def test_the_reservation_also_moves_if_no_other_executor_is_ever_idle(answering):
-    group = answering(*ON_FIRST_NODE["a ranking"])
+    group = answering(ON_FIRST_NODE["a ranking"])
     group.finish(0)
     group.table.set_run_time("short", 100)
     group.finish(*group.call("short", client_id="service"))

@@ -9,7 +9,7 @@ import math
 import reprlib
 import traceback
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from ray_sched.config import PolicyConfig
 from ray_sched.core.calls.call import Call, Header
@@ -17,13 +17,28 @@ from ray_sched.core.executors.executor import Executor
 from ray_sched.core.executors.executor_pool import ExecutorPool
 from ray_sched.core.executors.executor_table import ExecutorTable
 from ray_sched.core.scheduling.policies.loading import create_policy
-from ray_sched.core.scheduling.policies.pick import PickAdapter, Request, Rng, usable
 from ray_sched.core.scheduling.policies.views import ExecutorViews, ReadOnlyCall, ReadOnlyCandidates
 from ray_sched.errors import ConfigError
 from ray_sched.policy import PinView, Policy, Prefer
 
 MAX_TEXT: Final = 300
 _ANY_CALL: Final = Call("", Header(b""), b"", 0.0)
+
+
+class Rng(Protocol):
+    """The part of `random.Random` that the core uses."""
+
+    def random(self) -> float: ...
+
+    def getrandbits(self, bits: int, /) -> int: ...
+
+
+class Request(NamedTuple):
+    """What a policy knows of one function of a DAG on Cloudburst executors."""
+
+    function: str
+    references: Sequence[str] = ()
+    """The keys that its arguments refer to."""
 
 
 class Ranking(NamedTuple):
@@ -41,18 +56,16 @@ class GuardedPolicy:
     """A policy with the default behind it. `on_error` gets the description of each error."""
 
     def __init__(
-        self, policy: Any, config: PolicyConfig, on_error: Callable[[str], None] = lambda error: None
+        self, policy: Policy, config: PolicyConfig, on_error: Callable[[str], None] = lambda error: None
     ) -> None:
         self.errors = 0
         self.last_error = ""
-        self._policy: Policy = policy if isinstance(policy, Policy) else PickAdapter(policy)
+        self._policy = policy
         self._default = Policy()
         self._config = config
         self._on_error = on_error
         self._rng: Rng | None = None
         self.is_default = type(policy) is Policy
-        self.prefers_code = self.is_default or bool(getattr(policy, "prefers_code", False))
-        """True if the policy need not be asked about a function that only one Cloudburst executor has."""
 
     def status(self) -> dict[str, Any]:
         return {"policy_errors": self.errors, "last_policy_error": self.last_error}
@@ -76,7 +89,7 @@ class GuardedPolicy:
         self, pool: ExecutorPool, request: Request, table: ExecutorTable, rng: Rng, call: Call = _ANY_CALL
     ) -> Executor | None:
         """Choose among executors that take a call however busy they are. Return None to refuse the call."""
-        if not usable(pool, self._config) and not isinstance(self._policy, PickAdapter):
+        if not (pool.available.items or (pool.overloaded.items and self._config.overload == "keep-last")):
             return None
         views = ExecutorViews(table)
         view = ReadOnlyCall(call, request.function, views, request.references)
@@ -123,6 +136,12 @@ def load_policy(config: PolicyConfig, on_error: Callable[[str], None] | None = N
         policy = GuardedPolicy(Policy(), config, on_error)
         policy.report(str(error))
         return policy
+
+
+def any_reachable(candidates: ExecutorPool, rng: Rng) -> Executor | None:
+    """Return a random available candidate, or else an overloaded one that messages can be sent to."""
+    items = candidates.available.items or [each for each in candidates.overloaded if not each.suspected]
+    return items[int(rng.random() * len(items))] if items else None
 
 
 def _checked(answer: object, candidates: ReadOnlyCandidates) -> Ranking:

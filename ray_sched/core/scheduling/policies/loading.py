@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import dataclasses
 import inspect
 import pkgutil
 import sys
@@ -15,7 +14,6 @@ from typing import Any, Final
 from ray_sched.config import PolicyConfig
 from ray_sched.errors import ConfigError
 from ray_sched.policy import Policy, RandomPolicy, RoundRobinPolicy
-from ray_sched.policy.default import CLOUDBURST_RANDOM_THRESHOLD
 
 ENTRY_POINTS: Final = "ray_sched.policies"
 BUILT_IN: Final[Mapping[str, type[Policy]]] = {
@@ -30,19 +28,21 @@ def policy_names() -> list[str]:
     return sorted({*BUILT_IN, *(point.name for point in entry_points(group=ENTRY_POINTS))})
 
 
-def create_policy(config: PolicyConfig) -> object:
-    """Return a new `Policy`, or an object with the `pick` method of version 0.5. Raises ConfigError."""
-    factory = BUILT_IN.get(config.name) or _find(config)
-    is_class = isinstance(factory, type)
-    if is_class and issubclass(factory, Policy):
-        _check_options(config, factory)
-        policy = _construct(config.name, factory, **copy.deepcopy(dict(config.options)))
-    elif callable(factory) and (not is_class or _accepts(factory, config)):
-        if config.random_threshold is None:
-            config = dataclasses.replace(config, random_threshold=CLOUDBURST_RANDOM_THRESHOLD)
-        policy = _construct(config.name, factory, config)
-    else:
-        raise _not_a_policy(config.name)
+def create_policy(config: PolicyConfig) -> Policy:
+    """Return a new `Policy`. Raises ConfigError."""
+    cls = BUILT_IN.get(config.name) or _find(config)
+    if not (isinstance(cls, type) and issubclass(cls, Policy)):
+        raise ConfigError(
+            f"policy.name: {config.name} is not a policy; name a subclass of ray_sched.policy.Policy"
+        )
+    _check_options(config, cls)
+    try:
+        policy = cls(**copy.deepcopy(dict(config.options)))
+    except (Exception, SystemExit) as error:
+        raise ConfigError(
+            f"policy.name: cannot create {config.name}: {_describe(error)}; correct policy.options or the "
+            "policy"
+        ) from error
     _check_methods(config.name, policy)
     return policy
 
@@ -75,15 +75,6 @@ def _import(name: str, folders: Sequence[str]) -> Any:
             sys.path.remove(folder)
 
 
-def _construct(name: str, factory: Any, /, *arguments: Any, **options: Any) -> object:
-    try:
-        return factory(*arguments, **options)
-    except (Exception, SystemExit) as error:
-        raise ConfigError(
-            f"policy.name: cannot create {name}: {_describe(error)}; correct policy.options or the policy"
-        ) from error
-
-
 def _check_options(config: PolicyConfig, cls: type[Policy]) -> None:
     if not _accepts(cls, **config.options):
         parameters = inspect.signature(cls).parameters.values()
@@ -92,11 +83,7 @@ def _check_options(config: PolicyConfig, cls: type[Policy]) -> None:
         raise ConfigError(f"policy.options: {config.name} takes {takes}, got {dict(config.options)}")
 
 
-def _check_methods(name: str, policy: object) -> None:
-    if not isinstance(policy, Policy):
-        if not callable(getattr(policy, "pick", None)):
-            raise _not_a_policy(name)
-        return
+def _check_methods(name: str, policy: Policy) -> None:
     for method_name, subject in (("place_call", "call"), ("place_pin", "pin")):
         method = getattr(policy, method_name)
         is_async = inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method)
@@ -115,10 +102,6 @@ def _accepts(function: Any, /, *arguments: Any, **keywords: Any) -> bool:
     except ValueError:  # compiled code may have no signature
         pass
     return True
-
-
-def _not_a_policy(name: str) -> ConfigError:
-    return ConfigError(f"policy.name: {name} is not a policy; name a subclass of ray_sched.policy.Policy")
 
 
 def _describe(error: BaseException) -> str:
