@@ -38,9 +38,9 @@ ip address add {HERE}/24 dev here; ip link set here up
 ip -n there link set lo up; ip -n there address add {THERE}/24 dev there; ip -n there link set there up
 """
 SETUPS: Final = {
-    "local": f"{UP} --host {HERE}",
-    "durable": f"{UP} --host {HERE} --kvs-path $TMPDIR/store.db",
-    "remote": f"ip netns exec there sh -ec 'mount -t tmpfs none /dev/shm; {UP} --host {THERE}'",
+    "local": f"{UP} --host {HERE} --temporary",
+    "durable": f"{UP} --host {HERE}",
+    "remote": f"ip netns exec there sh -ec 'mount -t tmpfs none /dev/shm; {UP} --host {THERE} --temporary'",
 }
 
 Work = Callable[[ray_sched.Client, Any], None]

@@ -47,7 +47,7 @@ def used_s(clients: list[ray_sched.Client], loaded: list[ray_sched.Client], seco
 
 
 def start(stack: ExitStack, host: str, *options: str) -> ray_sched.Client:
-    up = [*COMMAND, "up", "--host", host, "--executors", "1", "--no-web", "--detach", *options]
+    up = [*COMMAND, "up", "--host", host, "--executors", "1", "--no-web", "--temporary", "--detach", *options]
     subprocess.run(up, check=True, stdout=subprocess.DEVNULL)
     stack.callback(subprocess.run, [*COMMAND, "down", "--now", "--host", host], stdout=subprocess.DEVNULL)
     return stack.enter_context(ray_sched.connect(host))

@@ -74,11 +74,15 @@ class Scheduler:
         self.ip = ip
         self.command = ["ray-sched", "up", "--host", ip, "--layout", "wide", "--executors", str(executors)]
         self.command += options
+        self._folder = tempfile.TemporaryDirectory(prefix="ray-sched-bench-")
+        # The default store would outlive the run. The last release has no `--temporary`, but has this option.
+        has_store = {"--kvs-path", "--temporary"} & {*options}
+        store = [] if has_store else ["--kvs-path", f"{self._folder.name}/store.db"]
         self._log = tempfile.NamedTemporaryFile("w+", prefix="ray-sched-bench-", suffix=".log")  # noqa: SIM115
         program = Path(sys.executable).parent / self.command[0]
         began = time.monotonic()
         self._process = subprocess.Popen(
-            [str(program), *self.command[1:]],
+            [str(program), *self.command[1:], *store],
             stdout=self._log,
             stderr=subprocess.STDOUT,
             env={**os.environ, **ENVIRONMENT},
@@ -148,6 +152,7 @@ class Scheduler:
             self._process.kill()
             self._process.wait()
         self._log.close()
+        self._folder.cleanup()
 
     def _await_answer(self) -> None:
         deadline = time.monotonic() + START_S

@@ -74,7 +74,7 @@ def double(library: Any, x: int) -> int:
 
 def main(host: str) -> int:
     print(f"Starting Ray, a scheduler, a key-value store and executors on {host}:", flush=True)
-    up = subprocess.Popen([*RAY_SCHED, "up", "--host", host, "--detach"])
+    up = subprocess.Popen([*RAY_SCHED, "up", "--host", host, "--temporary", "--detach"])
     try:
         code = up.wait()
     except KeyboardInterrupt:

@@ -105,7 +105,7 @@ def start(
 
     Args:
         config: A `Config`, by default `Config()`, or a dictionary of [settings](settings.md). With a
-            dictionary, the defaults are a private group on a free address, 1 executor, and no web page.
+            dictionary, the defaults are a free address, 1 executor, and no web page.
             Environment variables are ignored.
         on_ready: Is called whenever a part of the group is ready.
         ray_local_mode: Use Ray's own local mode if Ray has one, and this process is in no Ray cluster. That
@@ -166,7 +166,7 @@ def _settings(config: Config | Mapping[str, Any] | None, unused_host: str) -> Co
         return config or Config()
     if not isinstance(config, Mapping):
         raise TypeError(f"config must be a Config or a dictionary of settings, got {config!r}")
-    defaults = Config(host=unused_host).replace(**_DEFAULTS, **{"security.private": "host" not in config})
+    defaults = Config(host=unused_host).replace(**_DEFAULTS)
     return config_loading.load(config, {}, {}, defaults)
 
 

@@ -28,7 +28,7 @@ class KvsActor:
         is_temporary = not config.kvs.path and actor_runtime.of(config.group_name).has_processes
         self._temporary = runtime_file(config, "kvs.scratch") if is_temporary else None
         keys = Keys.of_group(config.security.curve)
-        self._server = KvsServer(config.address, self._open, keys, config.security.user_ids)
+        self._server = KvsServer(config.address, self._open, keys, config.user_ids)
         self._server.start()
 
     def _open(self) -> Store:

@@ -18,6 +18,7 @@ from pathlib import Path
 import click
 
 from ray_sched.cli import group_status
+from ray_sched.cluster.launch.running_groups import store_file
 from ray_sched.cluster.names import KVS
 from ray_sched.config import Config
 from ray_sched.errors import BadMessageError, KvsError, NotRunningError
@@ -27,6 +28,11 @@ from ray_sched.kvs.store_file import RESERVE_BYTES, snapshot, sync_folder
 from ray_sched.web.tokens import INDEX, RECORDS, REVOKED, CallToken, record_in
 
 Row = tuple[str, int, int, bytes]
+
+
+def default_store(config: Config) -> str:
+    """Return the file that `ray-sched up` uses without `--kvs-path`. Raises ConfigError."""
+    return config.kvs.path or str(store_file(config.group_name, config.host))
 
 
 def store_of(config: Config) -> str:
@@ -40,14 +46,18 @@ def store_of(config: Config) -> str:
                 )
             facts = group.ask("ready", {KVS: ()}, config.start_timeout_s)[KVS]
     except NotRunningError as error:
-        raise NotRunningError(f"{error}; or pass the store file of a stopped group as --kvs-path") from None
+        default = default_store(config)
+        example = f" {default}" if os.path.exists(default) else ""
+        raise NotRunningError(
+            f"{error}; or pass the store file of a stopped group as --kvs-path{example}"
+        ) from None
     if "error" in facts:
         raise KvsError(f"the store did not report its file: {facts['error']}; pass it as --kvs-path")
     path: str = facts["path"]
     if not path:
         raise KvsError(
-            f"the group on {config.host} has no kvs.path, so there is no file to back up; start it with: "
-            "ray-sched up --kvs-path FILE"
+            f"the group on {config.host} has a temporary store, so there is no file to back up; start it "
+            "with `ray-sched up`, without --temporary"
         )
     if not os.path.exists(f"{os.path.realpath(path)}-lock"):
         raise KvsError(

@@ -21,6 +21,7 @@ _SETTINGS: Final = {
     "policy": "policy.name",
     "kvs": "kvs.host",
     "kvs_path": "kvs.path",
+    "temporary": "kvs.temporary",
     "mgmt": "mgmt",
     "join": "join",
     "layout": "layout",

@@ -126,6 +126,8 @@ def _heading(state: dict[str, Any]) -> str:
         )
     counted = ", ".join(f"{name} {number}" for name, number in counts.items() if name not in _SIZES)
     heading = f"Group {state['group']}: {sizes}\nQueue: {waiting}\nCounts: {counted or 'none'}"
+    if (path := state["actors"].get(names.KVS, {}).get("path")) is not None:
+        heading += f"\nStore: {path or 'temporary'}"
     if url := state["actors"].get("web", {}).get("url"):
         heading += f"\nWeb page: {url}"
     return heading

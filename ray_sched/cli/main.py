@@ -114,7 +114,11 @@ def main() -> None:
 @click.option(
     "--kvs-path",
     metavar="FILE",
-    help="Persist the embedded store and the jobs in this file. With Anna, only the jobs.",
+    help="Persist the embedded store and the jobs in this file. With Anna, only the jobs.  [default: a "
+    "file for this group in the state folder]",
+)
+@click.option(
+    "--temporary", is_flag=True, default=None, help="Start with an empty store, and discard it at the stop."
 )
 @click.option(
     "--join",
@@ -136,7 +140,10 @@ def main() -> None:
 )
 @click.option("--no-web", is_flag=True, flag_value=0, type=int, help="Disable the web page and the HTTP API.")
 @click.option(
-    "--private", is_flag=True, default=None, help="Accept connections only from your Unix user and root."
+    "--private/--no-private",
+    default=None,
+    help="Accept connections only from your Unix user and root.  [default: on a loopback address without "
+    "access keys]",
 )
 @click.option(
     "--paused", is_flag=True, default=None, help="Pause all jobs until `ray-sched resume --all-jobs`."
@@ -155,7 +162,8 @@ def up(file: str | None, detach: bool, **options: Any) -> None:
     """
     from ray_sched.cli import starting
 
-    sys.exit(starting.start(with_checked_policy(load_config(file, **options)), detach))
+    config = with_checked_policy(load_config(file, **options))
+    sys.exit(starting.start(starting.with_store(config, config.group_name), detach))
 
 
 @main.command()
@@ -204,14 +212,20 @@ def backup(file: str, host: str | None, address: str | None, kvs_path: str | Non
 
 @main.command()
 @click.argument("file", metavar="FILE")
-@click.option("--kvs-path", metavar="STORE", required=True, help="Store file of a stopped or killed group.")
-def restore(file: str, kvs_path: str) -> None:
+@host_option
+@click.option(
+    "--kvs-path",
+    metavar="STORE",
+    help="Store file of a stopped or killed group.  [default: the one that `up` uses]",
+)
+def restore(file: str, host: str | None, kvs_path: str | None) -> None:
     """Restore the store of a group from a backup.
 
     FILE is not modified. The previous store is saved next to the new one, as STORE.before-restore-1.
     """
-    from ray_sched.cli.backup import restore_backup
+    from ray_sched.cli.backup import default_store, restore_backup
 
+    kvs_path = kvs_path or default_store(load_config(host=host))
     earlier = restore_backup(file, kvs_path)
     click.echo(f"{kvs_path} is a copy of {file}.")
     if earlier:

@@ -19,7 +19,7 @@ from ray_sched.cli.common import OWN_NAME_IP
 from ray_sched.cli.stopping import drain_lines
 from ray_sched.cluster import ray_environment
 from ray_sched.cluster.launch import ray_cluster, running_groups
-from ray_sched.cluster.launch.bound_ports import check_free
+from ray_sched.cluster.launch.bound_ports import check_free, is_own_address
 from ray_sched.cluster.launch.processes import machine, start_time
 from ray_sched.cluster.launch.supervisor import (
     DETACH,
@@ -32,9 +32,21 @@ from ray_sched.cluster.launch.supervisor import (
     start_group,
 )
 from ray_sched.config import Config
-from ray_sched.errors import RaySchedError
+from ray_sched.errors import ConfigError, RaySchedError
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def with_store(config: Config, name: str) -> Config:
+    """Return the settings with the default store of a name, if the group needs one. Raises ConfigError."""
+    if config.kvs.path or config.kvs.temporary or config.join:
+        return config
+    if config.ray_address and not is_own_address(config.host):
+        raise ConfigError(
+            f"{config.host} is another machine, whose state folder is not known here: run this command "
+            "there, or pass --kvs-path FILE or --temporary"
+        )
+    return config.replace(**{"kvs.path": str(running_groups.store_file(name, config.host))})
 
 
 def start(config: Config, detach: bool, on_event: OnEvent | None = None) -> int:
@@ -126,14 +138,24 @@ def _start_in_cluster(config: Config, on_event: OnEvent) -> int:
 def who_can_run_code(config: Config) -> str:
     """Return one line that says whom a group admits."""
     security = config.security
-    if security.user_ids:
+    if config.user_ids:
         users = "you, root and the users of security.users" if security.users else "you and root"
         return f"Only {users} can run code here{', with an access key' if security.curve else ''}."
     if security.curve:
         return "Only you and clients with an access key can run code here."
     if config.host.startswith("127."):
-        return "Every user of this machine can run code here as you. To prevent that, start with --private."
+        return "Every user of this machine can run code here as you. To prevent that, omit --no-private."
     return f"Anyone who can reach {config.host} can run code here as you."
+
+
+def what_is_persisted(config: Config) -> str:
+    """Return one line that says where a group's store is."""
+    if config.join:
+        return "The primary has the store and the jobs."
+    what = "The store and the jobs" if config.has_own_store else "The jobs"
+    if config.kvs.path:
+        return f"{what} are persisted in {config.kvs.path}"
+    return f"{what} are lost when the group stops."
 
 
 def warnings(config: Config) -> Iterator[str]:
@@ -199,6 +221,7 @@ The scheduler group on {host} is ready. Try it{"" if self._detached else " in an
   {command} status{where}
 {page}
 {who_can_run_code(self._config)}
+{what_is_persisted(self._config)}
 {"Stop it with:" if self._detached else "Stop it with Ctrl-C, or:"} {command} down{where}"""
         )
 

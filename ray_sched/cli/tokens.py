@@ -40,7 +40,9 @@ def new(name: str, allowed: Sequence[str], host: str | None, keys: Path | None) 
         known = {*client.list(), *(release.app for release in client.apps())}
         click.echo(new_token(client.kvs, name, allowed))
         if not client.router.primary().peer.is_durable:
-            click.echo("Warning: the group has no --kvs-path, so the token is lost when it stops.", err=True)
+            click.echo(
+                "Warning: the group's store is temporary, so the token is lost when it stops.", err=True
+            )
     for each in sorted({*allowed} - known):
         click.echo(f"Warning: there is no function or app {each!r} yet.", err=True)
 

@@ -186,11 +186,11 @@ def contact_of_actor(config: Config, kvs: KvsClient, peer: Peer, *, serves_files
     """Return an actor's contact with its own group. It does not wait: the Ingress may still start."""
     keys = Keys.of_group(config.security.curve)
     return Contact(
-        Connection(config.address, config.host, keys, users=config.security.user_ids),
+        Connection(config.address, config.host, keys, users=config.user_ids),
         kvs,
         peer,
         open_ip=config.host if serves_files and keys is None else "",
-        users=config.security.user_ids,
+        users=config.user_ids,
         joined=config.join,
         member_address=config.address if config.join else "",
         open_other=partial(_open_other, config.kvs.routing_ports, keys, CONNECT_S),

@@ -384,8 +384,8 @@ class Session:
         if not self.router.primary().peer.is_durable:
             self._has_warned = True
             warnings.warn(
-                "this group loses its jobs and schedules when it stops: start it with --kvs-path FILE (the "
-                "setting kvs.path) to persist them",
+                "this group loses its jobs and schedules when it stops: to persist them, set kvs.path "
+                "(--kvs-path), or use `ray-sched up` without --temporary",
                 stacklevel=stacklevel,
             )
 

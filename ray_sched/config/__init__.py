@@ -287,9 +287,12 @@ class KvsConfig:
     host: str = setting("embedded", "`embedded`, or the address of an Anna routing tier.", kind="address")
     path: str = setting(
         "",
-        "The file in which the embedded store is persisted. If empty, its content is lost when the "
-        "group stops.",
+        "The file in which the embedded store and the jobs are persisted. If empty, `ray-sched up` uses a "
+        "file in the [state folder](operate.md#files-and-folders), and the store of `start()` is temporary.",
         kind="file",
+    )
+    temporary: bool = setting(
+        False, "Do not persist the store and the jobs: they are lost when the group stops."
     )
     routing_ports: int = setting(
         1,
@@ -309,8 +312,8 @@ class KvsConfig:
     )
     max_bytes: int = setting(
         2**32,
-        "The memory limit of the embedded store. Writes that would exceed it are rejected. With "
-        "`kvs.path`, large values are stored only on disk, and do not count.",
+        "The memory limit of the embedded store. Writes that would exceed it are rejected. Large values "
+        "count only in a temporary store.",
         minimum=1 << 20,
     )
     timeout_s: float = setting(3.0, "The timeout for one attempt of a request to the store.", minimum=0.05)
@@ -345,22 +348,16 @@ class SecurityConfig:
         "With access keys: allow functions to call and enqueue functions, and to do everything else that a "
         "client can.",
     )
-    private: bool = setting(
-        False,
-        "Allow only the group's Unix user and root to connect. `start()` enables this unless `host` is set.",
+    private: bool | None = setting(
+        None,
+        "Allow only the group's Unix user and root to connect. If empty, a group is private if it has a "
+        "loopback address and no access keys.",
     )
     users: tuple[str, ...] = setting(
         (),
         "Additional Unix users who can connect, by name or id. Setting this makes the group private.",
         kind="user",
     )
-
-    @property
-    def user_ids(self) -> frozenset[int]:
-        """For a process of the group: the Unix users who can connect. Empty: users are not checked."""
-        if not self.private and not self.users:
-            return frozenset()
-        return frozenset((0, os.geteuid(), *map(int, self.users)))
 
 
 ALL_ADDRESSES: Final = "0.0.0.0"
@@ -553,6 +550,17 @@ class Config:
     def has_own_store(self) -> bool:
         """Whether the store is an actor of this group. A joined group uses the primary's embedded store."""
         return self.kvs.host == "embedded" and not self.join
+
+    @property
+    def user_ids(self) -> frozenset[int]:
+        """For a process of the group: the Unix users who can connect. Empty: users are not checked."""
+        security = self.security
+        is_private = security.private
+        if is_private is None:
+            is_private = self.host.startswith("127.") and not security.curve
+        if not is_private and not security.users:
+            return frozenset()
+        return frozenset((0, os.geteuid(), *map(int, security.users)))
 
     @property
     def web_host(self) -> str:

@@ -125,7 +125,7 @@ class ExecutorBase:
             retries=config.constants.kvs_retries,
             routing_ports=config.kvs.routing_ports,
             keys=self.keys,
-            users=config.security.user_ids,
+            users=config.user_ids,
             breaker=CircuitBreaker.of_group(config),
         )
-        self.authenticator = Authenticator(self.context, self.keys, config.security.user_ids)
+        self.authenticator = Authenticator(self.context, self.keys, config.user_ids)

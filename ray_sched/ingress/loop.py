@@ -142,7 +142,7 @@ class IngressLoop:
 
         self._context = new_context()
         self._keys = Keys.of_group(config.security.curve, functions_call=config.security.functions_call)
-        self._authenticator = Authenticator(self._context, self._keys, config.security.user_ids)
+        self._authenticator = Authenticator(self._context, self._keys, config.user_ids)
         self.out = ExecutorSender(self._context, config.ports, self.counts.drop, self._keys)
         self._events = EventForwarding(self._policy, self._worker, self.mailbox, self.counts.drop)
         self._handlers: Handlers = {}
@@ -486,7 +486,7 @@ class IngressLoop:
         present = sum(each.kind == kinds.CPU for each in executors)
         on_host = max(present, config.executors_on_host - config.executor.gpu_count)
         most = config.executor.max_count if config.ray_address else on_host
-        users = config.security.user_ids
+        users = config.user_ids
         member = Membership(
             config.address,
             config.join,

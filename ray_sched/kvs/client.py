@@ -169,7 +169,7 @@ class KvsClient:
             retries=config.constants.kvs_retries,
             routing_ports=config.kvs.routing_ports,
             keys=Keys.of_group(config.security.curve),
-            users=config.security.user_ids,
+            users=config.user_ids,
             breaker=breaker,
         )
 

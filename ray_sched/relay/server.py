@@ -101,7 +101,7 @@ class Relay:
         self._context = new_context()
         self._context.set(zmq.MAX_SOCKETS, MAX_SOCKETS)
         self._keys = Keys.of_group(config.security.curve, functions_call=config.security.functions_call)
-        self._authenticator = Authenticator(self._context, self._keys, config.security.user_ids)
+        self._authenticator = Authenticator(self._context, self._keys, config.user_ids)
         try:
             self._server = bind(
                 self._context, zmq.ROUTER, config.address, ports.RELAY, "another scheduler group",

@@ -209,7 +209,7 @@ def test_a_backup_that_fails_leaves_the_one_before(path: Path, monkeypatch: pyte
     ("answers", "message"),
     [
         ({}, "uses an external Anna"),
-        ({"kvs": {"path": ""}}, "has no kvs.path"),
+        ({"kvs": {"path": ""}}, "has a temporary store"),
         ({"kvs": {"path": "/on/another/machine"}}, "run this command there"),
         ({"kvs": {"error": "not answering"}}, "pass it as --kvs-path"),
     ],

@@ -93,12 +93,13 @@ def test_each_option_of_up_changes_its_setting(state: Path, monkeypatch: pytest.
     (state / "conf.yml").write_text("gossip: {period_s: 7}")
     options = (
         "--host 127.0.5.41 --executors 11 --policy random --kvs 127.0.5.42 --mgmt 127.0.5.43 --layout wide "
-        f"--address 127.0.5.44:6379 --config {state / 'conf.yml'} --detach"
+        f"--temporary --no-private --address 127.0.5.44:6379 --config {state / 'conf.yml'} --detach"
     )
     assert invoke("up", *options.split()).exit_code == 0
     settings = {
         **{"host": "127.0.5.41", "executor.count": 11, "policy.name": "random", "kvs.host": "127.0.5.42"},
         **{"mgmt": "127.0.5.43", "layout": "wide", "ray_address": "127.0.5.44:6379", "gossip.period_s": 7.0},
+        **{"kvs.temporary": True, "security.private": False},
     }
     assert started == [Config().replace(**settings)]
 
@@ -196,7 +197,7 @@ def test_calls_and_the_state_of_a_group(started: list[str]) -> None:
     for_calls = ["ray", "kvs", "policy", "scheduler", "ingress", f"executor-{HOST}-0"]
     assert parts == [*for_calls, "stats", "gossip", "web"]
     assert any(f"ray-sched status --host {HOST}" in line for line in started)
-    assert any(line.startswith("Every user of this machine can run code here") for line in started)
+    assert any(line.startswith("Only you and root can run code here") for line in started)
     assert f"ray-sched down --host {HOST}" in error("up")
 
     with ray_sched.connect(HOST) as client:

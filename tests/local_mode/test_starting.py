@@ -34,7 +34,7 @@ def test_jobs_survive_a_restart_with_a_store_file(
     group: Group, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with ray_sched.local.start({"kvs.path": str(tmp_path / "store")}) as first, ray_sched.connect() as client:
-        assert first.config.security.private
+        assert first.config.user_ids
         assert not caplog.records
         client.pause("*")
         id = client.function(abs).enqueue(-3).id

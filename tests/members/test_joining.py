@@ -40,7 +40,7 @@ def test_any_member_names_the_primary_and_an_anna() -> None:
         ({}, greeting(Membership()), "version 0.4 or earlier"),
         ({}, Greeting("127.0.0.1", f"2.7 0.5.0 {PRIMARY}"), "Python 2.7"),
         ({}, greeting(PRIMARY._replace(address="192.0.2.1")), "cannot reach each other"),
-        ({}, greeting(words=f"{USERS}0"), "add --private"),
+        ({"security.private": False}, greeting(words=f"{USERS}0"), "add --private"),
         ({"group": "first"}, greeting(), "same name as this group"),
         ({"kvs.host": "127.0.0.9"}, greeting(), "omit --kvs"),
     ],

@@ -152,15 +152,18 @@ def test_a_further_user_has_a_private_client(tmp_path: Path, monkeypatch: pytest
     [
         ({}, "Only you and root can"),
         ({"security.users": [FRIEND]}, "Only you, root and the users of security.users can"),
-        ({"security.curve": "keys"}, "Only you and root can run code here, with an access key"),
+        ({"security.curve": "keys"}, "Only you and clients with an access key can"),
+        (
+            {"security.curve": "keys", "security.private": True},
+            "Only you and root can run code here, with an",
+        ),
         ({"security.private": False}, "Every user of this machine can"),
-        ({"host": "127.0.0.1"}, "Every user of this machine can"),
-        ({"host": "127.0.0.1", "security.private": True}, "Only you and root can"),
+        ({"host": "127.0.0.1"}, "Only you and root can"),
         ({"host": "192.0.2.1"}, "Anyone who can reach 192.0.2.1 can"),
         ({"host": "192.0.2.1", "security.curve": "keys"}, "Only you and clients with an access key can"),
     ],
 )
-def test_start_is_private_unless_it_gets_a_host(
+def test_a_group_is_private_unless_it_has_keys_or_a_network_address(
     settings: dict[str, object], line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def describe(config: Config, is_last: bool) -> None:

@@ -137,10 +137,10 @@ def test_the_owner_of_a_port_still_learns_of_closed_connections(inbox: Inbox) ->
 
 def test_the_settings_name_the_users() -> None:
     def users(**variables: str) -> frozenset[int]:
-        return config_loading.load(None, variables, {}).security.user_ids
+        return config_loading.load(None, variables, {}).user_ids
 
-    assert users() == users(RAY_SCHED_SECURITY_PRIVATE="false") == set()
-    assert users(RAY_SCHED_SECURITY_PRIVATE="true") == {0, os.geteuid()}
+    assert users(RAY_SCHED_HOST="192.0.2.1") == users(RAY_SCHED_SECURITY_PRIVATE="false") == set()
+    assert users() == users(RAY_SCHED_SECURITY_PRIVATE="true") == {0, os.geteuid()}
     assert users(RAY_SCHED_SECURITY_USERS=f"root, {FRIEND}") == {0, os.geteuid(), FRIEND}
     with pytest.raises(ConfigError, match="there is no user 'no-such-user'"):
         users(RAY_SCHED_SECURITY_USERS="no-such-user")

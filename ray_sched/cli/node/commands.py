@@ -11,7 +11,10 @@ import click
 
 _config = click.option("--config", "file", metavar="FILE", help="Read settings from this YAML file.")
 _kvs_path = click.option(
-    "--kvs-path", metavar="FILE", default="", help="Head node only: the file in which the store is persisted."
+    "--kvs-path",
+    metavar="FILE",
+    default="",
+    help="Head node only: the file in which the store is persisted.  [default: in the state folder]",
 )
 _command = click.argument("command", metavar="-- ray start ...", nargs=-1)
 

@@ -105,6 +105,7 @@ def _start_ray(ray: RayCommand, ip: str, cluster_file: Path | None = None) -> No
 def _run_head(ray: RayCommand, config: Config) -> int:
     if (earlier := running_groups.find(config.host)) and earlier.cluster_is_gone():
         running_groups.forget(earlier)
+    config = starting.with_store(config, "head")  # the group's name would change with the address
     token = "the token of web.token" if config.web.token else "a new token at each start"
     if config.kvs.path and not config.web.token:
         file = Path(f"{config.kvs.path}-token")

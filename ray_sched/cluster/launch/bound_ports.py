@@ -32,9 +32,23 @@ def group_ports(config: Config) -> dict[int, str]:
     return bound
 
 
+def is_own_address(host: str) -> bool:
+    """Return whether a host is an address of this machine."""
+    with socket.socket() as probe:
+        try:
+            probe.bind((host, 0))
+        except OSError as error:
+            return error.errno != errno.EADDRNOTAVAIL
+    return True
+
+
 def check_free(config: Config) -> None:
     """Raise PortTakenError if a port of the group is taken, or ConfigError if its host is not an address of
     this machine. An address on another node of a Ray cluster is not checked."""
+    if not is_own_address(config.host):
+        if config.ray_address:
+            return
+        raise ConfigError(f"host must be an address of this machine, got {config.host!r}")
     for port, purpose in group_ports(config).items():
         with socket.socket() as probe:
             # ZeroMQ sets this, too: connections that are closing do not count.
@@ -42,12 +56,6 @@ def check_free(config: Config) -> None:
             try:
                 probe.bind((config.host, port))
             except OSError as error:
-                if error.errno == errno.EADDRNOTAVAIL:
-                    if config.ray_address:
-                        return
-                    raise ConfigError(
-                        f"host must be an address of this machine, got {config.host!r}"
-                    ) from None
                 where = f"port {port} ({purpose}) on {config.host}"
                 if error.errno != errno.EADDRINUSE:
                     raise PortTakenError(f"{where}: {error.strerror}") from None

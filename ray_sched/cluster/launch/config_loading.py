@@ -226,9 +226,9 @@ def _converted(field: Field, value: Any, source: str) -> Any:
             return {name: _kind(name, given, source) for name, given in _mapping(value).items()}
         if field.name == POLICY_OPTIONS:
             return _json_mapping(value)
-        if field.type == float | None:
+        if field.type in (float | None, bool | None):
             is_unset = str(value).strip().lower() in ("none", "null")
-            return None if is_unset else _checked(field, _parsed(float, value))
+            return None if is_unset else _checked(field, _parsed(field.type.__args__[0], value))
         if get_origin(field.type) is Mapping:
             return _mapping(value)
         if field.kind == "size":
@@ -456,6 +456,8 @@ def _check_together(config: Config, given: _Given) -> None:
     if executor.max_count and executor.max_count < max(hosted, executor.min_count):
         allowed = f"0, or at least executor.count and executor.min_count ({max(hosted, executor.min_count)})"
         refuse("executor.max_count", executor.max_count, allowed)
+    if kvs.temporary and kvs.path:
+        refuse("kvs.path", kvs.path, "empty with kvs.temporary")
     if config.security.curve and kvs.host != "embedded":
         refuse(
             "security.curve",

@@ -45,7 +45,7 @@ def with_greeting(config: Config, greeting: Greeting) -> Config:
             config,
             f"{member.address} and {config.host} cannot reach each other; set --host to a reachable address",
         )
-    if greeting.users and not config.security.user_ids:
+    if greeting.users and not config.user_ids:
         _refuse(config, "it is private, and this group would let other users in; add --private")
     if config.group_name == member.group:
         _refuse(

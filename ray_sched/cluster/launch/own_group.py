@@ -20,7 +20,7 @@ import ray_sched
 from ray_sched.cluster.launch import config_loading
 from ray_sched.cluster.launch.policy_check import with_checked_policy
 from ray_sched.code import notebook
-from ray_sched.config import Config, SecurityConfig
+from ray_sched.config import Config
 from ray_sched.errors import ConfigError, NotRunningError
 
 if TYPE_CHECKING:
@@ -46,8 +46,8 @@ def start(
 
     `client.group.url` is the URL of its web page, and `client.group.host` is its IP address.
 
-    The group is [private](security.md): only this Unix user and root can connect. If you set `host`, anyone
-    who can reach that address can connect.
+    The group is [private](security.md): only this Unix user and root can connect. If you set `host` to a
+    network address, anyone who can reach it can connect. The store is temporary, unless you set `kvs.path`.
 
     Args:
         config: [Settings](settings.md): a YAML file, or a dictionary such as `{"web.port": 0}`.
@@ -76,9 +76,6 @@ def start(
     source = config if config is None or isinstance(config, Mapping) else os.fspath(config)
     unused_host = free_host()
     settings = config_loading.load(source, variables, flags, Config(host=unused_host))
-    if settings.host == unused_host:
-        private = Config(host=unused_host, security=SecurityConfig(private=True))
-        settings = config_loading.load(source, variables, flags, private)
     if settings.ray_address:
         raise ConfigError("start() does not support ray_address: use ray-sched up and connect()")
     cell = notebook.current_cell()

@@ -127,6 +127,27 @@ def log_file(host: str) -> Path:
     return _file(host).with_suffix(".log")
 
 
+def store_file(name: str, host: str) -> Path:
+    """Return the default store of the group with a name, and create its folder. Raises ConfigError.
+
+    The file does not depend on the hostname, which changes with each new container. But if another machine
+    has the file open for its group on this host, this machine gets a file of its own.
+    """
+    from ray_sched.kvs.sqlite_connections import is_open
+
+    file = state_folder().absolute() / "stores" / f"{name}.db"
+    own = file.with_name(f"{name}@{processes.machine_id()}.db")
+    entry = _read(state_folder() / f"{host}.json")
+    try:
+        file.parent.mkdir(mode=0o700, exist_ok=True)
+        is_taken = entry is not None and entry.is_elsewhere and is_open(str(file))
+    except OSError as error:
+        raise ConfigError(
+            f"cannot keep the store in {file.parent}: {error.strerror}; pass --kvs-path FILE, or --temporary"
+        ) from None
+    return own if is_taken or own.exists() else file
+
+
 def claim(entry: RunningGroup) -> None:
     """Write the group's file. Raises AlreadyRunningError if a group runs or starts on this host."""
     draft = _write_draft(entry)

@@ -208,10 +208,10 @@ def _supervise(config: Config, drain_s: float, on_event: OnEvent, calls_first_s:
 
 def _check_security(config: Config) -> None:
     """Raise ConfigError at once if the group could accept no connection, before any actor starts."""
-    if config.security.user_ids and not knows_owners(config.host):
+    if config.user_ids and not knows_owners(config.host):
         raise ConfigError(
             "this system cannot identify the Unix user of a connection, so a group cannot be private here: "
-            "set RAY_SCHED_SECURITY_PRIVATE=false, and use security.curve if others share the machine"
+            "set RAY_SCHED_SECURITY_PRIVATE=false, or use security.curve if others share the machine"
         )
     if config.security.curve and not config.ray_address:
         from ray_sched.wire.curve import check_keys

@@ -76,7 +76,7 @@ class MachineBlobs:
                 base.keys,
                 lambda name: self._folder().content_of(name),
                 port=blob_port(base.tid),
-                users=config.security.user_ids,
+                users=config.user_ids,
             )
         except OSError as error:
             logger.warning("Large results are sent through the store: %s", error)
