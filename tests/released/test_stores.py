@@ -1,0 +1,256 @@
+"""A group starts with the store of each release, and runs what it has. See `scripts/store/fill.py`."""
+
+from __future__ import annotations
+
+import sqlite3
+import sys
+import tarfile
+import time
+import urllib.error
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pytest
+
+import ray_sched
+from ray_sched.client.client import Client
+from tests.addresses import reserved
+from tests.apps.shop import RunningGroup, running_group
+from tests.released.write_store import host_of
+from tests.waiting import WAIT_S, eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+STORES = Path(__file__).with_name("stores")
+VERSIONS = sorted(file.name.removesuffix(".tar.xz") for file in STORES.iterdir())
+LARGE = b"ab" * (1 << 20)
+EDITION = "edition 2", "2"
+TIMES = {
+    "expiries": ["unix_s"],
+    "uses": ["unix_s"],
+    "limit_starts": ["unix_s"],
+    "schedules": ["next_at"],
+    "jobs": ["accepted_at", "due_at", "started_at", "ended_at", "expires_at"],
+}
+
+runs_bytecode = pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the stores have bytecode of 3.11")
+
+
+class Opened(NamedTuple):
+    minor: int
+    group: RunningGroup
+    client: Client
+    ids: dict[str, str]
+    folder: Path
+
+    def since(self, minor: int) -> Client:
+        """Return the client, or skip a test of what the store's release did not have."""
+        if self.minor < minor:
+            pytest.skip(f"new in 0.{minor}")
+        return self.client
+
+    def result(self, name: str) -> Any:
+        return self.client.future(self.ids[name]).result(WAIT_S)
+
+
+def unpack(version: str, folder: Path) -> None:
+    """Unpack a store as if it had just been written, so that nothing in it has expired."""
+    with tarfile.open(STORES / f"{version}.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+        age_s = time.time() - archive.getmember("store.db").mtime
+    with closing(sqlite3.connect(folder / "store.db")) as store, store:
+        tables = {name for (name,) in store.execute("SELECT name FROM sqlite_master")}
+        for table in tables & TIMES.keys():
+            for column in TIMES[table]:
+                store.execute(f"UPDATE {table} SET {column} = {column} + ? WHERE {column} > 0", (age_s,))
+
+
+@pytest.fixture(scope="module", params=VERSIONS)
+def old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Opened]:
+    folder, host = tmp_path_factory.mktemp("old"), host_of(request.param)
+    unpack(request.param, folder)
+    with reserved(host), pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SHOP_DATABASE", str(folder / "django.db"))
+        with running_group(host, folder) as group, ray_sched.connect(host, timeout_s=WAIT_S) as client:
+            yield Opened(int(request.param.split(".")[1]), group, client, client.get("ids"), folder)
+
+
+def test_values(old: Opened) -> None:
+    client = old.client
+    assert client.get("plain") == {"text": "hello", "numbers": [1, 2.5, None], "bytes": b"\0"}
+    assert client.get("large") == client.get("large-output") == LARGE
+    assert client.get("small-output") == b"abab"
+    assert client.get("array").tolist() == [[0, 1, 2], [3, 4, 5]]
+    assert np.array_equal(client.get("large-array"), np.ones(1 << 18))
+    assert [reference.key for reference in client.get("reference")] == ["plain"]
+    with pytest.raises(ray_sched.KeyMissingError):
+        client.get("deleted")
+    assert client.counter("hits").value == 70_000
+    assert client.set("tags").value == {"old", (1, 2)}
+    error = client.get("error")
+    assert isinstance(error, KeyError) and isinstance(error, ray_sched.ExecutionError)
+    assert error.args == ("tea",)
+
+
+def test_a_dictionary(old: Opened) -> None:
+    cart = old.client.dict("cart")
+    entries = {"apples": "apples", 7: "7", 2: "2.0", 1: "True", 0.5: "0.5", (3, "x"): "(3.0, 'x')"}
+    entries |= {9: "9.0", "figs": "figs"}
+    assert cart.value == entries
+    assert (cart[2], cart[1.0], cart[3.0, "x"], cart[np.float64(9)]) == ("2.0", "True", "(3.0, 'x')", "9.0")
+    cart[2] = "new"
+    del cart[1]
+    assert cart[2.0] == "new" and True not in cart and 4 not in cart
+
+
+@runs_bytecode
+def test_functions(old: Opened) -> None:
+    results = {
+        "classes": (True, True, 101, 101),
+        "closure": 42,
+        "method": 102,
+        "module": 15,
+        "variables": (1 << 20, 1 << 18),
+        "client": 1024,
+        "options": 9,
+        "private": 4,
+        "nested-dag": 116,
+        "state": (70_000, True),
+        "library": ("hello", "hello"),
+    }
+    if old.minor >= 2:
+        results["generator"] = [1]
+    assert {name: old.client.function(name)().result(WAIT_S) for name in results} == results
+
+
+@runs_bytecode
+def test_dags(old: Opened) -> None:
+    assert old.client.call_dag("branches", [3]).result(WAIT_S) == 116
+    assert old.client.call_dag("chain", {"increase": [2]}).result(WAIT_S) == b"ababab"
+    with pytest.raises(ray_sched.NoSuchDagError):
+        old.client.call_dag("deleted-dag", {"increase": [2]}).result(WAIT_S)
+
+
+@runs_bytecode
+def test_stored_objects_work_in_a_program(old: Opened) -> None:
+    assert (old.client.get("point").shifted(), old.client.get("price").cents) == (101, 250)
+    function, dag, counter = old.client.get("objects")
+    try:
+        assert function(4).result(WAIT_S) == 16
+        assert (function._options.retries, function._options.retry_on) == (2, (KeyError,))
+        assert dag(3).result(WAIT_S) == 116
+        assert counter.value == 70_000
+    finally:
+        for client in {function._client, dag._client} - {old.client}:
+            client.close()
+
+
+def test_idempotency_keys(old: Opened) -> None:
+    client = old.since(2)
+    assert client.future("order-17").result(WAIT_S) == 16
+    with pytest.raises(KeyError, match="tea"):
+        client.future("order-18").result(WAIT_S)
+    if old.minor >= 3:
+        assert client.function("square").options(key="invoice").enqueue(5).id == old.ids["done"]
+
+
+def test_finished_jobs(old: Opened) -> None:
+    client = old.since(3)
+    assert old.result("done") == 25
+    assert old.result("done large") == old.result("done at a key") == client.get("job-output") == LARGE
+    assert [job.id for job in client.jobs(state="cancelled")] == [old.ids["cancelled"]]
+
+
+@runs_bytecode
+def test_a_result_has_the_class_of_its_script(old: Opened) -> None:
+    old.since(3)
+    assert old.result("done with a class").shifted() == 103
+
+
+@runs_bytecode
+def test_a_failed_job_is_found_and_retried(old: Opened) -> None:
+    client = old.since(3)
+    [job] = client.jobs(state="failed", search="OutOfStock")
+    assert (job.id, job.attempts, job.prints) == (old.ids["failed"], 2, ("[needs_repair] checking",))
+    with pytest.raises(Exception, match="tea") as raised:
+        old.result("failed")
+    assert "OutOfStockError" in [kind.__name__ for kind in raised.type.__mro__]
+    client.put("repaired", True)
+    assert client.retry(job.id).result(WAIT_S) == 104
+
+
+@runs_bytecode
+def test_waiting_jobs_run_when_their_limit_is_raised(old: Opened) -> None:
+    client = old.since(3)
+    results = {
+        "named": 36,
+        "for a waiting job": 36**2,
+        "for a large result": 1 << 20,
+        "for a result at a key": 1 << 20,
+        "classes": (True, True, 101, 101),
+        "function as argument": 102,
+        **{f"closure {factor}": 2 * factor for factor in range(3)},
+        "module": 15,
+        "declared": 6,
+        "variables": (1 << 20, 1 << 18),
+        "large arguments": (len(LARGE) + 1, 1 << 19),
+        "shared": 6,
+        "reference": len(LARGE),
+        "setup": 2,
+        "private setup": 3,
+        "app": EDITION,
+        "dag": 16,
+    }
+    if old.minor >= 4:
+        results["deleted dag"] = 81
+    waiting = {job.id for job in client.jobs(state="waiting")}
+    assert {old.ids[f"waiting {name}"] for name in results} <= waiting
+    client.limit("gate", concurrency=100)
+    assert {name: old.result(f"waiting {name}") for name in results} == results
+    handled = client.submit(str, ray_sched.CloudburstReference("handled"))
+    assert handled.result(WAIT_S) == old.ids["doomed"]
+
+
+@runs_bytecode
+def test_delays_schedules_limits_and_pauses(old: Opened) -> None:
+    client = old.since(3)
+    assert client.run_now(old.ids["delayed"]).result(WAIT_S) == (True, True, 105, 101)
+    schedules = {each.name: (each.cron, each.timezone) for each in client.schedules()}
+    assert schedules == {"script": ("0 0 29 2 *", "UTC"), "app": ("30 2 29 2 *", "Europe/Berlin")}
+    assert client.run_now(schedule="script").result(WAIT_S) == (True, True, 106, 101)
+    assert client.run_now(schedule="app").result(WAIT_S) == EDITION
+    assert client.function("predict").options(limit="payments")("good").result(WAIT_S) == 2
+    if old.minor >= 5:
+        assert [*client.pauses()] == ["lengths"]
+        client.resume("lengths")
+    assert client.function("lengths")("tea").result(WAIT_S) == 3
+
+
+def test_a_call_token(old: Opened) -> None:
+    token = old.since(3).get("token")
+    assert old.group.http("/functions/shop.tasks.edition", [], token) == [*EDITION]
+    with pytest.raises(urllib.error.HTTPError, match="403") as raised:
+        old.group.http("/functions/square", [2], token)
+    raised.value.close()
+
+
+def test_django_tasks_and_the_rows_of_the_outbox(old: Opened) -> None:
+    client = old.since(3)
+    tasks = [line.split() for line in (old.folder / "tasks.txt").read_text().splitlines()]
+    assert len(tasks) == (2 if old.minor >= 4 else 1)
+    eventually(lambda: {id for ids in tasks for id in ids} <= {job.id for job in client.jobs()})
+    for now, later in tasks:
+        assert client.future(now).result(WAIT_S) == "now 17"
+        assert client.run_now(later).result(WAIT_S) == "later 18"
+
+
+def test_the_app_is_rolled_back(old: Opened) -> None:
+    """This test is the last one, because the others expect the second release."""
+    client = old.since(3)
+    edition = client.function("shop.tasks.edition")
+    assert edition().result(WAIT_S) == EDITION
+    assert client.rollback("shop").copy_of == 1
+    assert edition().result(WAIT_S) == ("edition 1", "1")
