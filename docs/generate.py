@@ -15,7 +15,7 @@ import click
 import ray_sched
 from ray_sched.cli.main import main as command_line
 from ray_sched.client.options import DECLARED, Where, options_in
-from ray_sched.cluster.launch import config_loading
+from ray_sched.config.fields import Field, fields, fields_of_kind
 from ray_sched.observe.metrics import METRICS
 
 DOCS = Path(__file__).parent
@@ -32,7 +32,7 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 def settings() -> Iterator[str]:
     """A table for each section."""
     rows: dict[str, list[list[str]]] = {}
-    for field in (*config_loading.fields(), *config_loading.fields_of_kind("NAME")):
+    for field in (*fields(), *fields_of_kind("NAME")):
         section = field.name.rpartition(".")[0]
         choices = ", ".join(f"`{choice}`" for choice in field.choices if f"`{choice}`" not in field.help)
         meaning = f"{field.help} One of {choices}." if choices else field.help
@@ -42,7 +42,7 @@ def settings() -> Iterator[str]:
         yield table(["setting", "default", "description"], found)
 
 
-def default(field: config_loading.Field) -> str:
+def default(field: Field) -> str:
     """Return a default with its unit: `120 s`, `256 MiB`."""
     value = field.default
     if isinstance(value, bool):

@@ -31,7 +31,7 @@ LAYERS = (
     {"core"},
     {"blobs", "serialization", "journal", "config", "pickling", "policy", "reference"},
     {"wire"},
-    {"asyncio_internals", "errors", "import_log", "moved", "sleeping"},
+    {"asyncio_internals", "errors", "import_log", "moved", "plain_numbers", "sleeping"},
 )
 """A folder, or a module beside the folders, may import from its own layer and from those below."""
 CORE_LAYERS = (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import json
 import os
@@ -17,6 +16,7 @@ import click
 from click.core import ParameterSource
 
 from ray_sched.cli import apps, job_commands, schedule_commands, tokens
+from ray_sched.cli.arguments import value_of
 from ray_sched.cli.common import (
     connect_to,
     host_option,
@@ -402,11 +402,12 @@ To revoke the access of {name}, remove {folder / "clients" / f"{name}.key"}."""
 def call(name: str, args: Sequence[str], host: str | None, keys: Path | None, timeout_s: float) -> None:
     """Call a registered function and print its result.
 
-    ARGS are Python literals, such as 41, 'text' or [1, 2]. Anything else is passed as a string. Write --
-    before a negative number.
+    ARGS are JSON or Python literals, such as 41, true, 'text' or [1, 2]. Other words are passed as strings.
+    Write -- before a negative number.
     """
+    values = [*map(value_of, args)]
     with connect_to(host, keys, timeout_s) as client:
-        _print_result(client.function(name)(*map(_value, args)).get(timeout_s=timeout_s))
+        _print_result(client.function(name)(*values).get(timeout_s=timeout_s))
 
 
 @main.group()
@@ -439,17 +440,17 @@ def dag_call(
 ) -> None:
     """Call a DAG and print its result.
 
-    ARGS and VALUE are Python literals, such as 41, 'text' or [1, 2]. Anything else is passed as a string.
-    Write -- before a negative number.
+    ARGS and VALUE are JSON or Python literals, such as 41, true, 'text' or [1, 2]. Other words are passed as
+    strings. Write -- before a negative number.
     """
     arguments: dict[str, list[Any]] = {}
     for pair in args_by_function:
         function, equals, text = pair.partition("=")
         if not equals or not function:
             _fail(f"--arg must be FUNCTION=VALUE, got {pair!r}", 2)
-        arguments.setdefault(function, []).append(_value(text))
+        arguments.setdefault(function, []).append(value_of(text))
+    given = arguments or [*map(value_of, args)]
     with connect_to(host, keys, timeout_s) as client:
-        given = arguments or [*map(_value, args)]
         _print_result(client.call_dag(name, given, direct_response=direct).get(timeout_s=timeout_s))
 
 
@@ -511,6 +512,9 @@ def sim(
     def load(fields: dict[str, tuple[str, Any]]) -> Config:
         return config_loading.load(file, os.environ, policy_flags(policy_options) | fields)
 
+    for option, path in ("--csv", csv_file), ("--timeline", timeline):
+        if path:
+            report.check_output(option, path)
     names = [load({"policy.name": ("--policy", name)}).policy.name for name in policies]
     varied, to_run = cases(scenario, settings, vary, load)
     if is_replay := any(case.scenario.trace.lower().endswith(".json") for case in to_run):
@@ -539,15 +543,6 @@ def sim(
         report.write_timeline(timeline, runs, varied)
     if errors := report.policy_errors(runs, varied):
         _fail("\n".join(errors))
-
-
-def _value(text: str) -> Any:
-    try:
-        value = ast.literal_eval(text)
-    except (ValueError, SyntaxError, MemoryError, RecursionError):
-        return text
-    # "12 # 4" is a text, and no number with a comment.
-    return text if "#" in text and "#" not in repr(value) else value
 
 
 def _print_result(result: Any) -> None:

@@ -32,6 +32,7 @@ from ray_sched.client.future import Future, stop_running
 from ray_sched.client.progress_bar import progress_bar
 from ray_sched.code.captured import CONSTANTS
 from ray_sched.errors import BadMessageError, InvalidArgumentError, NotRunningError, RaySchedError
+from ray_sched.plain_numbers import plain_number
 from ray_sched.runtime import nesting, program_warnings
 from ray_sched.runtime.remote_errors import add_note
 from ray_sched.serialization.small_values import loads_result
@@ -101,6 +102,7 @@ class Mapping:
     ) -> None:
         if errors not in ("raise", "return"):
             raise InvalidArgumentError(f'errors must be "raise" or "return", got {errors!r}')
+        ahead = plain_number(ahead)
         if ahead is not None and (not isinstance(ahead, int) or ahead < 1):
             raise InvalidArgumentError(f"buffersize must be an integer >= 1, got {ahead!r}")
         self._returns_errors = errors == "return"

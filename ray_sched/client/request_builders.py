@@ -11,6 +11,7 @@ from ray_sched.client.options import Options
 from ray_sched.client.values.arguments import ArgumentDependencies, add_arguments
 from ray_sched.core.catalog.registry import GENERATED_MARK, arguments_of, is_private
 from ray_sched.errors import InvalidArgumentError, InvalidDagError
+from ray_sched.plain_numbers import plain_number
 from ray_sched.serialization.values import NUMBERS, dumps, dumps_small, forms_of
 from ray_sched.wire import cloudburst_pb2 as cb
 from ray_sched.wire import kinds
@@ -104,6 +105,7 @@ def build_dag(
 
 def check_replicas(dag: str, number: Any) -> int:
     """Return a valid number of replicas. Raises InvalidDagError."""
+    number = plain_number(number)
     if isinstance(number, bool) or not isinstance(number, int) or number < 0:
         raise InvalidDagError(
             f"DAG {dag!r}: num_replicas must be an integer >= 0 (0 means scheduler.num_replicas), got "

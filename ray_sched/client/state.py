@@ -23,6 +23,7 @@ from ray_sched.errors import BadMessageError, InvalidArgumentError, LatticeMisma
 from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW, Lattice, SetLattice, SingleCausal, type_name
 from ray_sched.kvs.objects import set_lattice
+from ray_sched.plain_numbers import plain_number
 from ray_sched.serialization.values import dumps, loads
 from ray_sched.wire.codec import check_name
 
@@ -145,6 +146,7 @@ class Counter(_AtKey):
 
         Raises InvalidArgumentError, KvsError.
         """
+        number = plain_number(number)
         if isinstance(number, bool) or not isinstance(number, int):
             raise InvalidArgumentError(
                 f"counter {self.key!r}: the increment must be an integer, got {number!r}"

@@ -259,6 +259,14 @@ def _made(schema: dict[str, Any], item_type: Any, given: Any) -> Any:
     )
 
 
+def with_decimals_from(schema: Any, convert: Callable[[Any], Any]) -> Any:
+    """Return a copy of a schema in which each value for a `Decimal` first passes through `convert`."""
+    if _kind(schema) != "decimal":
+        return _with_parts(schema, functools.partial(with_decimals_from, convert=convert))
+    inner = {**schema}
+    return core_schema.no_info_before_validator_function(convert, inner, ref=inner.pop("ref", None))
+
+
 # --- results ---
 
 

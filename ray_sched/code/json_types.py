@@ -8,12 +8,20 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from decimal import Decimal
 from typing import Any, Final
 
 from pydantic import ValidationError
 from pydantic_core import SchemaSerializer, SchemaValidator
 
-from ray_sched.code.core_schemas import argument_schema, has_arrays, parts_of, result_schema
+from ray_sched.code.core_schemas import (
+    argument_schema,
+    has_arrays,
+    parts_of,
+    result_schema,
+    with_decimals_from,
+)
 from ray_sched.serialization.json_bodies import FREE_MEMORY_BYTES, MEMORY_PER_BYTE
 from ray_sched.serialization.values import json_of, plain_of
 
@@ -27,6 +35,8 @@ _BYTES_PER_VALUE: Final = 24
 _BYTES_PER_FLOAT: Final = 32
 _COLLECTIONS: Final = ("list", "tuple", "set", "frozenset", "generator")
 _WITH_FIELDS: Final = ("model", "dataclass")
+_LITERALS: Final = ContextVar[dict[int, tuple[float, str]]]("literals")
+"""The floats of the JSON that is being validated, by their `id`, each with the text that it was read from."""
 
 
 class WrongTypeError(Exception):
@@ -93,14 +103,44 @@ class ArgumentType(_JsonType):
     """The type of a parameter. Use `argument_type` to make one."""
 
     def __init__(self, schema: Any) -> None:
+        self._exact_validator = None
         with _without_own_validators(schema):
             super().__init__(schema)
+            if any(each.get("type") == "decimal" for each in parts_of(schema)):
+                self._exact_validator = SchemaValidator(with_decimals_from(schema, _as_written))
         self._has_arrays = has_arrays(schema)
         # The schema itself is a tuple around the type.
         collections = sum(each.get("type") in _COLLECTIONS for each in parts_of(schema))
         self._has_collections = self._has_arrays or collections > 1
         has_floats = any(each.get("type") == "float" for each in parts_of(schema))
         self._bytes_per_value = _BYTES_PER_VALUE + _BYTES_PER_FLOAT * has_floats
+
+    def read(self, name: str, body: bytes, parsed: Any) -> Any:
+        """Return the value that JSON stands for. A `Decimal` gets all digits of a number.
+
+        pydantic's own parser would round that number to a float first.
+        """
+        if self._exact_validator is None:
+            return super().read(name, body, parsed)
+        literals: dict[int, tuple[float, str]] = {}
+
+        def parse_float(text: str) -> float:
+            number = float(text)
+            literals[id(number)] = number, text
+            return number
+
+        with_literals = json.loads(body, parse_float=parse_float)
+        if not literals:
+            return super().read(name, body, parsed)
+        if self._is_strict:  # only the JSON shows whether the strict parts fit
+            super().read(name, body, parsed)
+        token = _LITERALS.set(literals)
+        try:
+            return self._exact_validator.validate_python((with_literals,), strict=False)[0]
+        except ValidationError as error:
+            raise WrongTypeError(name, error) from None
+        finally:
+            _LITERALS.reset(token)
 
     def fits(self, body: bytes, parsed: Any) -> bool:
         """Return whether the converted value stays within the memory that a JSON body may take."""
@@ -124,6 +164,16 @@ class ArgumentType(_JsonType):
         if len(fields) > 1 and not self._has_collections and all(isinstance(each, str) for each in fields):
             return self.read_fields(name, fields[-1:])
         raise max(errors, key=lambda error: error.depth)
+
+
+def _as_written(value: Any) -> Any:
+    """Return a float of the JSON as the `Decimal` of its text. Other values stay as they are."""
+    if (literal := _LITERALS.get({}).get(id(value))) is None:
+        return value
+    try:
+        return Decimal(literal[1])
+    except ArithmeticError:
+        raise ValueError("the exponent is too large") from None
 
 
 def _readings(fields: Sequence[str | bytes], prefers_json: bool) -> Iterator[tuple[bytes | None, Any]]:

@@ -92,9 +92,6 @@ class PolicyConfig:
         kind="folder",
     )
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"options": {}, **state})  # pickles of version 0.5 have no options
-
 
 @dataclass(frozen=True)
 class SchedulerConfig:

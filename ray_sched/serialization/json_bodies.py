@@ -1,4 +1,4 @@
-"""Checks the JSON body of an HTTP request, and finds its arguments.
+"""Reads the JSON that people write. For the body of an HTTP request, also finds its arguments.
 
 Python's parser blocks all threads of its process, and can need 25 times the memory of its input. So only a
 small body is parsed in the server. For a larger one, this file runs as a program with a limit on its memory.
@@ -14,7 +14,7 @@ import json
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 MAX_ARGUMENTS: Final = 10_000
@@ -67,6 +67,19 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 _DECODER: Final = json.JSONDecoder(object_pairs_hook=_object)
+
+
+def parse_json(text: str | bytes, parse_float: Callable[[str], Any] = float) -> Any:
+    """Return the value of a JSON text. Raises ValueError, also for a duplicate key."""
+    try:
+        return json.loads(text, object_pairs_hook=_object, parse_float=parse_float)
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+
+
+def is_structure(text: str) -> bool:
+    """Return whether a text begins like an object or an array with quotes, so it is not meant as a string."""
+    return re.match(r"""\s*[\[{][\[{\s]*["']""", text) is not None
 
 
 class _Reader:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import math
 from collections.abc import Callable, Iterable, Sequence
@@ -131,6 +132,19 @@ def write_csv(path: str, runs: Sequence[Simulated], varied: str) -> None:
         cells = ["" if math.isnan(figure) else f"{figure:.6g}" for figure in figures]
         rows.append([run.policy, *([run.value] if varied else []), *cells])
     _write("--csv", path, ["policy", *([varied] if varied else []), *CSV_COLUMNS], rows)
+
+
+def check_output(option: str, path: str) -> None:
+    """Raise ConfigError unless a file is new, empty or the output of an earlier simulation."""
+    with contextlib.suppress(OSError):  # writing reports it
+        if Path(path).is_file():
+            with Path(path).open("rb") as file:
+                start = file.read(100)
+            if start and not start.startswith(b"policy,"):
+                raise ConfigError(
+                    f"{option}: {path} is no output of sim, and would be overwritten: choose another file, "
+                    "or replay a recording with --trace"
+                )
 
 
 def _write(option: str, path: str, titles: Sequence[str], rows: Iterable[Sequence[str]]) -> None:

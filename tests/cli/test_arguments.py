@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
-from ray_sched.cli.main import _value
+from ray_sched.cli.arguments import value_of
+from ray_sched.cli.main import main
 
 
 @pytest.mark.parametrize(
@@ -19,7 +21,34 @@ from ray_sched.cli.main import _value
         ("0123", "0123"),
         ("12 #4 Main Street", "12 #4 Main Street"),
         ("'#'", "#"),
+        ('{"dry": true, "to": [null, "a\\/b"]}', {"dry": True, "to": [None, "a/b"]}),
+        ("{'dry': True}", {"dry": True}),
+        ("false", False),
+        ('"false"', "false"),
+        ("Infinity", "Infinity"),
+        ("[draft] {name}", "[draft] {name}"),
+        ("{[1]: 2}", "{[1]: 2}"),
     ],
 )
-def test_python_values_are_values_and_all_else_is_text(typed: str, expected: Any) -> None:
-    assert _value(typed) == expected
+def test_json_and_python_literals_are_values_and_all_else_is_text(typed: str, expected: Any) -> None:
+    assert value_of(typed) == expected
+
+
+@pytest.mark.parametrize(
+    ("command", "words"),
+    [
+        (["call", "f", '{"a": 1, "a": 2}'], "duplicate key"),
+        (["call", "f", '{"a": true, "a": false}'], "duplicate key"),
+        (["call", "f", "[{1: 1, 1: 2}]"], "duplicate key"),
+        (["call", "f", "{'dry': true}"], "neither a Python literal nor JSON"),
+        (["dag", "call", "d", '["a", 1'], "neither a Python literal nor JSON"),
+        (["dag", "call", "d", "--arg", 'f={"a": 1, "a": 2}'], "duplicate key"),
+        (["schedule", "s", "f", "* * * * *", "--kwargs", '{"a": 1, "a": 2}'], "duplicate key 'a'"),
+        (["schedule", "s", "f", "* * * * *", "--args", '[{"a": 1, "a": 2}]'], "duplicate key 'a'"),
+        (["schedule", "s", "f", "* * * * *", "--args", "[" * 100_000], "nested too deeply"),
+    ],
+)
+def test_a_faulty_argument_is_refused_before_a_group_is_needed(command: list[str], words: str) -> None:
+    result = CliRunner().invoke(main, command)
+    assert result.exit_code == 2
+    assert words in result.output

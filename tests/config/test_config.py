@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import pickle
+import subprocess
+import sys
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_sched import config
 from ray_sched.cluster.launch import config_loading
-from ray_sched.cluster.launch.config_loading import Field, fields, load
+from ray_sched.cluster.launch.config_loading import load
 from ray_sched.config import Config, KindConfig
+from ray_sched.config.fields import Field, fields
 from ray_sched.errors import ConfigError
 
 
@@ -102,6 +107,22 @@ NOT_ALLOWED = {
     "{ip: 127.0.0.1, host: 127.0.0.2}": "host = '127.0.0.2' sets host a second time",
     "{executor: {count: 1}, executor.count: 2}": "executor.count = '2' sets executor.count a second time",
     "executor: {count: 1, count: 2}": "duplicate key count in lines 1 and 1",
+    "web:\n  token: !ENV WEB_TOKEN": "line 2: the tag !ENV is not supported",
+    "executor: !include more.yaml": "line 1: the tag !include is not supported",
+    "gossip: {peers: !!set {a}}": "the tag !!set is not supported",
+    "web: {token: {{ token }}}": "line 1: a key must be a string",
+    "group: a\n---\ngroup: b": "line 2: but found another document (expected a single document",
+    'group: "\\UFFFFFFFF"': "is no character",
+    "executor: {kinds: {a: {runtime_env: {env_vars: {PREFIX: }}}}}": (
+        'executor.kinds.a.runtime_env.env_vars.PREFIX must be a string (write "" for an empty one), got None'
+    ),
+    "executor: {kinds: {a: {runtime_env: {env_vars: {A: [1]}}}}}": "env_vars.A must be a string, got ['1']",
+    "executor: {kinds: {a: {runtime_env: {pip: {pip_check: maybe}}}}}": "pip.pip_check must be one of true",
+    "executor: {kinds: {a: {labels: {disk: }}}}": "labels.disk must be a string",
+    "executor: {kinds: {a: 3}}": "executor.kinds.a must be a mapping, got '3'",
+    "executor: {kinds: {Big: }}": "each key in executor.kinds must be made of lowercase letters",
+    "policy: {path: [~]}": "policy.path must be a string, got [None]",
+    "executor: {linger_ms: 5}": "unknown setting executor.linger_ms",
     "- 1": "must contain a mapping of settings, got a list",
     "a: [": "cannot be read as a YAML file: line 1: ",
     "kvs:\n\tpath: a": "cannot be read as a YAML file: line 2: found character '\\t'",
@@ -117,18 +138,75 @@ def test_a_wrong_file_is_refused_with_a_reason(tmp_path: Path, text: str) -> Non
     assert NOT_ALLOWED[text] in str(caught.value)
 
 
-def test_removed_settings_are_ignored_with_a_warning(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    file = write(tmp_path, "stats: {period_s: 3}\nexecutor: {count: 2, linger_ms: 5}\nstats.flush_s: 1")
-    config = load(file, {"RAY_SCHED_KVS_RETRIES": "9"}, {})
-    assert config == Config().replace(**{"executor.count": 2})
-    for record, name in zip(
-        caplog.records,
-        ["stats.period_s", "executor.linger_ms", "stats.flush_s", "RAY_SCHED_KVS_RETRIES"],
-        strict=True,
-    ):
-        assert f"{name} is no longer a setting" in record.getMessage()
+def aliases(first: str, others: str) -> str:
+    """Return a few hundred bytes that stand for a billion values."""
+    levels = [f"a{n + 1}: &a{n + 1} " + others % ",".join([f"*a{n}"] * 10) for n in range(9)]
+    return "\n".join([f"a0: &a0 {first}", *levels])
+
+
+BEYOND_LIMITS = {
+    "aliases": (aliases("[x]", "[%s]"), "with its aliases expanded, it is larger than 1,000,000 bytes"),
+    "merges": (aliases("{x: 1}", "{<<: [%s]}"), "with its aliases expanded"),
+    "long aliases": (f"a: &a {'x' * 20_000}\nb: [{'*a,' * 100}]", "with its aliases expanded"),
+    "itself": ("policy: &a {options: *a}", "an alias that contains itself"),
+    "merge of itself": ("policy: &a {<<: *a}", "an alias that contains itself"),
+    "deep": ("a: " + "[" * 60 + "]" * 60, "more than 50 levels"),
+    "very deep": ("a: " + "[" * 100_000, "more than 50 levels"),
+    "large": ("#" * 1_000_001, "larger than 1,000,000 bytes"),
+}
+
+
+@pytest.mark.parametrize("case", BEYOND_LIMITS)
+def test_a_file_beyond_the_limits_is_refused(tmp_path: Path, case: str) -> None:
+    text, words = BEYOND_LIMITS[case]
+    with pytest.raises(ConfigError, match=words):
+        load(write(tmp_path, text), {}, {})
+
+
+def test_aliases_merges_and_standard_tags_are_read(tmp_path: Path) -> None:
+    text = """\
+executor:
+  kinds:
+    a: &a {num_cpus: !!int 2, runtime_env: {env_vars: {PREFIX: "", V: 1.10, ON: no}}}
+    b: {<<: *a, num_cpus: 3}
+policy: {options: {text: !!str 1, number: 1e3}}
+"""
+    config = load(write(tmp_path, text), {}, {})
+    variables = {"env_vars": {"PREFIX": "", "V": "1.10", "ON": "no"}}
+    assert config.executor.kinds == {
+        "a": KindConfig(num_cpus=2, runtime_env=variables),
+        "b": KindConfig(num_cpus=3, runtime_env=variables),
+    }
+    assert config.policy.options == {"text": "1", "number": 1000}
+    assert b"yaml" not in pickle.dumps(config), "actors load only plain values"
+
+
+def test_json_in_variables_and_flags_is_read_exactly() -> None:
+    kinds = '{"a": {"num_cpus": 0.5, "runtime_env": {"env_vars": {"V": 1.10}}}}'
+    wanted = KindConfig(num_cpus=0.5, runtime_env={"env_vars": {"V": "1.10"}})
+    assert load(None, {"RAY_SCHED_EXECUTOR_KINDS": kinds}, {}).kinds["a"] == wanted
+    for text, words in ('{"a": {}, "a": {}}', "duplicate key 'a'"), ('{"a":' * 100_000, "nested too deeply"):
+        with pytest.raises(ConfigError, match=words):
+            load(None, {"RAY_SCHED_EXECUTOR_KINDS": text}, {})
+        with pytest.raises(ConfigError, match=words):
+            load(None, {}, {"policy.options.x": ("--policy-option", text)})
+
+
+def test_a_program_may_give_paths_tuples_and_numbers_of_numpy(tmp_path: Path) -> None:
+    kinds = {"a": {"memory": np.int64(5), "num_cpus": np.float32(0.5), "runtime_env": {"pip": ("six",)}}}
+    config = load({"kvs.path": tmp_path / "a", "executor": {"count": np.int64(2), "kinds": kinds}}, {}, {})
+    assert (config.kvs.path, config.executor.count) == (str(tmp_path / "a"), 2)
+    assert config.kinds["a"] == KindConfig(memory=5, num_cpus=0.5, runtime_env={"pip": ["six"]})
+    assert b"numpy" not in pickle.dumps(config)
+
+
+def test_clients_and_default_settings_need_neither_pydantic_nor_yaml() -> None:
+    script = """
+import sys, ray_sched.cli.main, ray_sched.client.connecting
+ray_sched.cluster.launch.config_loading.load(None, {}, {})
+assert not {"pydantic", "yaml"} & sys.modules.keys()
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)
 
 
 def test_a_wrong_variable_or_flag_is_refused_by_its_name() -> None:
@@ -199,9 +277,9 @@ def test_any_value_is_accepted_or_refused_with_the_name_of_its_setting(field: Fi
 )
 def test_values_are_read_as_people_mean_them(tmp_path: Path, text: str, setting: str, expected: Any) -> None:
     for encoding in ("utf-8", "utf-8-sig", "utf-16"):
-        for ends in ("\n", "\r\n"):
+        for ends in ("\n", "\r\n", "  \n", " \r\n\r\n"):
             file = tmp_path / "conf.yml"
-            file.write_bytes(text.replace("\n", ends).encode(encoding))
+            file.write_bytes(f"\n{text}\n".replace("\n", ends).encode(encoding))
             assert attrgetter(setting)(load(file, {}, {})) == expected
 
 

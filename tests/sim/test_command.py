@@ -123,6 +123,20 @@ def test_errors_are_one_line(
     assert words in error
 
 
+@pytest.mark.parametrize("option", ["--timeline", "--csv"])
+def test_only_an_earlier_output_is_overwritten(tmp_path: Path, option: str) -> None:
+    file = tmp_path / "run"
+    for content in '{"traceEvents": []}', "time_s,dag\n0,0\n":
+        file.write_text(content)
+        result = sim(option, str(file))
+        assert (result.exit_code, file.read_text()) == (2, content)
+        assert "--trace" in result.output
+    file.write_text("")
+    for policy in "random", "locality":
+        assert sim("--policy", policy, "--node-start-s", "1", option, str(file)).exit_code == 0
+        assert file.read_text().splitlines()[1].startswith(policy)
+
+
 def test_the_share_of_calls_on_labelled_nodes_is_shown(tmp_path: Path) -> None:
     arguments = ("--policy", "random", "--label", "disk=ssd", "--vary", "labelled-nodes=1,2")
     output, (one, both) = rows(tmp_path, *arguments)

@@ -22,7 +22,7 @@ from ray_sched.client import connecting
 from ray_sched.client.client import Client
 from ray_sched.cluster.group import Group
 from ray_sched.cluster.launch import ray_cluster
-from ray_sched.cluster.launch.config_loading import fields
+from ray_sched.config.fields import fields
 from tests.system.conftest import CONFIG
 
 ROOT = Path(__file__).parents[2]

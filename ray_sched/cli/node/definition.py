@@ -42,9 +42,7 @@ class NodeDefinition:
         is_head = RayCommand(command).is_head
         if kvs_path and not is_head:
             raise ConfigError("--kvs-path is only valid on the head node, which runs the store")
-        settings = (config_loading.read_yaml(Path(file).expanduser()) if file else None) or {}
-        if not isinstance(settings, dict):
-            raise ConfigError(f"{file}: must contain a mapping of settings, got a {type(settings).__name__}")
+        settings = config_loading.read_settings(Path(file).expanduser()) if file else {}
         if not is_head:
             settings = {name: settings[name] for name in _FOR_WORKERS if name in settings}
         variables = {name: value for name, value in environ.items() if not name.startswith(_OF_SESSION)}

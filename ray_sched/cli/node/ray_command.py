@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from ray_sched.cluster import ray_environment
-from ray_sched.cluster.launch.config_loading import read_yaml
 from ray_sched.errors import ConfigError
 
 GCS_PORT: Final = 6379
@@ -154,6 +153,8 @@ def _ip_towards(host: str) -> str:
 
 def read_cluster_file(file: str) -> dict[str, Any]:
     """Return the cluster file that `ray up` has copied to the head. Raises ConfigError."""
+    from ray_sched.config.yaml_files import read_yaml
+
     content = read_yaml(Path(file).expanduser())
     if not isinstance(content, dict) or not isinstance(content.get("provider"), dict):
         raise ConfigError(f"{file}: not a Ray cluster file, because it has no provider")

@@ -8,6 +8,7 @@ from datetime import datetime, timezone
 from typing import Any, Final, NamedTuple
 
 from ray_sched.config.sizes import bytes_in
+from ray_sched.plain_numbers import plain_number
 from ray_sched.wire import calls_pb2 as pb
 
 MAX_HTTP_NAME: Final = 255
@@ -51,9 +52,13 @@ class Number(Values):
     """If not 0, the value is multiplied by this factor and sent as an integer."""
 
     def allows(self, value: Any) -> bool:
+        value = plain_number(value)
         if isinstance(value, bool) or not isinstance(value, int if self.is_whole else (int, float)):
             return False
         return self.least <= value and (self.caps or value <= self.most)
+
+    def normal(self, value: Any) -> Any:
+        return plain_number(value)
 
     def to_wire(self, value: Any) -> Any:
         return int(value * self.wire_factor) if self.wire_factor else min(value, self.most)
@@ -77,7 +82,7 @@ class Span(Values):
         return len(numbers) in (1, 2) and all(map(self.number.allows, numbers)) and numbers[0] <= numbers[-1]
 
     def normal(self, value: Any) -> Any:
-        return tuple(value) if isinstance(value, (tuple, list)) else (value,)
+        return tuple(map(plain_number, value if isinstance(value, (tuple, list)) else (value,)))
 
     def from_wire(self, value: Any) -> Any:
         return tuple(value)
@@ -102,7 +107,7 @@ class Bytes(Values):
 
     def allows(self, value: Any) -> bool:
         try:
-            return isinstance(value, (int, float, str)) and 0 < bytes_in(value) < 2**63
+            return isinstance(plain_number(value), (int, float, str)) and 0 < bytes_in(value) < 2**63
         except ValueError:
             return False
 

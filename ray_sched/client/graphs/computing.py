@@ -34,6 +34,7 @@ from ray_sched.client.session import Session
 from ray_sched.client.uploads.registration import Registration
 from ray_sched.code.captured import Captured
 from ray_sched.errors import InvalidArgumentError, OtherPythonError
+from ray_sched.plain_numbers import plain_number
 from ray_sched.runtime import nesting
 from ray_sched.runtime.program_warnings import warn
 from ray_sched.runtime.remote_errors import add_note
@@ -94,7 +95,9 @@ def _annotated(collection: Any) -> dict[Key, dict[str, Any]]:
             warn(f"ray_sched ignores the Dask annotation {name!r}: it takes {', '.join(ANNOTATIONS)}")
             continue
         for key, value in by_key.items():
-            is_fraction = name == "priority" and isinstance(value, float) and math.isfinite(value)
+            is_fraction = (
+                name == "priority" and isinstance(plain_number(value), float) and math.isfinite(value)
+            )
             options.setdefault(key, {})[name] = round(value) if is_fraction else value
     return options
 

@@ -6,15 +6,17 @@ may change.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Callable, Sequence
+from decimal import Decimal
 from typing import Any, NamedTuple
 
 from ray_sched.blobs.own_files import body_in
 from ray_sched.code.captured import Captured
 from ray_sched.code.hashes import NO_HASH, describe_code, hash_of, shortened
 from ray_sched.runtime import placeholders
-from ray_sched.serialization.json_bodies import are_small
+from ray_sched.serialization.json_bodies import are_small, parse_json
 from ray_sched.serialization.values import from_value
 from ray_sched.wire import cloudburst_pb2 as cb
 
@@ -89,7 +91,7 @@ def _argument(
 
     try:
         with placeholders.using(placeholders.reading, read):
-            obj = read(argument.input) if argument.input else from_value(argument)
+            obj = read(argument.input) if argument.input else _object_in(argument)
         digest = hash_of(obj if index is None else obj[index], code.append)
     except Exception:
         if missed:
@@ -97,6 +99,19 @@ def _argument(
         pickled = argument.SerializeToString(deterministic=True)  # only executors can read it
         return ArgumentHash(hashlib.sha256(pickled).hexdigest(), NO_HASH)
     return ArgumentHash("\n".join([digest, *sorted(_references(Captured(*code)))]), shortened(digest))
+
+
+def _object_in(argument: cb.Value) -> Any:
+    return parse_json(argument.body, _exact) if argument.type == cb.JSON else from_value(argument)
+
+
+def _exact(text: str) -> float | Decimal:
+    """Return a JSON number without rounding it: a `Decimal` parameter gets all its digits."""
+    number = float(text)
+    with contextlib.suppress(ArithmeticError):  # no parameter takes such an exponent
+        if Decimal(text) != Decimal(repr(number)):
+            return Decimal(text)
+    return number
 
 
 def _references(captured: Captured) -> set[str]:

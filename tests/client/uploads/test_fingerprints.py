@@ -128,3 +128,14 @@ def test_the_attributes_of_a_class_are_part_of_fingerprints(monkeypatch: pytest.
     monkeypatch.setattr(Rate, "percent", 2)
     assert fingerprint_of(Captured(Rate().of)) != function
     assert hash_of(Rate()) != argument
+
+
+def test_json_numbers_are_equal_only_if_all_their_digits_are() -> None:
+    def hash_of(number: str) -> bytes:
+        given = cb.Arguments(values=[cb.Value(body=b'{"amount": %s}' % number.encode(), type=cb.JSON)])
+        hash_arguments(given)
+        return given.hash
+
+    assert hash_of("1.5") == hash_of("1.50") == hash_of("15e-1")
+    different = ["1.0", "1.000000000000000001", "1.000000000000000002", "1e400", "2e400"]
+    assert len({*map(hash_of, different)}) == len(different)

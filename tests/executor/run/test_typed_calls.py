@@ -80,6 +80,48 @@ def test_arguments_are_converted_for_http_and_not_for_python(http: Http) -> None
     assert ingress.result(ingress.run(http.register(double), "21")) == "2121"
 
 
+class Payment(pydantic.BaseModel, strict=True):
+    amount: Decimal = pydantic.Field(max_digits=25)
+    day: date | None = None
+    share: float = 0
+    note: Any = None
+
+
+@pytest.mark.parametrize(
+    ("annotation", "body", "expected"),
+    [
+        (Decimal, "1.000000000000000001", Decimal("1.000000000000000001")),
+        (Decimal, "1.10", Decimal("1.10")),
+        (Decimal, "1e400", Decimal("1e400")),
+        (Decimal, "7", Decimal(7)),
+        (int | Decimal, "1.000000000000000001", Decimal("1.000000000000000001")),
+        (
+            list[Decimal],
+            '[0.1, 0.10000000000000001, "2"]',
+            [*map(Decimal, ["0.1", "0.10000000000000001", 2])],
+        ),
+        (
+            Payment,
+            '{"amount": 1.000000000000000001, "day": "2030-01-02", "share": 0.50, "note": 0.50}',
+            Payment(amount=Decimal("1.000000000000000001"), day=date(2030, 1, 2), share=0.5, note=0.5),
+        ),
+        (Payment, '{"amount": 1.5, "share": "1"}', None),
+        (Payment, '{"amount": 1.00000000000000000000000000001}', None),
+        (Decimal, "1e" + "9" * 30, None),
+    ],
+)
+def test_a_decimal_gets_the_number_as_it_was_written(
+    http: Http, annotation: Any, body: str, expected: Any
+) -> None:
+    def shown(x):
+        return repr(x)
+
+    shown.__annotations__ = {"x": annotation}
+    arguments = cb.Arguments(values=[cb.Value(body=body.encode(), type=cb.JSON, whole=True)])
+    status, answer = http.answer(http.send(http.register(shown), arguments))
+    assert status == 422 if expected is None else answer == repr(expected)
+
+
 def test_each_wrong_field_is_named_without_its_value(http: Http) -> None:
     def f(lines: list[Line], *more: int, **named: Annotated[int, pydantic.Field(gt=0)]): ...
 
