@@ -20,7 +20,9 @@ from typing import Final, TypeVar
 import zmq
 from google.protobuf.message import Message
 
+from ray_sched.core.executors.cached_keys import CACHED_KEYS
 from ray_sched.errors import BadMessageError, KvsError, LatticeMismatchError
+from ray_sched.kvs.cache_updates import CacheUpdates
 from ray_sched.kvs.change_counters import ChangeCounters
 from ray_sched.kvs.lattices import LWW, Lattice, parse_lattice
 from ray_sched.kvs.store import Store, StoreFullError
@@ -58,7 +60,7 @@ The same limit holds for the answers to clients that read parts.
 SMALL_BYTES: Final = 1 << 12
 """Smaller values are never sent in parts."""
 CLEAN_UP_S: Final = 0.5
-"""How often the server looks for keys and transfers that have expired."""
+"""How often the server looks for keys and transfers that have expired, and updates caches."""
 
 COUNTED: Final = (
     "address_requests", "requests", "gets", "puts",
@@ -110,7 +112,9 @@ class KvsServer:
             self._uploads = Uploads(self._store)
             self._downloads = Downloads(self._store.large)
             self._changes = ChangeCounters(self.ip, is_store=True)
-            self._store.on_change = self._changes.add
+            to_caches = Channels(context, connections, host_names=False, only_connected=True)
+            self._caches = CacheUpdates(self._store, to_caches)
+            self._store.on_change = self._on_change
         except BaseException:
             self._authenticator.close()
             context.destroy(0)
@@ -123,6 +127,10 @@ class KvsServer:
             daemon=True,
         )
         self._thread.start()
+
+    def _on_change(self, key: str) -> None:
+        self._changes.add(key)
+        self._caches.on_change(key)
 
     def _bound(self, context: zmq.Context[zmq.Socket[bytes]], port: int) -> zmq.Socket[bytes]:
         return bind_pull(
@@ -174,6 +182,7 @@ class KvsServer:
         finally:
             readiness.close()
             self._changes.close()
+            self._caches.close()
             self._clients.close()
             self._authenticator.close()
             context.destroy(0)
@@ -258,12 +267,13 @@ class KvsServer:
             self._send(request.response_address, self._response(request))
 
     def _clean_up(self, now: float) -> None:
-        """Remove what has expired, and some parts of values that are gone."""
+        """Remove what has expired, and some parts of values that are gone. Update the caches."""
         self._clean_up_at = now + CLEAN_UP_S
         self._waiting.forget_idle(now)
         self._uploads.drop_idle()
         self._downloads.drop_idle()
         try:
+            self._caches.send(now)
             self._store.expire()
             if self._store.sweep():
                 self._clean_up_at = now
@@ -373,6 +383,8 @@ class KvsServer:
             self._drop(f"a PUT of {pair.key[:100]!r}: {error}")
 
     def _store_lattice(self, pair: anna.KeyTuple, lattice: Lattice) -> None:
+        if not pair.replaces and pair.key.startswith(CACHED_KEYS):  # native nodes replace their lists
+            self._caches.on_list(pair.key, lattice)
         self._store.put(pair.key, lattice, ttl_s=pair.ttl_s, replaces=pair.replaces)
 
     def _parse(self, kind: type[M], messages: list[bytes]) -> list[M]:

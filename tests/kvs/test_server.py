@@ -11,8 +11,10 @@ import zmq
 
 from ray_sched.cli import key_files
 from ray_sched.cluster.launch.processes import raise_file_limit
+from ray_sched.core.executors.cached_keys import CACHED_KEYS
 from ray_sched.errors import KvsError, PortTakenError
 from ray_sched.kvs import server as server_module
+from ray_sched.kvs.client import KvsClient
 from ray_sched.kvs.lattices import LWW
 from ray_sched.kvs.server import KvsServer
 from ray_sched.kvs.store import Store
@@ -20,6 +22,7 @@ from ray_sched.wire import anna_pb2 as anna
 from ray_sched.wire.authentication import Authenticator
 from ray_sched.wire.curve import Keys
 from ray_sched.wire.ports import FROM_GROUP
+from ray_sched.wire.shared_pb2 import StringSet
 from ray_sched.wire.sockets import Channels
 from tests.waiting import WAIT_S, eventually
 from tests.wire.fakes import AnnaClient, Mailbox, Pusher
@@ -183,3 +186,27 @@ def test_it_answers_at_a_port_that_a_client_with_keys_has_had(ip: str, stack: Ex
     with context.socket(zmq.PULL) as answers:
         answers.bind(address)
         eventually(lambda: ask() and answers.poll(100), "the store connects again")
+
+
+@pytest.mark.parametrize("size", [3, 3_000_000])
+def test_a_cloudburst_cache_gets_the_changes_of_the_keys_that_it_lists(
+    client: KvsClient, cloudburst: AnnaClient, ip: str, size: int
+) -> None:
+    def list_keys(*keys: str) -> None:
+        listed = anna.LWWValue(timestamp=1, value=StringSet(keys=keys).SerializeToString())
+        cloudburst.put(CACHED_KEYS + ip, anna.LWW, listed)
+
+    def updates(count: int) -> list[tuple[str, bytes]]:
+        pairs = [request.tuples[0] for request in cache.wait_for("update", count)]
+        return [(pair.key, anna.LWWValue.FromString(pair.payload).value) for pair in pairs]
+
+    with Mailbox({"update": f"tcp://{ip}:7150"}, parsers={"update": anna.KeyRequest.FromString}) as cache:
+        client.put_bytes("listed", b"old")
+        list_keys("listed", "missing")
+        assert updates(1) == [("listed", b"old")], "it may have changed before the first list"
+        client.put_bytes("not listed", b"other")
+        client.put_bytes("listed later", b"changed after the read")
+        client.put_bytes("listed", b"n" * size)
+        assert updates(2)[1:] == [("listed", b"n" * size)]
+        list_keys("listed", "listed later")
+        assert updates(3)[2:] == [("listed later", b"changed after the read")]
